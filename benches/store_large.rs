@@ -22,13 +22,13 @@ use swarm_manager::api::types::{
     TaskState, TaskStatus,
 };
 use swarm_manager::cli::calibrate::sync_rate;
-use swarm_manager::identity::private_key::PrivateKey;
+use swarm_manager::identity::pki::private_key::PrivateKey;
 use swarm_manager::identity::{Kek, KeyFile};
 use swarm_manager::raft::{self, Handle, NoPeers};
-use swarm_manager::storage::background::Courtesy;
 use swarm_manager::storage::backup;
-use swarm_manager::storage::engine::{Db, Family};
-use swarm_manager::storage::seal::DekRing;
+use swarm_manager::storage::backup::throttle::Courtesy;
+use swarm_manager::storage::crypto::seal::DekRing;
+use swarm_manager::storage::db::{Db, Family};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{By, EngineOptions, Engines, Store, StoreError};
 
@@ -117,7 +117,8 @@ async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
         Engines::open(&state_dir, &ring, &EngineOptions::default()).expect("engines");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
-        None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377").expect("a log"),
+        None => raft::membership::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377")
+            .expect("a log"),
     };
     let store = Store::open(db.clone()).expect("a store");
     let config = raft::Config::new(raft_id, dir.to_owned());

@@ -18,7 +18,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use swarm_manager::agent::none::NoneExecutor;
+use swarm_manager::agent::exec::none::NoneExecutor;
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;

@@ -1,7 +1,8 @@
 //! How long to wait before the next try to open a session (spec 08 section 15.2).
 
-use rand::Rng;
 use std::time::Duration;
+
+use rand::Rng;
 
 /// Step of the first failure.
 const STEP: Duration = Duration::from_millis(100);

@@ -4,12 +4,14 @@
 //! chooses one of the known managers by weight (spec 03 section 13). How a remote manager is dialled (TLS,
 //! client certificate) is behind [`Dialer`], so that nothing here knows about certificates.
 
-use super::remotes::{NoRemotes, OBSERVATION, Remote, SharedRemotes};
-use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::transport::Channel;
+
+use super::remotes::{NoRemotes, OBSERVATION, Remote, SharedRemotes};
 
 /// Time for establishing a connection, TLS handshake included (spec 08 section 15.2).
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);

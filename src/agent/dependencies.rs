@@ -3,13 +3,16 @@
 //! Tasks see them through [`TaskDependencies`], which hands out only what the task's own spec refers to
 //! (spec 08 section 16.3).
 
-use super::executor::TaskError;
-use crate::api::types::assignment::Item;
-use crate::api::types::{Assignment, AssignmentChange, Config, Secret, Task, VolumeAssignment};
-use crate::api::types::{assignment_change::AssignmentAction, task_spec::Runtime};
-use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::exec::TaskError;
+use crate::api::types::assignment::Item;
+use crate::api::types::assignment_change::AssignmentAction;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Assignment, AssignmentChange, Config, Secret, Task, VolumeAssignment};
 
 #[derive(Default)]
 struct Stores {

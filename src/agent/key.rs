@@ -5,19 +5,21 @@
 //! one that is. While the unlock key changes the record holds one copy for each, so that the file opens with
 //! whatever the node key file opens with. A record that cannot be opened is refused, never overwritten.
 
-use crate::identity::files::FileError;
-use crate::identity::key_file::{Kek, KekFollower};
-use crate::identity::record;
-use crate::storage::files;
-use crate::storage::seal::{Dek, DekRing, SealError, Sealer};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::identity::files::FileError;
+use crate::identity::keys::dek;
+use crate::identity::keys::key_file::{Kek, KekFollower};
+use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
+use crate::storage::files;
 
 /// Version of the record.
 const VERSION: u32 = 1;
@@ -163,7 +165,7 @@ impl Copy {
         let (wrapping, wrapped) = match kek.key() {
             None => (WRAPPING_NONE, Zeroizing::new(key.expose().to_vec())),
             Some(kek) => {
-                let sealed = record::seal(key.expose(), Some(kek)).map_err(io::Error::other)?;
+                let sealed = dek::seal(key.expose(), Some(kek)).map_err(io::Error::other)?;
                 (WRAPPING_KEK, Zeroizing::new(sealed))
             }
         };
@@ -178,7 +180,7 @@ impl Copy {
         let wrapped = Zeroizing::new(BASE64.decode(&self.key).ok()?);
         let opened = match self.wrapping.as_str() {
             WRAPPING_NONE => wrapped,
-            WRAPPING_KEK => record::open(&wrapped, Some(kek.key()?)).ok()?,
+            WRAPPING_KEK => dek::open(&wrapped, Some(kek.key()?)).ok()?,
             _ => return None,
         };
         Dek::from_bytes(&opened).ok()
@@ -216,8 +218,9 @@ fn io_error(attempt: &'static str, path: &Path, error: io::Error) -> KeyError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
 
     #[test]
     fn made_once_and_read_again() {

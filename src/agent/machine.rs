@@ -1,7 +1,8 @@
 //! What the kernel says about this machine.
 
-use crate::api::types::{NodeDescription, Platform, Resources};
 use std::io;
+
+use crate::api::types::{NodeDescription, Platform, Resources};
 
 /// Host name, platform, processors and memory.
 pub(crate) fn describe() -> io::Result<NodeDescription> {

@@ -19,34 +19,30 @@
 //! - [`worker`], [`db`], [`dependencies`]: assignments and what is remembered of them
 //! - [`task`]: the state machine of a task and its driver
 //! - [`reporter`]: statuses on their way to the managers
-//! - [`executor`]: what drivers implement
-//! - [`process`]: the driver that runs programs of the host; [`none`]: the one that runs nothing; [`sim`]: the one
+//! - [`exec`]: what drivers implement
+//! - [`exec::process`]: the driver that runs programs of the host; [`exec::none`]: the one that runs nothing; [`exec::sim`]: the one
 //!   that only pretends to
 
 pub mod backoff;
 pub mod connect;
 pub mod db;
 pub mod dependencies;
-pub mod executor;
+pub mod exec;
 pub mod key;
 mod machine;
-pub mod none;
-pub mod process;
 pub mod remotes;
 pub mod reporter;
 pub mod run;
-mod sequence;
 mod session;
-pub mod sim;
 pub mod task;
 #[cfg(test)]
-pub(crate) mod testing;
+pub(crate) mod testutil;
 pub mod view;
 pub mod worker;
 
 pub use connect::{Broker, ConnectError, Connection, DialError, Dialer};
 pub use dependencies::Dependencies;
-pub use executor::{Controller, Executor, ExecutorError, TaskError};
+pub use exec::{Controller, Executor, ExecutorError, TaskError};
 pub use key::WorkerKey;
 pub use remotes::{Remote, SharedRemotes};
 pub use run::{Agent, AgentConfig, AgentError, AgentHandle, SimAgentConfig};

@@ -3,13 +3,13 @@
 //! The view is level-triggered: whoever waits for changes always gets the difference between what it saw
 //! last and what holds now. Intermediate states that nobody looked at are not reported.
 
-use crate::api::types::{
-    Certificate, EncryptionKey, Node, NodeRole, SessionMessage,
-    issuance_status::State as IssuanceState,
-};
 use std::collections::VecDeque;
 use std::sync::Arc;
+
 use tokio::sync::watch;
+
+use crate::api::types::issuance_status::State as IssuanceState;
+use crate::api::types::{Certificate, EncryptionKey, Node, NodeRole, SessionMessage};
 
 /// The newest of what the managers said. Everything is empty before the first session.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -1,7 +1,7 @@
 //! The passphrase of a sealed backup: from a file or the environment, never from the command line, which
 //! every process of the machine can read.
 
-use crate::services::backups::read_passphrase;
+use crate::services::admin::backups::read_passphrase;
 use crate::storage::backup::Passphrase;
 use anyhow::Context as _;
 use std::os::unix::ffi::OsStringExt;

@@ -1,7 +1,7 @@
 //! The unlock key of a locked node, as the tools are given it: as text, in a file, on standard input, or from a
 //! command that fetches it.
 
-use crate::agent::process::spawn::Spawn;
+use crate::agent::exec::process::spawn::Spawn;
 use crate::identity::UnlockKey;
 use crate::identity::files;
 use anyhow::{Context as _, bail};

@@ -5,10 +5,11 @@
 //! be tested without touching the machine's clock; a test can follow tokio's clock, so that virtual
 //! time moves certificates too.
 
-use crate::api::time;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::api::time;
 
 /// A source of wall-clock time. Clones show the same time.
 #[derive(Clone, Debug)]

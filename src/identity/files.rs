@@ -3,12 +3,14 @@
 //! A reader sees the old or the new content, never a mix, and after a power loss the file is one of
 //! the two (spec 02 section 6.2).
 
-use crate::storage::files;
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+
 use zeroize::Zeroizing;
+
+use crate::storage::files;
 
 /// Mode of the state directory and of everything that only this program reads.
 pub const PRIVATE_DIR: u32 = 0o700;

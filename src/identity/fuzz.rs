@@ -5,24 +5,26 @@
 //! processors. Half-right inputs get furthest, so most are made from right ones, of which pieces are overwritten, cut out
 //! or repeated. What has once failed is kept in `proptest-regressions` and tried first.
 
-use super::cert::{Certificate, Subject};
-use super::connection::Connection;
-use super::forwarded;
-use super::issue::{public_key_of_request, signing_request};
-use super::key_file::{Kek, KeyFile};
-use super::pem::{self, Block};
-use super::testing::TestCluster;
-use super::token::{JoinToken, sha256};
-use super::{Dek, PrivateKey};
-use crate::api::roles::Role;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, TestRunner};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+
+use super::auth::forwarded;
+use super::enroll::token::{JoinToken, sha256};
+use super::keys::key_file::{Kek, KeyFile};
+use super::pki::cert::{Certificate, Subject};
+use super::pki::issue::{public_key_of_request, signing_request};
+use super::pki::pem::{self, Block};
+use super::testutil::TestCluster;
+use super::tls::connect::Connection;
+use super::{Dek, PrivateKey};
+use crate::api::roles::Role;
 
 /// Inputs between two looks at the clock.
 const ROUND: u32 = 64;

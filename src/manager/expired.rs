@@ -5,23 +5,24 @@
 //! it: whoever has its state directory can issue its certificate. Only that is done here, for the node that the directory
 //! belongs to, and only if it is a manager by the state that it keeps. ID, data keys and unlock key stay.
 
+use std::path::Path;
+
 use super::ManagerError;
-use super::forced::opened_key;
+use super::recovery::opened_key;
 use crate::api::roles::Role;
 use crate::api::time::to_std_or_zero;
 use crate::api::types::{Cluster, Node, NodeRole};
-use crate::identity::cert::{CertError, Certificate};
 use crate::identity::files::FileError;
-use crate::identity::issue::NodeNames;
-use crate::identity::key_file::KeyFileError;
-use crate::identity::private_key::KeyError;
-use crate::identity::root_ca::RootCaError;
-use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, security};
+use crate::identity::keys::key_file::KeyFileError;
+use crate::identity::pki::cert::{CertError, Certificate};
+use crate::identity::pki::issue::NodeNames;
+use crate::identity::pki::private_key::KeyError;
+use crate::identity::pki::root_ca::RootCaError;
+use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, tls};
 use crate::services::ca::signing::signer_of;
-use crate::storage::engines::{EngineOptions, ReadOnlyEngines};
+use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
-use std::path::Path;
 
 /// A certificate that was replaced. Times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,7 +126,7 @@ pub fn recertify(
     let verified = signer.verify(&issued, clock.now(), false)?;
     let leaf = verified.leaf().ok_or(CertError::NoCertificates)?;
     // The root first: it may have been replaced, and the node not have heard of it.
-    security::save_root(&dir.certificates(), &root.ca_cert)?;
+    tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
     Ok(Recertified {
         before: old.map(|old| (old.not_before, old.not_after)),

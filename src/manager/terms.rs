@@ -3,21 +3,23 @@
 //! One term at a time: the next begins only after every service of the last one has ended. A term that
 //! failed while this member still leads begins anew after a pause that grows with each failure.
 
-use crate::api::types::node_spec::Availability;
-use crate::identity::start::cluster_is_stored;
-use crate::identity::{SecurityConfig, UnlockKey};
-use crate::raft::{Handle, Leadership};
-use crate::services::founding::{self, Founder};
-use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
-use crate::services::liveness::{Liveness, Unhealthy};
-use crate::services::metrics::Metrics;
-use crate::services::root_key::RootKeyService;
-use crate::storage::Store;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::api::types::node_spec::Availability;
+use crate::identity::enroll::start::cluster_is_stored;
+use crate::identity::{SecurityConfig, UnlockKey};
+use crate::raft::{Handle, Leadership};
+use crate::services::keys::root_key::RootKeyService;
+use crate::services::leader::bootstrap::{self, Founder};
+use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
+use crate::services::server::health::{Liveness, Unhealthy};
+use crate::services::server::metrics::Metrics;
+use crate::storage::Store;
 
 /// Pause after the first failure of a term; doubled by each further one.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -105,7 +107,7 @@ impl Terms {
             () = cancel.cancelled() => return TermEnd::Cancelled,
             founded = tokio::time::timeout(
                 FOUNDING_TIMEOUT,
-                founding::found(&self.store, &founder),
+                bootstrap::found(&self.store, &founder),
             ) => founded,
         };
         let Ok(founded) = founded else {

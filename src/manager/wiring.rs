@@ -1,52 +1,56 @@
 //! Which services a manager consists of, in which order they start, and on which listener each answers.
+//!
+//! What parts of a manager know of nodes and managers, looked up when they ask.
 
-use super::{ManagerConfig, views};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+
+use super::ManagerConfig;
 use crate::api::types::dispatcher_server::DispatcherServer;
 use crate::api::types::log_broker_server::LogBrokerServer;
 use crate::api::types::logs_server::LogsServer;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
-use crate::api::types::{RaftMember, WeightedPeer};
+use crate::api::types::{Node, Peer, RaftMember, WeightedPeer};
 use crate::identity::SecurityConfig;
-use crate::raft::capabilities::{self, Capabilities};
-use crate::raft::peer_service::PeerService;
-use crate::raft::rpc::{RaftRpc, SecureDialBack};
+use crate::raft::membership::Book;
+use crate::raft::transport::handshake::{self, Capabilities};
+use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
 use crate::raft::{Handle, RaftError};
+use crate::services::admin::backups::Backups;
+use crate::services::admin::consistency::{self, Companions, ConsistencyCheck};
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
-use crate::services::backups::Backups;
+use crate::services::allocator::attachments::ResourceService;
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
-use crate::services::consistency::{self, Companions, ConsistencyCheck};
 use crate::services::control::{
     self, ControlOptions, ControlService, MembershipView, OrphanSweep, ReadFrom, UnfinishedJoins,
 };
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
-use crate::services::health::HealthService;
+use crate::services::keys::rekey::Rekey;
+use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
-use crate::services::liveness::Liveness;
-use crate::services::logs::LogServices;
+use crate::services::leader::bootstrap::default_cluster;
+use crate::services::leader::role_manager::{GroupControl, RoleManager};
+use crate::services::logbroker::LogServices;
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
 use crate::services::orchestrator::reaper::TaskReaper;
 use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
-use crate::services::proxy::Group;
-use crate::services::rekey::Rekey;
-use crate::services::resource::ResourceService;
-use crate::services::roles::{GroupControl, RoleManager};
-use crate::services::root_key::RootKeyService;
 use crate::services::scheduler::Scheduler;
 use crate::services::server::MESSAGE_BYTES_MAX;
-use crate::storage::fingerprint::Fingerprints;
+use crate::services::server::health::{HealthService, Liveness};
+use crate::services::server::proxy::Group;
+use crate::storage::inspect::state_hash::Fingerprints;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
-use futures::future::BoxFuture;
-use std::sync::Arc;
-use std::time::Instant;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 /// The services of one manager.
 pub struct Parts {
@@ -120,7 +124,7 @@ impl Parts {
                 Arc::new(SecureDialBack(config.security.clone())),
                 Some(incoming),
             )
-            .only_for(views::known_nodes(store)),
+            .only_for(known_nodes(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
             roles: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
@@ -170,7 +174,7 @@ impl Parts {
         let (node_id, member) = (self.node_id.clone(), self.member.clone());
         let about = move || {
             let status = member.status();
-            let own = capabilities::own(&node_id, member.raft_id(), status.last, member.tick());
+            let own = handshake::own(&node_id, member.raft_id(), status.last, member.tick());
             Capabilities {
                 leader: status.leader.unwrap_or_default(),
                 ..own
@@ -285,4 +289,89 @@ impl GroupControl for RaftMembers {
         let member = self.0.clone();
         Box::pin(async move { member.transfer_leadership().await })
     }
+}
+
+/// Weight of every manager in the list that workers get (spec 08 section 2).
+const MANAGER_WEIGHT: i64 = 10;
+
+/// Longest wait until a change of the raft group shows in the list of managers that workers get.
+const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
+/// The same while there is no list yet: the first session waits for it.
+const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Looks a node up among those that were removed from the cluster. Without a cluster object nobody is.
+pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
+    let store = store.clone();
+    move |node_id| {
+        let cluster = store.view(default_cluster).ok().flatten();
+        cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id))
+    }
+}
+
+/// Whether the cluster has a node. When that cannot be found out, it has.
+pub(super) fn known_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
+    let store = store.clone();
+    move |node_id| {
+        let node = store.view(|tx| tx.get::<Node>(node_id));
+        !matches!(node, Ok(None))
+    }
+}
+
+/// What people call a node: its host name, where one is known, and its ID.
+pub(super) fn node_names(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
+    let store = store.clone();
+    move |node_id| {
+        let node = store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
+        let hostname = node.and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
+        match hostname {
+            Some(hostname) if !hostname.is_empty() => format!("{hostname} ({node_id})"),
+            _ => node_id.to_owned(),
+        }
+    }
+}
+
+/// The managers that workers are told of: all members of the raft group, this one at the address that it
+/// has now. The list follows the group until nobody looks any more; it is empty only until the first entry
+/// of the log is applied.
+pub(super) fn managers(
+    config: &ManagerConfig,
+    member: &Handle,
+) -> watch::Receiver<Vec<WeightedPeer>> {
+    let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
+    let list_of = move |book: &Book| -> Vec<WeightedPeer> {
+        let peers = book.members().map(|member| WeightedPeer {
+            peer: Some(Peer {
+                node_id: member.node_id.clone(),
+                addr: match member.raft_id == own_id {
+                    true => own_addr.clone(),
+                    false => member.addr.clone(),
+                },
+            }),
+            weight: MANAGER_WEIGHT,
+        });
+        peers.collect()
+    };
+    let mut seen = member.book();
+    let list = watch::Sender::new(list_of(&seen));
+    let receiver = list.subscribe();
+    let member = member.clone();
+    tokio::spawn(async move {
+        loop {
+            let interval = match seen.is_empty() {
+                true => FIRST_MANAGER_INTERVAL,
+                false => MANAGERS_INTERVAL,
+            };
+            tokio::select! {
+                () = list.closed() => return,
+                _ = member.ended() => return,
+                () = tokio::time::sleep(interval) => {}
+            }
+            let book = member.book();
+            if !Arc::ptr_eq(&seen, &book) {
+                list.send_replace(list_of(&book));
+                seen = book;
+            }
+        }
+    });
+    receiver
 }

@@ -3,13 +3,15 @@
 //! The wish for a role is followed by level: whenever the wish or the certificate changes, the two are
 //! compared, and as long as they differ the renewal is asked for a certificate of the other role.
 
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
 use crate::agent::view::{NodeChange, NodeChanges};
 use crate::api::roles::Role;
 use crate::api::types::NodeRole;
-use crate::identity::renewal::RenewNow;
+use crate::identity::enroll::renewal::RenewNow;
 use crate::identity::{RootCa, SecurityConfig};
-use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
 
 /// Follows the managers' word. See the module's comment.
 pub struct Changes {

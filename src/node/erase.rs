@@ -4,12 +4,12 @@
 //! could take for raft data. Then its data key is dropped from the node key file: what may be left on the
 //! disk cannot be read any more. A worker is never locked, so the file is in clear from then on.
 
-use crate::identity::key_file::{KeyFile, KeyFileError};
-use crate::storage::files;
-use crate::storage::quarantine;
-use crate::storage::state_dir::{StateDir, StateDirError};
 use std::io;
 use std::path::PathBuf;
+
+use crate::identity::keys::key_file::{KeyFile, KeyFileError};
+use crate::storage::files;
+use crate::storage::state_dir::{self, StateDir, StateDirError};
 
 /// Name of raft data on its way out, in the state directory.
 const DISCARDED: &str = "raft.discarded";
@@ -40,7 +40,7 @@ pub fn raft_data(state_dir: &StateDir, key_file: &KeyFile) -> Result<(), EraseEr
     })?;
     key_file.release()?;
     // It was sealed with the key that is gone.
-    quarantine::remove_raft_data(state_dir)?;
+    state_dir::remove_raft_data(state_dir)?;
     sweep(state_dir)
 }
 
@@ -52,10 +52,11 @@ pub fn sweep(state_dir: &StateDir) -> Result<(), EraseError> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
     use crate::api::roles::Role;
-    use crate::identity::testing::TestCluster;
-    use std::time::SystemTime;
+    use crate::identity::testutil::TestCluster;
 
     // 03-A29: no raft data and no data key in the key file.
     #[test]
@@ -89,13 +90,13 @@ mod tests {
         let old = tempfile::tempdir().unwrap();
         let state_dir = StateDir::open(old.path()).unwrap();
         std::fs::create_dir_all(state_dir.raft().join("db/1")).unwrap();
-        let left = quarantine::set_node_aside(&state_dir, SystemTime::now()).unwrap();
+        let left = state_dir::set_node_aside(&state_dir, SystemTime::now()).unwrap();
         // Another node begins in the same directory, and was a manager for a time.
         std::fs::create_dir(state_dir.raft()).unwrap();
-        quarantine::set_aside(&state_dir, SystemTime::now()).unwrap();
+        state_dir::set_aside(&state_dir, SystemTime::now()).unwrap();
         let node = TestCluster::new().node("node", Role::Worker);
         raft_data(&state_dir, node.security.key_file()).unwrap();
-        assert!(quarantine::kept(&state_dir).unwrap().is_empty());
+        assert!(state_dir::kept(&state_dir).unwrap().is_empty());
         assert!(left.join("raft/db/1").exists());
     }
 }

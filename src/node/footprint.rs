@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 

@@ -7,6 +7,17 @@
 //!
 //! The node's object stays in the cluster, as *down*, until somebody removes it.
 
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
 use super::supervisor::RunningManager;
 use crate::api::admin::node_server::{Node as NodeApi, NodeServer};
 use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse};
@@ -14,21 +25,12 @@ use crate::api::roles::Role;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::{GetNodeRequest, NodeRole, UpdateNodeRequest};
 use crate::identity::SecurityConfig;
-use crate::identity::authorize::Authorizer;
+use crate::identity::auth::authorize::Authorizer;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{self, Listener, ServeError};
-use crate::storage::state_dir::{StateDir, StateDirError};
-use crate::storage::{files, quarantine};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use crate::storage::files;
+use crate::storage::state_dir::{self, StateDir, StateDirError};
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
@@ -227,7 +229,7 @@ fn is_stale(status: &Status) -> bool {
 /// Removes everything that a node keeps, its identity last: what is left of an interrupted removal can be
 /// started as the same node. A locked node that was moved aside here is another one, and stays. Blocks.
 pub fn wipe(state_dir: &StateDir) -> Result<(), LeaveError> {
-    quarantine::remove_raft_data(state_dir).map_err(LeaveError::Aside)?;
+    state_dir::remove_raft_data(state_dir).map_err(LeaveError::Aside)?;
     let root = state_dir.path();
     let parts = [
         root.join("raft"),

@@ -1,16 +1,18 @@
 //! How the parts of a node find managers: the renewal of its certificate, and its agent's sessions.
 
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
 use super::supervisor::RunningManager;
 use crate::agent::connect::{DialError, Dialer};
 use crate::agent::remotes::{OBSERVATION, Remote, SharedRemotes};
 use crate::identity::SecurityConfig;
-use crate::identity::connect::{Address, connect_manager};
-use crate::identity::join::Managers;
-use futures::future::BoxFuture;
-use std::path::PathBuf;
-use std::sync::Arc;
-use tokio::sync::watch;
-use tonic::transport::Channel;
+use crate::identity::enroll::join::Managers;
+use crate::identity::tls::connect::{Address, connect_manager};
 
 /// The managers a certificate can be asked from: this node's own first, while it runs.
 pub struct NodeManagers {

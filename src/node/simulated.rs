@@ -1,26 +1,28 @@
 //! Many simulated nodes in one process, against managers that run elsewhere.
 //!
 //! Each node joins with a token and has its own certificate, connection and session, so the managers cannot
-//! tell it from a machine; what it is told to run only takes time ([`crate::agent::sim`]). Nothing is kept on
+//! tell it from a machine; what it is told to run only takes time ([`crate::agent::exec::sim`]). Nothing is kept on
 //! the disk: a node that ends here never comes back. Its certificate is not renewed, so a fleet is for hours,
 //! not for months.
 
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::watch;
+
 use super::remotes::NodeDialer;
 use crate::agent::connect::Broker;
+use crate::agent::exec::sim::{Capacity, Plan, SimExecutor};
 use crate::agent::remotes::{Remote, SharedRemotes};
-use crate::agent::sim::{Capacity, Plan, SimExecutor};
 use crate::agent::{Agent, AgentError, AgentHandle, SimAgentConfig};
 use crate::api::types::NodeTlsInfo;
 use crate::api::types::node_spec::Availability;
-use crate::identity::connect::Address;
-use crate::identity::join::{self, Applicant, JoinError};
-use crate::identity::security::SecurityError;
-use crate::identity::token::TokenError;
+use crate::identity::enroll::join::{self, Applicant, JoinError};
+use crate::identity::enroll::token::TokenError;
+use crate::identity::tls::SecurityError;
+use crate::identity::tls::connect::Address;
 use crate::identity::{Clock, JoinToken, Kek, KeyFile, RootCa, SecurityConfig};
-use futures::{StreamExt as _, TryStreamExt as _};
-use std::path::Path;
-use std::sync::Arc;
-use tokio::sync::watch;
 
 /// Nodes that join at the same time. More only wait for the managers.
 const JOINING_MAX: usize = 32;

@@ -9,28 +9,28 @@
 //! Guarantees: at most one manager runs at a time; raft data is erased only after the manager has ended; a
 //! node that loses its role for a time founds no second group.
 
-use super::erase;
-use super::{NodeConfig, NodeError, addresses};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use super::{NodeConfig, NodeError, addresses, erase};
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
-use crate::identity::connect::connect_control;
-use crate::identity::renewal::{RenewNow, Renewal};
+use crate::identity::enroll::renewal::{RenewNow, Renewal};
+use crate::identity::tls::connect::connect_control;
 use crate::manager::{Entry, Manager, ManagerConfig, ManagerError};
-use crate::services::backups::BackupOptions;
+use crate::services::admin::backups::BackupOptions;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
-use crate::storage::quarantine;
-use crate::storage::state_dir::StateDir;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
+use crate::storage::state_dir::{self, StateDir};
 
 /// Longest wait for another certificate after a manager was taken out of the group; waited for twice, with
 /// a renewal asked for in between (spec 03 section 1).
@@ -141,7 +141,7 @@ impl Supervisor {
         let is_worker = self.security.current().role() == Role::Worker;
         let key_file = self.security.key_file().clone();
         let tidied = tokio::task::spawn_blocking(move || {
-            let is_aside = !quarantine::kept(&state_dir)?.is_empty();
+            let is_aside = !state_dir::kept(&state_dir)?.is_empty();
             if is_worker && (state_dir.raft().exists() || is_aside) {
                 tracing::info!("this node is a worker now; erasing its raft data");
                 return erase::raft_data(&state_dir, &key_file);
@@ -352,7 +352,7 @@ impl Supervisor {
         let state_dir = self.state_dir.clone();
         let moved = tokio::task::spawn_blocking(move || {
             let now = time::to_system(&time::now()).unwrap_or_else(SystemTime::now);
-            quarantine::set_aside(&state_dir, now)
+            state_dir::set_aside(&state_dir, now)
         });
         let moved = moved.await.map_err(|_| NodeError::Interrupted)?;
         if let Some(path) = moved? {

@@ -15,10 +15,11 @@
 //!
 //! Nothing here performs I/O or keeps state.
 
-use crate::api::raftpb;
 use prost::Message as _;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb;
+
+use crate::api::raftpb;
 
 /// Why a message or entry from outside is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! What can go wrong in the raft group, with the texts that API clients and other managers see.
 
 use crate::storage::ProposeError;
-use crate::storage::proposer::HistoryError;
+use crate::storage::store::proposal::HistoryError;
 
 /// Errors of membership calls and of the member's own life. `Display` of the variants that name the
 /// group ("raft: …", "membership: …") is part of the wire contract (spec 03 section 2).

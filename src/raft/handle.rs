@@ -3,23 +3,25 @@
 //! A [`Handle`] is cheap to clone and never blocks, except for history reads. It stays valid after the
 //! member has ended; every call then says so.
 
-use super::capabilities::Capabilities;
-use super::error::RaftError;
-use super::inbox::{Inbox, Request};
-use super::membership::Book;
-use super::pulse::Pulse;
-use crate::storage::proposer::HistoryError;
-use crate::storage::rotation::{LogKeys, RotationError};
-use crate::storage::seal::DekRing;
-use crate::storage::{Position, Proposal, ProposeError, Proposer};
-use arc_swap::ArcSwap;
-use parking_lot::Mutex;
-use raft::eraftpb::Message;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use raft::eraftpb::Message;
 use tokio::sync::watch;
+
+use super::error::RaftError;
+use super::membership::Book;
+use super::node::inbox::{Inbox, Request};
+use super::node::watchdog::Pulse;
+use super::transport::handshake::Capabilities;
+use crate::storage::crypto::rotation::{LogKeys, RotationError};
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::store::proposal::HistoryError;
+use crate::storage::{Position, Proposal, ProposeError, Proposer};
 
 /// Requests of one history call may take this much memory; more has to be asked for in parts.
 const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -88,7 +90,7 @@ pub struct Status {
 pub type End = Result<(), RaftError>;
 
 /// What the raft thread publishes and the handles read.
-pub(super) struct Shared {
+pub(crate) struct Shared {
     pub raft_id: u64,
     pub tick: Duration,
     /// Shortest time after which a member that hears nothing of a leader stands for election.
@@ -223,7 +225,7 @@ impl Handle {
         }
     }
 
-    fn history(&self, from: u64, to: u64) -> Result<super::inbox::HistoryPart, HistoryError> {
+    fn history(&self, from: u64, to: u64) -> Result<super::node::inbox::HistoryPart, HistoryError> {
         let (reply, answer) = crossbeam_channel::bounded(1);
         let request = Request::History { from, to, reply };
         if !self.shared.inbox.request(request) {

@@ -2,8 +2,9 @@
 //!
 //! Records below "info" are dropped before they are formatted: the library writes one per message.
 
-use slog::{Drain, KV, Level, Never, OwnedKVList, Record, Serializer};
 use std::fmt::{self, Write as _};
+
+use slog::{Drain, KV, Level, Never, OwnedKVList, Record, Serializer};
 
 /// The logger to give to the library.
 pub fn logger() -> slog::Logger {
@@ -50,8 +51,9 @@ impl Serializer for Text {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::{Arc, Mutex};
+
+    use super::*;
 
     #[derive(Clone, Default)]
     struct Sink(Arc<Mutex<Vec<u8>>>);

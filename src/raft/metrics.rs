@@ -1,8 +1,10 @@
 //! What tells of an unstable leader before anybody complains, in the default registry of metrics.
 
-use crate::storage::metrics::{Spans, registered};
-use prometheus::IntCounter;
 use std::sync::LazyLock;
+
+use prometheus::IntCounter;
+
+use crate::storage::metrics::{Spans, registered};
 
 /// Terms with a leader that this member has seen begin.
 pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {

@@ -23,61 +23,32 @@
 //!
 //! This room knows nothing of services: it offers a [`Handle`] and hands entries to a state machine.
 
-pub mod capabilities;
+pub(super) mod apply;
 pub mod convert;
-pub mod membership;
-pub mod peer_service;
-pub mod rpc;
-
-mod admission;
-mod applier;
-mod assembly;
-mod bootstrap;
-mod changes;
-mod disk;
-mod early;
 mod error;
-mod force;
 mod handle;
-mod health;
-mod inbox;
-mod install;
-mod log_store;
 mod logging;
-mod member;
+pub mod membership;
 mod metrics;
 mod node;
-mod outbox;
-mod phase;
-mod pulse;
-mod quorum;
-mod reads;
-mod ready;
-mod removal;
-mod replay;
-mod retention;
-mod space;
-mod survivors;
-mod tasks;
-mod transport;
-mod upkeep;
-mod wedge;
-
-#[cfg(test)]
-mod testing;
+mod storage;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod testutil;
+pub(super) mod transport;
 
-pub use bootstrap::new_raft_id;
-pub use disk::bootstrap;
+pub use apply::{ReplayError, replay};
 pub use error::RaftError;
-pub use force::{ForceError, ForceOptions, ForcePlan, Forced, force_new_cluster, plan_force};
 pub use handle::{End, Handle, Leadership, MemberView, Status};
-pub use health::HEALTH_SERVICE;
-pub use member::{Config, OnDeath};
-pub use outbox::{NoPeers, Outbox};
-pub use quorum::{Shortage, Tally, check_removal, quorum};
-pub use replay::{ReplayError, replay};
-pub use survivors::{PlanError, RecoveryPlan, Survivor};
-pub use transport::Transport;
-pub use wedge::{HAND_OVER_PAUSE, wedged_after};
+pub use membership::bootstrap::new_raft_id;
+pub use membership::recovery::{
+    ForceError, ForceOptions, ForcePlan, Forced, PlanError, RecoveryPlan, Survivor,
+    force_new_cluster, plan_force,
+};
+pub use membership::{Shortage, Tally, check_removal, quorum};
+pub use node::start::{Config, OnDeath};
+pub use node::watchdog::{HAND_OVER_PAUSE, wedged_after};
+pub use storage::bootstrap;
+pub use transport::handshake::HEALTH_SERVICE;
+pub use transport::{NoPeers, Outbox, Transport};

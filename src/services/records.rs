@@ -3,11 +3,12 @@
 //! Docker Engines among the managers replicate them like any other resource (settled I5). Each record has an ID, and is
 //! the payload of the resource with that ID.
 
+use prost::Message;
+use prost_types::Any;
+
 use crate::api::ids;
 use crate::api::types::{Annotations, Extension, Resource};
 use crate::storage::{By, StoreError, Tx};
-use prost::Message;
-use prost_types::Any;
 
 /// What the names of our kinds begin with.
 const PREFIX: &str = "swarmmanager.";

@@ -5,7 +5,8 @@
 //! the encoded fields. Decoding never panics: an unknown version, missing or trailing bytes and anything
 //! beyond the record's own size limit are errors that name the kind of record.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// No record may claim more memory than this while it is decoded, 1 MiB. Each kind has its own, smaller
 /// or equal, [`Record::BYTES_MAX`].
@@ -98,9 +99,10 @@ fn check_size<R: Record>(bytes: usize) -> Result<(), CodecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde::Deserialize;
+
+    use super::*;
 
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     struct Sample {

@@ -1,7 +1,7 @@
 //! What can go wrong in the store, with the texts that API clients see (spec: they travel verbatim).
 
 use super::ProposeError;
-use super::engine::DbError;
+use super::db::DbError;
 
 /// Errors of reads and transactions. `Display` of the first six variants is part of the wire contract.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -1,8 +1,9 @@
 //! How long writes take, in the default registry of metrics.
 
-use prometheus::Histogram;
 use std::sync::LazyLock;
 use std::time::Duration;
+
+use prometheus::Histogram;
 
 /// Spans of time, unless they could not be registered.
 pub type Spans = LazyLock<Option<Histogram>>;

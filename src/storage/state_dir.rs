@@ -16,17 +16,25 @@
 //! only read take it shared if it exists and never create it. The kernel drops the lock with the
 //! process, however it ends. The directory is accessible to its owner only (mode 0700), which covers
 //! every file below it whatever its own mode.
+//!
+//! Raft data that was set aside instead of being thrown away.
+//!
+//! A member that joins its group again gets a copy of everything, so its old data is not needed; but whoever
+//! was in need of that may be glad to have it still. It is moved to `quarantine/raft-<time>` in the state
+//! directory, as it is, sealed with the data key of that time. Only the newest [`KEPT_MAX`] are kept.
+//!
+//! A node that leaves although it is locked is moved to `quarantine/node-<time>` as a whole, its keys included: with
+//! the unlock key it can be opened even then.
 
-use super::files;
-use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-#[cfg(test)]
-mod tests;
+use rustix::fs::{FlockOperation, flock};
+
+use super::files;
 
 /// Mode of every directory we create: the owner's only.
 const DIR_MODE: u32 = 0o700;
@@ -46,7 +54,7 @@ const KNOWN_NAMES: [&str; 7] = [
     "state.json",
     "raft",
     "worker",
-    super::quarantine::QUARANTINE,
+    QUARANTINE,
     "lost+found",
 ];
 
@@ -343,4 +351,218 @@ pub fn sync_dir(path: &Path) -> Result<(), StateDirError> {
 /// Replaces a file by new content, durably and at once; see [`files::replace`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), StateDirError> {
     files::replace(path, content, mode).map_err(|error| StateDirError::io("write", path, error))
+}
+
+/// Directory under the state directory.
+pub const QUARANTINE: &str = "quarantine";
+/// Copies of raft data that are kept, the newest ones.
+pub const KEPT_MAX: usize = 3;
+/// In front of the time in a name. Names sort by time.
+const PREFIX: &str = "raft-";
+const NODE_PREFIX: &str = "node-";
+
+/// Moves the raft data out of the way, if there is any; says where it is then. Killed at any step, the data is
+/// whole at its old or its new place. Blocks.
+pub fn set_aside(dir: &StateDir, now: SystemTime) -> Result<Option<PathBuf>, StateDirError> {
+    let raft = dir.raft();
+    if !raft.exists() {
+        return Ok(None);
+    }
+    let quarantine = dir.path().join(QUARANTINE);
+    create_dir(&quarantine)?;
+    for old in kept(dir)?.iter().rev().skip(KEPT_MAX - 1) {
+        files::remove_directory(old).map_err(|error| StateDirError::io("remove", old, error))?;
+    }
+    // Milliseconds, so that no two moves share a name.
+    let time = humantime::format_rfc3339_millis(now).to_string();
+    let target = quarantine.join(format!("{PREFIX}{}", time.replace(':', "")));
+    fs::rename(&raft, &target).map_err(|error| StateDirError::io("move aside", &raft, error))?;
+    sync_dir(&quarantine)?;
+    sync_dir(dir.path())?;
+    Ok(Some(target))
+}
+
+/// Moves everything that makes a node out of the way, its identity first: what is left after a kill starts as
+/// another node, and is never taken for half of this one. Says where it is then. Blocks.
+pub fn set_node_aside(dir: &StateDir, now: SystemTime) -> Result<PathBuf, StateDirError> {
+    let quarantine = dir.path().join(QUARANTINE);
+    create_dir(&quarantine)?;
+    let time = humantime::format_rfc3339_millis(now).to_string();
+    let target = quarantine.join(format!("{NODE_PREFIX}{}", time.replace(':', "")));
+    create_dir(&target)?;
+    for part in [
+        dir.certificates(),
+        dir.raft(),
+        dir.worker(),
+        dir.state_json(),
+    ] {
+        let Some(name) = part.file_name().filter(|_| part.exists()) else {
+            continue;
+        };
+        let moved = fs::rename(&part, target.join(name));
+        moved.map_err(|error| StateDirError::io("move aside", &part, error))?;
+    }
+    sync_dir(&target)?;
+    sync_dir(dir.path())?;
+    Ok(target)
+}
+
+/// Removes the raft data that was set aside. Nodes that were moved here as a whole have their own keys, and stay.
+/// Blocks.
+pub fn remove_raft_data(dir: &StateDir) -> Result<(), StateDirError> {
+    for old in kept(dir)? {
+        files::remove_directory(&old).map_err(|error| StateDirError::io("remove", &old, error))?;
+    }
+    // Only an empty one goes.
+    let _ = fs::remove_dir(dir.path().join(QUARANTINE));
+    Ok(())
+}
+
+/// The directories with raft data that was set aside, oldest first.
+pub fn kept(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
+    let quarantine = dir.path().join(QUARANTINE);
+    let failed = |error| StateDirError::read(&quarantine, error);
+    let entries = match fs::read_dir(&quarantine) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(failed(error)),
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            found.push(entry.path());
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().mode() & 0o777
+    }
+
+    // 01-A21
+    #[test]
+    fn directories_and_files_are_the_owners_only() {
+        let temp = tempfile::tempdir().unwrap();
+        let root = temp.path().join("a/state");
+        let dir = StateDir::open(&root).unwrap();
+        assert_eq!(mode(&temp.path().join("a")), 0o700);
+        assert_eq!(mode(&root), 0o700);
+        assert_eq!(mode(&root.join("LOCK")), 0o600);
+
+        create_dir(&dir.raft_log()).unwrap();
+        assert_eq!(mode(&dir.raft()), 0o700);
+        write_atomic(&dir.raft_format(), b"1", FILE_MODE).unwrap();
+        assert_eq!(mode(&dir.raft_format()), 0o600);
+        write_atomic(&dir.raft_format(), b"2", FILE_MODE).unwrap();
+        assert_eq!(fs::read(dir.raft_format()).unwrap(), b"2");
+        assert_eq!(fs::read_dir(dir.raft()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn an_existing_empty_directory_is_restricted() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let _dir = StateDir::open(temp.path()).unwrap();
+        assert_eq!(mode(temp.path()), 0o700);
+    }
+
+    #[test]
+    fn a_directory_of_something_else_is_refused_and_left_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::write(temp.path().join("docker-state.json"), "{}").unwrap();
+        let error = StateDir::open(temp.path()).unwrap_err().to_string();
+        assert!(error.contains("docker-state.json"), "{error}");
+        assert_eq!(mode(temp.path()), 0o755);
+        assert!(!temp.path().join("LOCK").exists());
+        let file = temp.path().join("docker-state.json");
+        let error = StateDir::open(&file).unwrap_err().to_string();
+        assert!(error.contains("is not a directory"), "{error}");
+    }
+
+    // 01-A22
+    #[test]
+    fn a_second_opener_is_told_who_holds_the_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let first = StateDir::open(temp.path()).unwrap();
+        type Attempt = fn(&Path) -> Result<StateDir, StateDirError>;
+        let attempts: [Attempt; 2] = [
+            |path| StateDir::open(path),
+            |path| StateDir::open_shared(path),
+        ];
+        for attempt in attempts {
+            let start = Instant::now();
+            let error = attempt(temp.path()).unwrap_err();
+            assert!(start.elapsed() < Duration::from_secs(1));
+            let text = error.to_string();
+            assert!(matches!(error, StateDirError::InUse { .. }), "{text}");
+            assert!(
+                text.contains(&format!("process {}", std::process::id())),
+                "{text}"
+            );
+        }
+        drop(first);
+        StateDir::open(temp.path()).unwrap();
+    }
+
+    #[test]
+    fn readers_share_and_keep_writers_out() {
+        let temp = tempfile::tempdir().unwrap();
+        drop(StateDir::open(temp.path()).unwrap());
+        let one = StateDir::open_shared(temp.path()).unwrap();
+        let two = StateDir::open_shared(temp.path()).unwrap();
+        assert_eq!(one.access(), Access::Shared);
+        // Not by the process that had it before.
+        let error = StateDir::open(temp.path()).unwrap_err().to_string();
+        assert!(error.contains("in use by a program that reads"), "{error}");
+        drop((one, two));
+        StateDir::open(temp.path()).unwrap();
+    }
+
+    #[test]
+    fn a_reader_creates_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        let _dir = StateDir::open_shared(temp.path()).unwrap();
+        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+        let missing = temp.path().join("missing");
+        assert!(matches!(
+            StateDir::open_shared(&missing),
+            Err(StateDirError::Missing { .. })
+        ));
+        assert!(!missing.exists());
+    }
+
+    #[test]
+    fn the_newest_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(root.path()).unwrap();
+        let at = |second| SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+        assert_eq!(set_aside(&dir, at(0)).unwrap(), None);
+        assert!(kept(&dir).unwrap().is_empty());
+        let mut moved = Vec::new();
+        for second in 1..=5 {
+            fs::create_dir(dir.raft()).unwrap();
+            fs::write(dir.raft_format(), second.to_string()).unwrap();
+            moved.push(set_aside(&dir, at(second)).unwrap().unwrap());
+            assert!(!dir.raft().exists());
+        }
+        let kept = kept(&dir).unwrap();
+        assert_eq!(kept, moved[5 - KEPT_MAX..]);
+        let newest = fs::read_to_string(kept.last().unwrap().join("FORMAT")).unwrap();
+        assert_eq!(newest, "5");
+        assert!(kept[0].ends_with("quarantine/raft-1970-01-01T000003.000Z"));
+        // The directory is still taken for a state directory.
+        drop(dir);
+        fs::remove_file(root.path().join("LOCK")).unwrap();
+        StateDir::open(root.path()).unwrap();
+    }
 }

@@ -1,11 +1,11 @@
 //! Joining says which stage it waits in, and what becomes of it when the link to the managers is cut there.
 
+use crate::failpoints::arm;
 use crate::harness::group::Group;
 use crate::harness::members::{IDLE, create, group, status, wait_whole};
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
-use crate::points::arm;
 
 /// A manager that is about to join and stops at a failpoint; its number in the network is the next one.
 fn joiner(group: &Group, point: &str) -> Swarmd {

@@ -1,7 +1,7 @@
 //! Members of a group are killed at random moments of a load, and all are restarted in turn.
 
 use super::failover::{Writer, create, names, next_write};
-use super::linear::check;
+use super::linearizability::check;
 use crate::harness::group::Group;
 use crate::harness::history::Load;
 use crate::harness::members::wait_applied;

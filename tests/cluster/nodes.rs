@@ -7,7 +7,7 @@ use crate::harness::{SOON, leftovers, scaled, wait_for};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use swarm_manager::agent::none::NoneExecutor;
+use swarm_manager::agent::exec::none::NoneExecutor;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::node::{Node, NodeConfig};
 

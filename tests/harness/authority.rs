@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::roles::Role;
-use swarm_manager::identity::connect::{Address, PeerName, Protection, connect};
-use swarm_manager::identity::issue::NodeNames;
-use swarm_manager::identity::private_key::PrivateKey;
-use swarm_manager::identity::start::certificates_dir;
-use swarm_manager::identity::{Kek, KeyFile, RootCa, pem, security};
+use swarm_manager::identity::enroll::start::certificates_dir;
+use swarm_manager::identity::pki::issue::NodeNames;
+use swarm_manager::identity::pki::pem;
+use swarm_manager::identity::pki::private_key::PrivateKey;
+use swarm_manager::identity::tls::connect::{Address, PeerName, Protection, connect};
+use swarm_manager::identity::{Kek, KeyFile, RootCa, tls};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -73,7 +74,7 @@ impl Authority {
     pub fn install(&self, state_dir: &Path) {
         let dir = certificates_dir(state_dir);
         std::fs::create_dir_all(&dir).expect("a directory");
-        security::save_root(&dir, self.root.roots_pem()).expect("a root certificate");
+        tls::save_root(&dir, self.root.roots_pem()).expect("a root certificate");
         let (_, key) = self.root.signing_pem().expect("a CA key");
         std::fs::write(dir.join(ROOT_KEY_NAME), key).expect("a CA key");
         let manager = self.issue(Role::Manager);

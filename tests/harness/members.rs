@@ -106,9 +106,9 @@ pub fn wait_acknowledged(nodes: &[Swarmd]) {
 
 pub fn id_of(node: &Swarmd) -> String {
     let certificate = std::fs::read(node.state_dir().join("certificates/swarm-node.crt"));
-    let block = swarm_manager::identity::pem::first(&certificate.expect("a certificate"));
+    let block = swarm_manager::identity::pki::pem::first(&certificate.expect("a certificate"));
     let certificate =
-        swarm_manager::identity::cert::Certificate::from_der(&block.expect("PEM").der);
+        swarm_manager::identity::pki::cert::Certificate::from_der(&block.expect("PEM").der);
     let subject = certificate.expect("DER").node_subject().expect("a subject");
     subject.node_id
 }

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use swarm_manager::api::types::Service;
-use swarm_manager::storage::seal::{Dek, DekRing};
+use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{EngineOptions, Table};
 

@@ -11,10 +11,10 @@ use swarm_manager::api::types::{
     Annotations, InternalRaftRequest, Meta, RaftMember, Service, ServiceSpec, StoreAction,
     StoreActionKind, Version,
 };
-use swarm_manager::identity::private_key::PrivateKey;
+use swarm_manager::identity::pki::private_key::PrivateKey;
 use swarm_manager::identity::{Kek, KeyFile};
+use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::log::{Identity, RaftLog};
-use swarm_manager::storage::seal::{Dek, DekRing};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Membership, Payload, Store};
 

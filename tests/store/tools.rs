@@ -16,7 +16,7 @@ use swarm_manager::api::types::{
     Annotations, InternalRaftRequest, RaftMember, ReplicatedService, Secret, SecretSpec, Snapshot,
     StoreAction, StoreActionKind,
 };
-use swarm_manager::storage::seal::DekRing;
+use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::state_dir::StateDir;
 
 /// An unlock key as a person has it, and its bytes.

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use swarm_manager::storage::EngineOptions;
-use swarm_manager::storage::engine::Family;
+use swarm_manager::storage::crypto::seal::DekRing;
+use swarm_manager::storage::db::Family;
 use swarm_manager::storage::inspect::Inspection;
-use swarm_manager::storage::seal::DekRing;
+use swarm_manager::storage::inspect::verify::{Part, Verification};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::verify::{Part, Verification};
 
 /// A stopped member with table files, a write-ahead log and a log that has forgotten its beginning.
 fn member(dir: &Path) -> DekRing {

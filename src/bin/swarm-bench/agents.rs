@@ -1,12 +1,14 @@
 //! Simulated nodes against a running manager, until somebody stops them.
 
-use crate::group::join_tokens;
-use crate::told_to_stop;
-use anyhow::Context as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use swarm_manager::agent::process::spawn::raise_open_files_limit;
-use swarm_manager::agent::sim::{Capacity, Plan};
+
+use anyhow::Context as _;
+
+use crate::group::join_tokens;
+use crate::told_to_stop;
+use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
+use swarm_manager::agent::exec::sim::{Capacity, Plan};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{ListNodesRequest, RemoveNodeRequest};
 use swarm_manager::cli::connect::{DEFAULT_SOCKET, control_socket};

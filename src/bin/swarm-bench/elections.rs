@@ -4,11 +4,12 @@
 //! and callers write through all managers as fast as they are answered. Nothing fails, so that every election
 //! is a false one.
 
-use crate::group::{Group, Plan};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use crate::group::{Group, Plan};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;

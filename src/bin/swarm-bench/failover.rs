@@ -3,14 +3,16 @@
 //! Kills the leader of a throw-away group with SIGKILL, writes through another manager until a write is
 //! acknowledged, starts the killed manager again, waits until it has caught up, and so on.
 
-use crate::group::{Group, Plan};
-use anyhow::Context as _;
 use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use tonic::transport::Channel;
+
+use crate::group::{Group, Plan};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
-use tonic::transport::Channel;
 
 /// How long one failover may take before the run is given up.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(60);

@@ -3,10 +3,12 @@
 //! All managers share one disk and one set of cores, so figures taken from it are for this machine, not for
 //! a cluster.
 
-use anyhow::Context as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
 use swarm_manager::api::types::control_client::ControlClient;

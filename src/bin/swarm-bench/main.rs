@@ -9,22 +9,24 @@ mod group;
 mod orchestrate;
 mod recovery;
 
-use crate::group::{Group, Plan};
-use anyhow::Context as _;
-use clap::{Parser, Subcommand};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use swarm_manager::agent::process::spawn::raise_open_files_limit;
+
+use anyhow::Context as _;
+use clap::{Parser, Subcommand};
+use tokio::signal::unix::{SignalKind, signal};
+
+use group::{Group, Plan};
+use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::calibrate::{Calibration, sync_rate};
 use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
 use swarm_manager::cli::output::{Format, Row as _, print_completion, print_json, print_text};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// How long the disk is measured before a run.
 const CALIBRATION: Duration = Duration::from_secs(2);

@@ -3,14 +3,16 @@
 //! Fills a throw-away group with objects, kills all its managers at once, starts one of them alone as a new cluster,
 //! and writes until a write is acknowledged.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+
 use crate::group::{Group, Plan};
 use crate::{
     CALIBRATION, Place, calibrate, calibration_json, calibration_text, create_some, failover, plan,
 };
-use anyhow::Context as _;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::time::{Duration, Instant};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::ListConfigsRequest;
 use swarm_manager::api::types::control_client::ControlClient;

@@ -1,12 +1,13 @@
 //! `swarm-db backup`: a backup of a stopped node.
 
-use crate::keys::Unlock;
 use std::io::{self, Write as _};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+
+use crate::keys::Unlock;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
-use swarm_manager::services::backups::{StoppedPlan, back_up_stopped};
+use swarm_manager::services::admin::backups::{StoppedPlan, back_up_stopped};
 use swarm_manager::storage::state_dir::StateDir;
 
 #[derive(clap::Args)]

@@ -1,13 +1,15 @@
 //! `swarm-db check`: recounts the indexes.
 
-use crate::keys::Unlock;
-use crate::print::{self, Format, FormatArgument};
-use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::PathBuf;
+
+use serde_json::{Map, Value, json};
+
+use crate::keys::Unlock;
+use crate::print::{self, Format, FormatArgument};
 use swarm_manager::storage::Table;
-use swarm_manager::storage::check::Report;
+use swarm_manager::storage::inspect::check::Report;
 
 #[derive(clap::Args)]
 pub struct Arguments {

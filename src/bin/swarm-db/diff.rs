@@ -1,14 +1,16 @@
 //! `swarm-db diff`: which objects differ between two directories.
 
-use crate::keys::{self, Unlock};
-use crate::print::{self, Document, Format, FormatArgument, List};
-use crate::redact::object_json;
-use serde::Serialize;
-use serde_json::Value;
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::process::ExitCode;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::keys::{self, Unlock};
+use crate::print::{self, Document, Format, FormatArgument, List};
+use crate::redact::object_json;
 use swarm_manager::cli::output::table;
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
@@ -264,8 +266,9 @@ fn compare(path: &str, full: [&Value; 2], shown: [&Value; 2], found: &mut Vec<Fi
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn fields_are_named_and_secrets_are_not_shown() {

@@ -3,16 +3,18 @@
 //! Nothing is written over, nothing is written into the directory that is looked at, and what is not
 //! complete never has the name that was asked for.
 
-use crate::keys::Unlock;
-use crate::print::{self, Format, FormatArgument};
-use anyhow::{Context as _, bail};
-use prost::Message as _;
-use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use prost::Message as _;
+use serde::Serialize;
+
+use crate::keys::Unlock;
+use crate::print::{self, Format, FormatArgument};
 use swarm_manager::raft::convert::entry_to_wire;
 use swarm_manager::storage::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;

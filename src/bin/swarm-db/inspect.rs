@@ -1,11 +1,12 @@
 //! `swarm-db inspect`: a summary, a verdict and the objects of every table.
 
-use crate::keys::Unlock;
-use crate::objects::{COLUMNS, cells};
-use crate::print::{self, Document, Format, FormatArgument, List};
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+
+use crate::keys::Unlock;
+use crate::objects::{COLUMNS, cells};
+use crate::print::{self, Document, Format, FormatArgument, List};
 use swarm_manager::cli::output::table;
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, Part, Report, line};

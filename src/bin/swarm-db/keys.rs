@@ -1,14 +1,16 @@
 //! Opening a stopped node's directory: with the data keys of its key file, which is read and not touched.
 
-use anyhow::{Context as _, bail};
 use std::path::Path;
+
+use anyhow::{Context as _, bail};
+use zeroize::Zeroizing;
+
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::identity::{Kek, KeyFile, KeyText, UnlockKey};
 use swarm_manager::storage::EngineOptions;
+use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::inspect::Inspection;
-use swarm_manager::storage::seal::DekRing;
 use swarm_manager::storage::state_dir::StateDir;
-use zeroize::Zeroizing;
 
 /// The unlock key of a locked node, if it is given.
 #[derive(clap::Args)]

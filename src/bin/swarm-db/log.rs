@@ -1,13 +1,15 @@
 //! `swarm-db log`: the entries of the raft log, and what they would do or did.
 
-use crate::keys::Unlock;
-use crate::print::{self, FormatArgument, List};
-use crate::redact::object_json;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
-use std::ops::ControlFlow;
-use std::path::PathBuf;
+
+use crate::keys::Unlock;
+use crate::print::{self, FormatArgument, List};
+use crate::redact::object_json;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
 const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "WHAT"];

@@ -18,8 +18,10 @@ mod restore;
 mod stats;
 mod verify;
 
-use clap::{Parser, Subcommand};
 use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
 use swarm_manager::cli::output::{causes, print_completion};
 
 const EXAMPLES: &str = "\

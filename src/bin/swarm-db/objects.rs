@@ -1,12 +1,14 @@
 //! `swarm-db ls` and `swarm-db get`: the objects of one table, listed or in full.
 
-use crate::keys::Unlock;
-use crate::print::{self, FormatArgument, List};
-use crate::redact::object_json;
-use anyhow::{Context as _, bail};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+
+use anyhow::{Context as _, bail};
+
+use crate::keys::Unlock;
+use crate::print::{self, FormatArgument, List};
+use crate::redact::object_json;
 use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_of_name, line};
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 

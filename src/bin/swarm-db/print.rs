@@ -1,8 +1,10 @@
 //! How the tool prints: tables for people, JSON and YAML for programs, written as they are read.
 
-use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, StdoutLock, Write};
+
+use serde::Serialize;
+
 use swarm_manager::cli::output::table;
 
 /// Lines of one table that are laid out together.
@@ -273,8 +275,9 @@ impl<'a, W: Write> List<'a, W> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::{Value, json};
+
+    use super::*;
 
     fn written(format: Format) -> String {
         let mut out = Vec::new();

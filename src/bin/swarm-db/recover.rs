@@ -1,9 +1,10 @@
 //! `swarm-db recover`: which of several survivors a lost cluster is made anew from.
 
-use crate::keys::{self, Unlock};
-use crate::print::{self, Format, FormatArgument};
 use std::io::Write;
 use std::path::PathBuf;
+
+use crate::keys::{self, Unlock};
+use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
 use swarm_manager::raft::RecoveryPlan;
 

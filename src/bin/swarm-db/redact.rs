@@ -4,6 +4,7 @@
 //! of environment variables (spec 04 section 19.8).
 
 use serde_json::Value;
+
 use swarm_manager::cli::output::message_json;
 use swarm_manager::storage::{AnyObject, Table};
 
@@ -77,8 +78,9 @@ fn hide_values(value: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn secrets_are_hidden_and_the_rest_stays() {

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
+
 use swarm_manager::api::time;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{CaPassphrases, Clock};

@@ -1,10 +1,11 @@
 //! `swarm-db restore`: a backup becomes a state directory.
 
-use crate::keys::Unlock;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+
+use crate::keys::Unlock;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::storage::backup::{self, Backup};

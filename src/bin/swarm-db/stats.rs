@@ -1,9 +1,10 @@
 //! `swarm-db stats`: where the space goes.
 
-use crate::keys::Unlock;
-use crate::print::{self, Format, FormatArgument};
 use std::io::Write;
 use std::path::PathBuf;
+
+use crate::keys::Unlock;
+use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
 use swarm_manager::storage::inspect::Stats;
 

@@ -1,16 +1,18 @@
 //! `swarm-db verify`: every checksum and seal in every file.
 
-use crate::check;
-use crate::keys::Unlock;
-use crate::print::{self, Format, FormatArgument};
+use std::io::Write;
+use std::path::PathBuf;
+
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
-use std::io::Write;
-use std::path::PathBuf;
+
+use crate::check;
+use crate::keys::Unlock;
+use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::{causes, table};
 use swarm_manager::storage::OpenError;
-use swarm_manager::storage::verify::{Progress, Verification};
+use swarm_manager::storage::inspect::verify::{Progress, Verification};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,11 +1,12 @@
 //! `swarmctl secret` and `swarmctl config`: named data for tasks.
 
-use crate::Context;
-use crate::resolve;
-use anyhow::Context as _;
-use clap::{Args, Subcommand};
 use std::io::Read;
 use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+
+use crate::{Context, resolve};
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text};
@@ -194,7 +195,7 @@ pub async fn run_config(context: &mut Context, command: ConfigCommand) -> anyhow
 fn annotations(create: &Create) -> anyhow::Result<Annotations> {
     Ok(Annotations {
         name: create.name.clone(),
-        labels: crate::flags::pairs(&create.label)?,
+        labels: crate::service::flags::pairs(&create.label)?,
         ..Default::default()
     })
 }

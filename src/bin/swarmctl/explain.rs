@@ -1,8 +1,9 @@
 //! Why something does not run, and where it would: `task explain`, `service explain`, `service simulate`.
 
-use crate::flags::SpecFlags;
-use crate::{Context, resolve};
 use prost::Message as _;
+
+use crate::service::flags::SpecFlags;
+use crate::{Context, resolve};
 use swarm_manager::api::admin::{
     ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest,
 };

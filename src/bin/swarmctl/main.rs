@@ -4,33 +4,21 @@
 // Help texts write options as NAME[:FILE], which the documentation would take for a link.
 #![allow(rustdoc::broken_intra_doc_links)]
 
-mod backup;
-mod ca;
-mod capacity;
 mod cluster;
-mod consistency;
-mod counts;
 mod data;
-mod drain;
 mod explain;
-mod flags;
 mod node;
-mod prune;
-mod rebalance;
-mod removed;
 mod resolve;
-mod rollout;
 mod service;
 mod task;
-mod token;
-mod unlock;
-mod updates;
-mod wait;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use std::path::PathBuf;
-use std::process::ExitCode;
+use tonic::transport::Channel;
+
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::join_tokens_client::JoinTokensClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
@@ -42,8 +30,7 @@ use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
 use swarm_manager::cli::output::{self, Format};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::control::error::{METADATA_VERSION_GIVEN, METADATA_VERSION_STORED};
-use swarm_manager::services::proxy::NO_LEADER;
-use tonic::transport::Channel;
+use swarm_manager::services::server::proxy::NO_LEADER;
 
 /// Answers with many objects are large; nothing between two processes of one machine needs a cap, but a
 /// bound keeps a mistake from eating all memory.
@@ -94,10 +81,10 @@ enum Command {
     Cluster(cluster::Command),
     /// The root CA: show it, replace it while everything goes on
     #[command(subcommand)]
-    Ca(ca::Command),
+    Ca(cluster::ca::Command),
     /// Join tokens with an end, a number of uses, and labels for the nodes
     #[command(subcommand)]
-    Token(token::Command),
+    Token(cluster::token::Command),
     /// Nodes: list, drain, label, remove
     #[command(subcommand)]
     Node(node::Command),
@@ -120,10 +107,10 @@ enum Command {
     Unlock(UnlockArgs),
     /// Show the key that managers need at their start, or replace it
     #[command(after_help = "Example:\n  swarmctl unlock-key --rotate")]
-    UnlockKey(unlock::UnlockKeyArgs),
+    UnlockKey(cluster::unlock::UnlockKeyArgs),
     /// Backups: make, list, verify
     #[command(subcommand)]
-    Backup(backup::Command),
+    Backup(cluster::backup::Command),
     /// Print a completion script for a shell
     #[command(
         after_help = "Example:\n  swarmctl completion bash > /etc/bash_completion.d/swarmctl"
@@ -183,16 +170,16 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     };
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
-        Command::Ca(command) => ca::run(&mut context, command).await,
-        Command::Token(command) => token::run(&mut context, command).await,
+        Command::Ca(command) => cluster::ca::run(&mut context, command).await,
+        Command::Token(command) => cluster::token::run(&mut context, command).await,
         Command::Node(command) => node::run(&mut context, command).await,
         Command::Service(command) => service::run(&mut context, command).await,
         Command::Task(command) => task::run(&mut context, command).await,
         Command::Secret(command) => data::run_secret(&mut context, command).await,
         Command::Config(command) => data::run_config(&mut context, command).await,
-        Command::Unlock(args) => unlock::unlock(&mut context, &args).await,
-        Command::UnlockKey(args) => unlock::unlock_key(&mut context, &args).await,
-        Command::Backup(command) => backup::run(&mut context, command).await,
+        Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
+        Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
+        Command::Backup(command) => cluster::backup::run(&mut context, command).await,
         Command::Completion { .. } => Ok(()),
     }
     .with_context(String::new)

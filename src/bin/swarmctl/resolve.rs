@@ -1,9 +1,12 @@
 //! From what a person typed, a name or an ID, to the one object that is meant.
 
-use crate::Context;
-use anyhow::bail;
 use std::collections::HashMap;
-use swarm_manager::api::types::{self, *};
+
+use anyhow::bail;
+
+use crate::Context;
+use swarm_manager::api::types;
+use swarm_manager::api::types::*;
 
 pub use swarm_manager::api::naming::node_name;
 

@@ -1,8 +1,9 @@
 //! `swarmctl task`: list, inspect, explain, remove.
 
+use clap::Subcommand;
+
 use crate::Context;
 use crate::resolve::{self, Names};
-use clap::Subcommand;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;

@@ -1,8 +1,10 @@
 //! The flags of `swarmd`. A flag whose part does not exist yet is refused by name, never ignored.
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::identity::UnlockKey;

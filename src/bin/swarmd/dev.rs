@@ -1,15 +1,17 @@
 //! `swarmd dev`: a throw-away one-node cluster on this machine.
 
-use crate::args::{Cli, NodeFlags};
-use crate::{config, run_until_signal};
-use anyhow::Context as _;
-use clap::Parser;
 use std::net::TcpListener;
 use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::Parser;
+
+use crate::args::{Cli, NodeFlags};
+use crate::{config, run_until_signal};
 use swarm_manager::api::types::{Cluster, JoinTokens};
 use swarm_manager::node::Node;
 use swarm_manager::node::addresses::DEFAULT_REMOTE_PORT;
-use swarm_manager::services::founding::DEFAULT_CLUSTER;
+use swarm_manager::services::leader::bootstrap::DEFAULT_CLUSTER;
 use swarm_manager::storage::By;
 
 pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow::Result<()> {

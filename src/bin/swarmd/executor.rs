@@ -1,11 +1,13 @@
 //! Which executor runs this node's tasks, from the flags.
 
-use crate::args::{ExecutorName, NodeFlags};
-use anyhow::{Context as _, bail};
 use std::sync::Arc;
-use swarm_manager::agent::none::NoneExecutor;
-use swarm_manager::agent::process::{ProcessConfig, ProcessExecutor};
-use swarm_manager::agent::sim::{Capacity, Plan, SimExecutor};
+
+use anyhow::{Context as _, bail};
+
+use crate::args::{ExecutorName, NodeFlags};
+use swarm_manager::agent::exec::none::NoneExecutor;
+use swarm_manager::agent::exec::process::{ProcessConfig, ProcessExecutor};
+use swarm_manager::agent::exec::sim::{Capacity, Plan, SimExecutor};
 use swarm_manager::api::generic;
 use swarm_manager::node::{ExecutorMaker, ExecutorParts};
 

@@ -1,7 +1,9 @@
 //! `swarmd leave`: asks the running node of a state directory to leave its cluster.
 
-use anyhow::{Context as _, bail};
 use std::path::Path;
+
+use anyhow::{Context as _, bail};
+
 use swarm_manager::api::admin::LeaveNodeRequest;
 use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::cli::connect;

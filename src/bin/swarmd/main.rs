@@ -11,27 +11,29 @@ mod executor;
 mod leave;
 mod preview;
 
-use anyhow::{Context as _, bail};
-use args::{BackupFlags, Cli, Command, KeyFlags, LogLevel, NodeFlags};
-use clap::Parser;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use swarm_manager::agent::process::spawn::raise_open_files_limit;
+
+use anyhow::{Context as _, bail};
+use clap::Parser;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing_subscriber::EnvFilter;
+
+use args::{BackupFlags, Cli, Command, KeyFlags, LogLevel, NodeFlags};
+use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::cli::output::{causes, print_completion};
 use swarm_manager::identity::CaPassphrases;
-use swarm_manager::identity::start::StartError;
+use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::parse_listen;
 use swarm_manager::node::leave::LeaveAsk;
 use swarm_manager::node::locked::{self, Opened};
 use swarm_manager::node::{Node, NodeConfig, NodeError, NodeKeys};
-use swarm_manager::services::backups::{BackupOptions, read_passphrase};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing_subscriber::EnvFilter;
+use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 
 /// The whole orderly stop may take this long; then the process ends anyway (spec 03 section 14.3).
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,7 +75,7 @@ fn main() -> ExitCode {
 
 fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
-        Some(Command::Shim { .. }) => Ok(swarm_manager::agent::process::shim_main()),
+        Some(Command::Shim { .. }) => Ok(swarm_manager::agent::exec::process::shim_main()),
         Some(Command::Completion { shell }) => {
             print_completion::<Cli>(shell, "swarmd")?;
             Ok(ExitCode::SUCCESS)

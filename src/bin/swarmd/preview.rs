@@ -1,14 +1,14 @@
 //! `swarmd --force-new-cluster --dry-run`: what would be done.
 
 use crate::args::{KeyFlags, NodeFlags};
-use swarm_manager::manager::forced;
+use swarm_manager::manager::recovery;
 
 /// Lines of members that are printed; a raft group has a handful.
 const MEMBERS_MAX: usize = 100;
 
 pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
     let keys = keys.read()?;
-    let preview = forced::preview(&flags.state_dir, flags.discard_uncommitted, &keys)?;
+    let preview = recovery::preview(&flags.state_dir, flags.discard_uncommitted, &keys)?;
     println!("This is a dry run: nothing is changed.\n");
     if preview.done {
         println!(

@@ -9,11 +9,11 @@ use crate::api::types::{
     service_spec,
 };
 use crate::services::explain::Explainer;
+use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::orchestrator::task::{IdSource, TaskMaker};
-use crate::services::reconcile::{Now, Reconciler as _};
 use crate::services::scheduler::{Scheduler, Scheduling};
-use crate::services::testing::objects;
-use crate::storage::testing::TestStore;
+use crate::services::testutil::objects;
+use crate::storage::testutil::TestStore;
 use prost::Message as _;
 
 const NOW: Timestamp = Timestamp {

@@ -1,10 +1,12 @@
 //! Groups under random faults: what was acknowledged stays, nothing is applied twice, no read is stale.
 
-use super::lab::{Faults, Lab, Net, write_once};
-use super::*;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::lab::{Faults, Lab, Net, write_once};
+use super::*;
 
 /// How long one fault lasts, in ticks: several elections.
 const FAULT_TICKS: u32 = 40;

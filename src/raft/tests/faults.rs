@@ -1,9 +1,10 @@
 //! Full disks, broken files, and threads that end.
 
-use super::*;
-use crate::raft::metrics::LOG_WRITES;
 use std::process::{Command, Stdio};
 use std::time::Instant;
+
+use super::*;
+use crate::raft::metrics::LOG_WRITES;
 
 fn no_space() -> DiskError {
     DiskError::Full("no space left on device".into())

@@ -1,11 +1,13 @@
 //! Three or five members that hand each other their messages in memory.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+
 use super::*;
 use crate::api::raftpb;
 use crate::raft::convert;
-use crate::raft::retention::Retention;
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::raft::node::compaction::Retention;
 
 /// Carries messages between members, as bytes, and can cut members off.
 #[derive(Clone, Default)]

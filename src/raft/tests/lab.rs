@@ -1,15 +1,17 @@
 //! Members over a network in memory that loses, delays, reorders and cuts, for as long as a test wants.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
 use super::*;
 use crate::api::raftpb;
 use crate::raft::convert;
 use crate::raft::membership::Book;
-use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::time::Instant;
 
 /// What the network does to messages.
 #[derive(Default)]

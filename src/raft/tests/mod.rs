@@ -1,17 +1,5 @@
 //! Tests of the running member: both threads, over a log in memory and a state machine that takes notes.
 
-use super::bootstrap::first_log;
-use super::handle::{Handle, Leadership};
-use super::log_store::DiskError;
-use super::member::{Applied, Config, start};
-use super::outbox::{NoPeers, Outbox};
-use super::testing::{MemLog, NotingMachine, PATIENCE, Told, Watched};
-use crate::api::types::RaftMember;
-use crate::storage::{Proposal, ProposeError, Proposer};
-use std::sync::Arc;
-use std::time::Duration;
-
-mod alone;
 mod chaos;
 mod faults;
 mod group;
@@ -19,6 +7,19 @@ mod lab;
 mod members;
 mod real;
 mod rpc;
+mod single_member;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handle::{Handle, Leadership};
+use super::membership::bootstrap::first_log;
+use super::node::start::{Applied, Config, start};
+use super::storage::DiskError;
+use super::testutil::{MemLog, NotingMachine, PATIENCE, Told, Watched};
+use super::transport::{NoPeers, Outbox};
+use crate::api::types::RaftMember;
+use crate::storage::{Proposal, ProposeError, Proposer};
 
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);

@@ -1,23 +1,25 @@
 //! The member over the real stores, in real directories, up to the death of the process.
 
-use super::*;
-use crate::api::types::{
-    Annotations, Cluster, ClusterSpec, Config as ConfigObject, ConfigSpec, RaftConfig,
-};
-use crate::raft::bootstrap;
-use crate::storage::proposer::HistoryError;
-use crate::storage::seal::{Dek, DekRing};
-use crate::storage::state_dir::StateDir;
-use crate::storage::{EngineOptions, Engines, Store, StoreError, Table};
-use futures::StreamExt;
-use prost::Message as _;
-use rand::Rng;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
+
+use futures::StreamExt;
+use prost::Message as _;
+use rand::Rng;
+
+use super::*;
+use crate::api::types::{
+    Annotations, Cluster, ClusterSpec, Config as ConfigObject, ConfigSpec, RaftConfig,
+};
+use crate::raft::bootstrap;
+use crate::storage::crypto::seal::{Dek, DekRing};
+use crate::storage::state_dir::StateDir;
+use crate::storage::store::proposal::HistoryError;
+use crate::storage::{EngineOptions, Engines, Store, StoreError, Table};
 
 /// A member with its store, in a directory that outlives it.
 struct Manager {

@@ -1,5 +1,9 @@
 //! The raft services, called over a connection.
 
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::Code;
+use tonic::transport::{Channel, Server};
+
 use super::*;
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
@@ -10,13 +14,11 @@ use crate::api::types::{
     JoinRequest, LeaveRequest, ProcessRaftMessageRequest, ResolveAddressRequest,
     StreamRaftMessageRequest,
 };
-use crate::raft::capabilities::{self, Capabilities};
-use crate::raft::peer_service::PeerService;
-use crate::raft::rpc::{DialBack, MESSAGE_BYTES_MAX, METADATA_FINAL, RaftRpc};
-use crate::raft::testing::Notes;
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::Code;
-use tonic::transport::{Channel, Server};
+use crate::raft::testutil::Notes;
+use crate::raft::transport::handshake::{self, Capabilities};
+use crate::raft::transport::server::{
+    DialBack, MESSAGE_BYTES_MAX, METADATA_FINAL, PeerService, RaftRpc,
+};
 
 /// At 10.0.0.N answers node N, which has no raft data, with a few exceptions by port.
 struct Reachable;
@@ -28,7 +30,7 @@ impl DialBack for Reachable {
     ) -> futures::future::BoxFuture<'_, Result<Option<Capabilities>, tonic::Status>> {
         let (host, port) = addr.rsplit_once(':').unwrap();
         let number = host.rsplit_once('.').unwrap().1;
-        let mut about = capabilities::own(&format!("node{number}"), 0, 0, TICK);
+        let mut about = handshake::own(&format!("node{number}"), 0, 0, TICK);
         let result = match port {
             "1" => Err(tonic::Status::unavailable("nobody answers")),
             // A Docker Engine.
@@ -96,7 +98,7 @@ async fn serve() -> Served {
 async fn serve_member(subject: Subject) -> Served {
     let rpc = RaftRpc::new(subject.member.clone(), Arc::new(Reachable), None)
         .only_for(|node_id| node_id != "removed");
-    let about = || capabilities::own("node1", 1, 0, TICK);
+    let about = || handshake::own("node1", 1, 0, TICK);
     let peer = PeerService::new(about, Some(rpc.clone()), Default::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -4,25 +4,26 @@
 //! have arrived; when it falls silent, or its connection ends, the task begins anew. A manager that does not know
 //! such calls gets a call for each message.
 
-use super::waiting::Queue;
-use super::{Shared, snapshot};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::send_queue::Queue;
+use super::server::MESSAGE_BYTES_MAX;
+use super::{Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
-use crate::identity::connect::{ConnectError, OnClose, connect_watched};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
 use crate::raft::error::RaftError;
-use crate::raft::rpc::MESSAGE_BYTES_MAX;
-use crate::raft::{capabilities, health};
-use futures::{StreamExt as _, stream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 /// Longest time for sending one message, connecting included (spec 03 section 1).
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -218,7 +219,7 @@ impl Worker {
     async fn talk(&mut self, connected: &Connected) -> End {
         self.heard = false;
         let (shared, raft_id) = (self.line.shared.clone(), self.line.raft_id);
-        let ended = match within(capabilities::ask(connected.channel.clone())).await {
+        let ended = match within(handshake::ask(connected.channel.clone())).await {
             // A node that is not a member yet has none, and is about to learn its own.
             Ok(Some(found)) if found.raft_id != 0 && found.raft_id != raft_id => {
                 Err(Status::unavailable("another member answers at its address"))
@@ -295,7 +296,7 @@ impl Worker {
             let sending = async {
                 match tokio::time::timeout(idle, line.queue.next()).await {
                     Ok(message) => within(deliver(channel, message)).await.map(|()| true),
-                    Err(_) => within(health::serves(channel)).await,
+                    Err(_) => within(handshake::serves(channel)).await,
                 }
             };
             let serves = tokio::select! {
@@ -304,7 +305,7 @@ impl Worker {
                 sent = sending => sent?,
             };
             if !serves {
-                return Err(Status::unavailable(health::NOT_SERVING));
+                return Err(Status::unavailable(handshake::NOT_SERVING));
             }
             self.hear();
             idle = PROBE_INTERVAL;
@@ -391,11 +392,10 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::api::types::RaftMember;
-    use crate::identity::testing::TestCluster;
+    use crate::identity::testutil::TestCluster;
     use crate::raft::membership::Book;
-    use crate::raft::outbox::Outbox as _;
-    use crate::raft::transport::Transport;
-    use crate::storage::testing::TestStore;
+    use crate::raft::transport::{Outbox as _, Transport};
+    use crate::storage::testutil::TestStore;
 
     // A snapshot that went with the queue of a member without contact left the member without a state for ever.
     #[tokio::test]

@@ -65,7 +65,7 @@ fn has_networks(spec: Option<&TaskSpec>) -> bool {
 mod tests {
     use super::*;
     use crate::api::types::{EndpointSpec, NetworkAttachmentConfig, PortConfig};
-    use crate::services::testing::objects;
+    use crate::services::testutil::objects;
 
     fn publishing(mode: PublishMode) -> Service {
         let mut service = objects::service("web");

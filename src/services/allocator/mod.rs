@@ -3,6 +3,7 @@
 //! This is the only way from NEW to PENDING (spec 09). The engine that decides is [`inert`]: networks are not
 //! built yet. Tasks that need one stay NEW and say so.
 
+pub mod attachments;
 pub mod inert;
 mod pass;
 
@@ -13,14 +14,14 @@ use futures::future::BoxFuture;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use self::inert::ServiceNeed;
+use super::leader::reconcile::{Now, Reconciler, drive};
 use super::leader::{LeaderService, Ready, Term};
 use super::orchestrator::task::{self, COMPLETE, NEW};
-use super::reconcile::{Now, Reconciler, drive};
 use crate::api::types::{Service, Task, TaskState};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
+use inert::ServiceNeed;
 
 const NAME: &str = "allocator";
 

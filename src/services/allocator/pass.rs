@@ -7,8 +7,8 @@ use prost_types::Timestamp;
 use super::inert::{self, ServiceNeed, UNSUPPORTED};
 use super::{Pass, Passed};
 use crate::api::types::{Endpoint, Service, Task, TaskStatus};
+use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING};
-use crate::services::reconcile::{each_in_batches, read};
 use crate::storage::{By, Store, StoreError, Tx};
 
 /// Message of a task that has been allocated (spec 09 section 1).

@@ -4,12 +4,14 @@
 //! minute is over (settled I6). Addresses of one IPv6 network of 64 bits count as one. Only so many
 //! addresses are remembered; the one not seen for longest is forgotten first.
 
-use crate::services::server::room::network;
-use lru::LruCache;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
+
+use lru::LruCache;
 use tokio::time::Instant;
+
+use crate::services::server::quota::network;
 
 /// Failures after which an address is refused.
 pub const FAILURES_MAX: u32 = 10;

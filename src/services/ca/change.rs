@@ -8,17 +8,18 @@
 //! Guarantees: a refusal changes nothing and says which condition was not met. It is always the present root that
 //! vouches for the next one, never one that a running rotation leads to.
 
+use std::time::{Duration, SystemTime};
+
 use super::signer::{external_ca, external_urls, keys_of};
 use super::signing::signer_of;
 use crate::api::types::{CaConfig, Cluster, RootCa as Stored, RootRotation};
 use crate::identity::SecurityConfig;
-use crate::identity::ca_key::CaKeyError;
 use crate::identity::clock::unix_secs;
-use crate::identity::external_ca::ExternalError;
-use crate::identity::pem::normalize_bundle;
-use crate::identity::private_key::PrivateKey;
-use crate::identity::root_ca::{RootCa, RootCaError, RootCaParts};
-use std::time::{Duration, SystemTime};
+use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::pki::external_ca::ExternalError;
+use crate::identity::pki::pem::normalize_bundle;
+use crate::identity::pki::private_key::PrivateKey;
+use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
 
 /// A root that an operator brings along must last this long: replacing it takes time too.
 const LIFE_LEFT_MIN: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -1,5 +1,8 @@
 //! Taking a request for a certificate: renewals, and new nodes by token.
 
+use tokio::time::Instant;
+use tonic::Status;
+
 use super::{Shared, store_status, tokens};
 use crate::api::ids::new_id;
 use crate::api::types::issuance_status::State;
@@ -9,10 +12,8 @@ use crate::api::types::{
     IssueNodeCertificateResponse, Node, NodeRole, NodeSpec,
 };
 use crate::identity::Caller;
-use crate::identity::token::same_token;
+use crate::identity::enroll::token::same_token;
 use crate::storage::{StoreError, Tx};
-use tokio::time::Instant;
-use tonic::Status;
 
 /// IDs that are tried for a new node before the store's error is returned.
 const ID_ATTEMPTS: usize = 4;

@@ -10,23 +10,25 @@
 //! makes it, so none is left behind. Never does: touch a node that has gone over already, or begin a rotation. It
 //! reminds of one when the root is about to expire, which no certificate of the cluster would outlive.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
 use super::signer::{wanted_root, without_tokens};
 use super::tokens::forget_outlived;
 use crate::api::types::issuance_status::State;
 use crate::api::types::{Cluster, IssuanceStatus, JoinTokens, Node, RootCa as Stored};
-use crate::identity::cert::Certificate as Parsed;
-use crate::identity::token::{Digest, sha256};
+use crate::identity::enroll::token::{Digest, sha256};
+use crate::identity::pki::cert::Certificate as Parsed;
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches};
 use crate::services::leader::{LeaderService, Ready, Term};
-use crate::services::reconcile::{Now, Reconciler, drive, each_in_batches};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use futures::future::BoxFuture;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// Between two looks at the nodes that have not gone over (spec 02 section 2).
 const INTERVAL: Duration = Duration::from_secs(3);

@@ -4,17 +4,18 @@
 //! key signs. What an outside authority returns is looked at before it is handed on: a certificate that the
 //! node would refuse waits, with the reason in the log, until the authority has been set right.
 
+use std::time::{Duration, Instant, SystemTime};
+
 use super::signing::signer_of;
 use crate::api::time::to_std_or_zero;
 use crate::api::types::external_ca::CaProtocol;
 use crate::api::types::{Certificate, Cluster, ExternalCa as Listed, RootCa as Stored};
 use crate::identity::SecurityConfig;
-use crate::identity::cert::{Certificate as Parsed, Roots};
-use crate::identity::external_ca::{ExternalCa, is_usable_url};
-use crate::identity::issue::{self, NodeNames};
-use crate::identity::pem::normalize_bundle;
-use crate::identity::root_ca::{RootCa, RootCaError};
-use std::time::{Duration, Instant, SystemTime};
+use crate::identity::pki::cert::{Certificate as Parsed, Roots};
+use crate::identity::pki::external_ca::{ExternalCa, is_usable_url};
+use crate::identity::pki::issue::{self, NodeNames};
+use crate::identity::pki::pem::normalize_bundle;
+use crate::identity::pki::root_ca::{RootCa, RootCaError};
 
 /// What a signer is made from: a change of any part asks for another one.
 #[derive(Clone, PartialEq)]

@@ -6,27 +6,28 @@
 //! reason. Before a certificate is stored the node is looked at again: if it has meanwhile sent another request
 //! or changed its role, the certificate is dropped and the new request is signed instead (spec 02 section 9.6).
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
+
 use super::signer::{Recipe, SignError, Signer};
 use super::{Running, Shared, SignerState};
 use crate::api::roles::Role;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::{Certificate, Cluster, IssuanceStatus, Node, NodeRole, RootCa as Stored};
-use crate::identity::issue::NodeNames;
-use crate::identity::root_ca::{RootCaError, RootCaParts};
+use crate::identity::pki::issue::NodeNames;
+use crate::identity::pki::root_ca::{RootCaError, RootCaParts};
 use crate::identity::{CaPassphrases, Clock, RootCa};
-use crate::services::reconcile::{Now, Reconciler, item, read};
+use crate::services::leader::reconcile::{Now, Reconciler, item, read};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream;
-use std::collections::BTreeSet;
-use std::ops::Bound;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
-use tokio::time::Instant;
 
 pub const NAME: &str = "ca";
 

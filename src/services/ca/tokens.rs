@@ -8,17 +8,19 @@
 //! Guarantees: a use is taken in the transaction that creates the node, so no more nodes join than may; a
 //! token ends with the root CA that its text names. Never does: store or log a secret.
 
+use std::sync::Arc;
+
+use prost_types::Any;
+
 use super::issue::Refusal;
 use crate::api::admin::{JoinToken as About, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
 use crate::identity::JoinToken;
-use crate::identity::token::{id_of, same_digest};
-use crate::services::reconcile::each_in_batches;
+use crate::identity::enroll::token::{id_of, same_digest};
+use crate::services::leader::reconcile::each_in_batches;
 use crate::services::records::{self, Record};
 use crate::storage::{By, Store, StoreError, Tx};
-use prost_types::Any;
-use std::sync::Arc;
 
 /// The extension that all of them belong to. Reserved for this.
 pub const KIND: &str = "swarmmanager.join-token";

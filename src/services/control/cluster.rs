@@ -8,22 +8,22 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use super::cluster_check::check_spec;
 use super::error::{Answer, ControlError};
 use super::filter::{NameFilters, first_of, labels_match};
 use super::node::purge_expired_revocations;
+use super::validate::cluster::check_spec;
 use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_INSIST, fetch_mut, present, required,
     set_version,
 };
 use crate::api::time;
 use crate::api::types::*;
-use crate::identity::root_ca::RootCa as LoadedRootCa;
-use crate::identity::token::JoinToken;
+use crate::identity::enroll::token::JoinToken;
+use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::progress::cannot_follow;
 use crate::services::ca::signer::keys_of;
-use crate::services::unlock_keys;
+use crate::services::keys::autolock;
 use crate::storage::{By, StoreObject as _, Tx};
 
 /// Name of the one cluster object.
@@ -116,7 +116,7 @@ impl ControlService {
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
                     rotate_tokens(&mut cluster, &root_ca, &rotation)?;
-                    unlock_keys::update(&mut cluster, rotation.manager_unlock_key)
+                    autolock::update(&mut cluster, rotation.manager_unlock_key)
                         .map_err(|error| ControlError::Internal(error.to_string()))?;
                     Ok(tx.update(cluster)?)
                 };

@@ -4,12 +4,12 @@
 //! are those of spec 05; errors of the store travel with their own text and code Unknown, because
 //! clients match the whole rendering of `update out of sequence` (settled V2).
 
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use crate::api::validate::Invalid;
 use crate::services::ca::change::ChangeError;
 use crate::storage::{ProposeError, StoreError};
-use tonic::metadata::MetadataValue;
 
 /// Response metadata beside `update out of sequence`: the version that the caller sent.
 pub const METADATA_VERSION_GIVEN: &str = "swarm-version-given";

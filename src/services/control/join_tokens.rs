@@ -12,7 +12,7 @@ use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;
 use crate::api::types::{Cluster, Resource};
 use crate::identity::JoinToken as TokenText;
-use crate::identity::token::id_of;
+use crate::identity::enroll::token::id_of;
 use crate::services::ca::tokens::{self, State};
 use crate::services::records;
 use crate::storage::{By, Tx};

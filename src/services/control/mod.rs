@@ -12,27 +12,21 @@
 //! This room never decides who may call: the authorization layer has done that before.
 
 mod cluster;
-mod cluster_check;
 mod config;
-mod container_check;
 pub mod error;
 mod filter;
 mod ingress;
 mod join_tokens;
 mod members;
 mod node;
-mod orphans;
 mod other;
-mod ports;
-mod removed_nodes;
 mod rpc;
 mod secret;
-mod service;
-mod service_check;
-mod service_status;
-pub(in crate::services) mod service_update;
+pub(super) mod service;
 mod task;
-mod unfinished;
+#[cfg(test)]
+mod tests;
+mod validate;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -48,8 +42,8 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use error::{Answer, ControlError};
 pub use members::{Member, MembershipView, ReadFrom, check_removal};
-pub use orphans::OrphanSweep;
-pub use unfinished::{PRUNE_LABEL, UnfinishedJoins};
+pub use node::gc::{PRUNE_LABEL, UnfinishedJoins};
+pub use node::orphans::OrphanSweep;
 
 /// Response metadata of reads: index of the log entry that the answer shows.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
@@ -65,7 +59,7 @@ pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
 /// Whether a service of this spec could be created, as far as the spec alone tells.
 pub fn check_service_spec(spec: &ServiceSpec) -> Answer<()> {
-    service_check::check(spec)
+    validate::service::check(spec)
 }
 
 /// Limits of the Control API.
@@ -97,7 +91,7 @@ pub struct ControlService {
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
     lists: Arc<Semaphore>,
-    ports: ports::PortIndex,
+    ports: service::ports::PortIndex,
 }
 
 impl ControlService {
@@ -109,7 +103,7 @@ impl ControlService {
     ) -> ControlService {
         ControlService {
             lists: Arc::new(Semaphore::new(options.lists_max)),
-            ports: ports::PortIndex::new(store.clone()),
+            ports: service::ports::PortIndex::new(store.clone()),
             store,
             security,
             members,
@@ -251,6 +245,3 @@ fn known_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Answer<E> {
     E::try_from(number)
         .map_err(|_| ControlError::InvalidArgument(format!("{field}: unknown value {number}")))
 }
-
-#[cfg(test)]
-mod tests;

@@ -11,7 +11,7 @@ use futures::Stream;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::refusal::Refusal;
+use super::error::Refusal;
 
 /// Messages that wait for a slow reader. After that the sending task waits, and what happens
 /// meanwhile is summed up by the store's own bounded queue.
@@ -89,8 +89,9 @@ impl<T> Stream for Feed<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures::StreamExt as _;
+
+    use super::*;
 
     #[tokio::test]
     async fn a_slow_reader_still_learns_the_reason() {

@@ -27,20 +27,19 @@
 //! beyond its term. The next leader starts from the store, and agents tell it the rest.
 
 mod active;
-pub(in crate::services) mod assignment_set;
-mod assignment_stream;
+pub(super) mod assignments;
 mod batching;
 mod counters;
+mod duplicate_node;
+mod error;
 mod feed;
-mod live_session;
-mod refusal;
-mod registration;
 mod registry;
-mod rivals;
 mod rpc;
-mod session_stream;
+mod session;
 pub mod settings;
 mod task_stream;
+#[cfg(test)]
+mod tests;
 mod writer;
 mod writes;
 
@@ -53,17 +52,16 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use active::ActiveTerm;
-use counters::Counters;
-use refusal::Refusal;
-
-pub use counters::Totals;
-pub use live_session::End;
-pub use registry::{NodeReport, SessionRecord};
-pub use settings::Settings;
-
 use super::leader::{LeaderService, Ready, Term};
 use crate::api::types::WeightedPeer;
+use active::ActiveTerm;
+use counters::Counters;
+use error::Refusal;
+
+pub use counters::Totals;
+pub use registry::{NodeReport, SessionRecord};
+pub use session::End;
+pub use settings::Settings;
 
 /// Weight of every manager in the lists that sessions carry (spec 08 section 2).
 pub const MANAGER_WEIGHT: i64 = 10;
@@ -169,6 +167,3 @@ impl LeaderService for Dispatcher {
         self.clone().run_term(term, ready).boxed()
     }
 }
-
-#[cfg(test)]
-mod tests;

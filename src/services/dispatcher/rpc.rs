@@ -9,14 +9,13 @@ use tonic::{Request, Response, Status};
 
 use super::active::ActiveTerm;
 use super::counters::add;
+use super::error::Refusal;
 use super::feed::Feed;
-use super::live_session::OpenStream;
-use super::refusal::Refusal;
-use super::registration::Arrival;
 use super::registry::Registry;
+use super::session::{self, Arrival, OpenStream};
 use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
 use super::writes::{NodeUpdate, TaskReport};
-use super::{Dispatcher, assignment_stream, session_stream, task_stream};
+use super::{Dispatcher, assignments, task_stream};
 use crate::api::time;
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
@@ -147,7 +146,7 @@ impl DispatcherApi for Dispatcher {
         };
         let session = active.open_session(arrival).await?;
         let stream = session.open_stream(active.settings.session_streams_max)?;
-        Ok(Response::new(session_stream::start(&active, stream).await?))
+        Ok(Response::new(session::start(&active, stream).await?))
     }
 
     async fn heartbeat(
@@ -211,6 +210,6 @@ impl DispatcherApi for Dispatcher {
         let caller = caller(&request)?;
         let active = self.active()?;
         let stream = active.open_stream(&caller.node_id, &request.get_ref().session_id)?;
-        Ok(Response::new(assignment_stream::start(&active, stream)?))
+        Ok(Response::new(assignments::start(&active, stream)?))
     }
 }

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::active::ActiveTerm;
-use super::assignment_set::{Fingerprint, fingerprint};
+use super::assignments::{Fingerprint, fingerprint};
 use super::batching::Batching;
+use super::error::Refusal;
 use super::feed::{Feed, Outbox, feed};
-use super::live_session::OpenStream;
-use super::refusal::Refusal;
+use super::session::OpenStream;
 use super::writes::observed;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::counters::Counters;
-use super::refusal::Refusal;
+use super::error::Refusal;
 use super::registry::Registry;
 use super::settings::Settings;
 use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext, observed};

@@ -10,7 +10,7 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::oneshot;
 
-use super::refusal::Refusal;
+use super::error::Refusal;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::storage::{StoreError, Tx};

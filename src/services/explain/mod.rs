@@ -17,21 +17,18 @@ mod simulate;
 mod task;
 mod text;
 
-pub use text::amount;
-
 use std::sync::Arc;
 
 use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::Semaphore;
-
 use tonic::{Request, Response, Status};
 
 use super::control::{self, Answer, ControlError, fetch, required};
-use super::founding::default_cluster;
+use super::leader::bootstrap::default_cluster;
+use super::leader::reconcile::Now;
 use super::orchestrator::task::{IdSource, TaskMaker};
 use super::orchestrator::updater::records;
-use super::reconcile::Now;
 use super::scheduler::Knowledge;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
@@ -41,6 +38,8 @@ use crate::api::admin::{
 };
 use crate::api::types::{Resource, Service, ServiceSpec, Task};
 use crate::storage::{ProposeError, ReadTx, Store, StoreError};
+
+pub use text::amount;
 
 /// Explanations that are worked on at a time; others wait for their turn.
 const AT_ONCE: usize = 2;

@@ -14,10 +14,10 @@ use crate::api::time;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::services::control::{Answer, ControlError};
-use crate::services::orchestrator::moving;
+use crate::services::leader::reconcile::each_in_batches;
+use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::task::{self, RUNNING, TaskMaker};
 use crate::services::orchestrator::updater::is_busy;
-use crate::services::reconcile::each_in_batches;
 use crate::services::scheduler::rebalance::{Movable, Move};
 use crate::storage::{By, Store};
 
@@ -136,7 +136,7 @@ pub(super) fn plan(
 pub(super) async fn begin(store: &Store, beginnings: Beginnings) -> Answer<HashSet<String>> {
     let maker = beginnings.maker;
     let done = each_in_batches(store, beginnings.steps, "move a task", |tx, step: &Step| {
-        moving::begin(tx, &step.task_id, step.stop_first, &maker)
+        rebalance::begin(tx, &step.task_id, step.stop_first, &maker)
     })
     .await?;
     let begun = done.into_iter().filter(|(_, begun)| *begun == Some(true));
@@ -187,7 +187,7 @@ fn survey(ground: &Ground<'_>, service: Arc<Service>) -> Answer<(Candidate, Opti
     let mut moving = running.saturating_sub(task::replicas(&service));
     for id in waiting.iter().take(MOVES_MAX) {
         let task = ground.view.get::<Task>(id)?;
-        moving += u64::from(task.is_some_and(|task| moving::is_under_way(&task)));
+        moving += u64::from(task.is_some_and(|task| rebalance::is_under_way(&task)));
     }
     let example = match tasks.values().flatten().next() {
         Some(id) => ground.view.get::<Task>(id)?,

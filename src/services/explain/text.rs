@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::api::admin::{Refusal, RefusingNode, Shortage as ShortageInfo};
 use crate::api::naming;
 use crate::api::types::{Node, Service, TaskSpec};
-use crate::services::scheduler::requirements::refusal::{Reason, Resource, Shortage};
+use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{Example, Refusals};
 
 /// Reasons that are told of one task. There are few kinds of them, but a task may have any number of

@@ -1,8 +1,9 @@
 //! The supervisor starts in order, ends in reverse, and never leaves half a leader.
 
-use super::*;
-use crate::storage::testing::TestStore;
 use parking_lot::Mutex;
+
+use super::*;
+use crate::storage::testutil::TestStore;
 
 type Journal = Arc<Mutex<Vec<String>>>;
 

@@ -9,10 +9,10 @@
 //! - [`delays`]: replacements that wait for a delay or for their predecessor to stop
 //! - [`restart`]: replacing one task
 //! - [`slots`]: which slots of a replicated service count, and which go first
-//! - [`moving`]: a task that runs gets a better node, on request
+//! - [`rebalance`]: a task that runs gets a better node, on request
 //! - [`stop`]: why tasks are told to stop
 //! - [`repair`]: what a new leader puts right before anything else
-//! - [`family`]: the machine that the orchestrators of all modes share, and [`pass`], what it does
+//! - [`mode`]: the machine that the orchestrators of all modes share, and [`pass`], what it does
 //! - [`replicated`]: replicated services
 //! - [`jobs`]: replicated jobs
 //! - [`global`]: services and jobs with one task on every node that suits
@@ -20,17 +20,17 @@
 //! - [`enforcer`]: takes tasks off nodes that no longer offer what the tasks need
 //! - [`reaper`]: deletes tasks that nobody needs any more
 //!
-//! Everything here is level-triggered; see [`super::reconcile`].
+//! Everything here is level-triggered; see [`super::leader::reconcile`].
 
 pub mod delays;
 pub mod enforcer;
-pub mod family;
 pub mod global;
 pub mod history;
 pub mod jobs;
-pub mod moving;
+pub mod mode;
 pub mod pass;
 pub mod reaper;
+pub mod rebalance;
 pub mod repair;
 pub mod replicated;
 pub mod restart;

@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use tracing::{debug, info};
 
 use super::delays::{DelayedStart, OldTask};
-use super::family::{Family, Pass, Passed};
-use super::moving;
+use super::mode::{Family, Pass, Passed};
+use super::rebalance;
 use super::restart::RestartContext;
 use super::stop::Why;
 use super::task::{self, REMOVE, TaskMaker};
 use crate::api::types::{Node, Service, Task};
-use crate::services::reconcile::{items, read};
+use crate::services::leader::reconcile::{items, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Tasks that one pass creates for one service. The rest is left to the next pass, so that a service with
@@ -177,7 +177,7 @@ fn mend_if_needed<F: Family>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
-    if F::MOVES && moving::is_decided(&task) && moving::settle(tx, &task)? {
+    if F::MOVES && rebalance::is_decided(&task) && rebalance::settle(tx, &task)? {
         return Ok(None);
     }
     let misplaced = match task.node_id.as_str() {

@@ -13,7 +13,7 @@ use super::task::{self, COMPLETE, READY, SlotKey};
 use super::updater::slot::{Vacancy, tasks_of, vacancy};
 use crate::api::time::{between, to_std};
 use crate::api::types::{Node, Service, Task};
-use crate::services::reconcile::Now;
+use crate::services::leader::reconcile::Now;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// What is wrong with the tasks of one family of services.

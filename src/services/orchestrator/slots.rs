@@ -99,9 +99,9 @@ pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Ite
 
 #[cfg(test)]
 mod tests {
-    use super::super::task::{COMPLETE, FAILED, NEW, SHUTDOWN};
     use super::*;
     use crate::api::types::TaskStatus;
+    use crate::services::orchestrator::task::{COMPLETE, FAILED, NEW, SHUTDOWN};
 
     const STARTING: i32 = crate::api::types::TaskState::Starting as i32;
 

@@ -11,17 +11,15 @@ use prost_types::Timestamp;
 use tracing::warn;
 
 use super::stop::Why;
-use crate::api::defaults;
 use crate::api::ids::new_id;
-use crate::api::time;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::node_status;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
     Cluster, Endpoint, Meta, Node, RestartPolicy, Service, Task, TaskSpec, TaskState, TaskStatus,
-    Version,
+    Version, node_status,
 };
+use crate::api::{defaults, time};
 use crate::storage::{StoreError, Tx};
 
 pub const NEW: i32 = TaskState::New as i32;
@@ -403,8 +401,8 @@ mod tests {
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, NodeSpec, NodeStatus, TaskDefaults, Version,
     };
-    use crate::services::testing::objects;
-    use crate::storage::testing::TestStore;
+    use crate::services::testutil::objects;
+    use crate::storage::testutil::TestStore;
 
     const NOW: Timestamp = Timestamp {
         seconds: 1_700_000_000,

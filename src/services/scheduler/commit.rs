@@ -10,8 +10,8 @@ use prost_types::Timestamp;
 
 use super::requirements::Requirements;
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
+use crate::services::leader::reconcile::each_in_batches;
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, Edited, PENDING, SHUTDOWN};
-use crate::services::reconcile::each_in_batches;
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";

@@ -42,13 +42,13 @@ use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use self::commit::{Decision, Written};
-use self::debounce::Debounce;
-use self::state::State;
+use super::leader::reconcile::{Now, Reconciler, drive};
 use super::leader::{LeaderService, Ready, Term};
-use super::reconcile::{Now, Reconciler, drive};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
+use commit::{Decision, Written};
+use debounce::Debounce;
+use state::State;
 
 const NAME: &str = "scheduler";
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::Knowledge;
 use super::commit::Verdict;
 use super::nodes::Nodes;
-use super::requirements::refusal::{Reason, Shortage};
+use super::requirements::rejection::{Reason, Shortage};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
 use crate::api::types::{Node, Service, Task};

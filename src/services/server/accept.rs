@@ -1,23 +1,24 @@
 //! The accept loops, and the limits on what strangers can hold open.
 
-use super::room::{Holder, Room, Taken};
-use super::stream::{Peeked, ServedStream, Transport};
-use super::{Listener, distrust};
-use crate::identity::SecurityConfig;
-use crate::identity::connect::keep_alive;
-use crate::identity::connection::Connection;
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+
+use super::quota::{Holder, Room, Taken};
+use super::stream::{Peeked, ServedStream, Transport};
+use super::{Listener, handshake_error};
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::{Connection, keep_alive};
 
 /// Longest preparation of a connection: TLS, or the first byte on the control socket.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -178,7 +179,7 @@ impl Gate {
         match prepared {
             // If tonic has stopped taking connections, the stream is closed by dropping it.
             Ok(stream) => drop(self.prepared.send(Ok(stream)).await),
-            Err(error) if distrust::note(&error, from) => {}
+            Err(error) if handshake_error::note(&error, from) => {}
             Err(error) => tracing::debug!(%from, %error, "a connection was not established"),
         }
     }

@@ -4,14 +4,16 @@
 //! group that was named. Missing parents are created 0700, existing directories are left as they are.
 //! A socket file that is already there is replaced only if nobody answers on it (settled P8).
 
-use crate::identity::files::{self, FileError};
-use rustix::io::Errno;
-use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
+
+use crate::identity::files::{self, FileError};
 
 /// Longest path of a unix socket on Linux.
 const PATH_BYTES_MAX: usize = 107;

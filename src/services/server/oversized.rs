@@ -3,10 +3,11 @@
 //! The library refuses it before any service sees it, with a code of its own; callers have always been
 //! told ResourceExhausted, so the answer is changed on its way out.
 
-use crate::raft::rpc::size_error;
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
+
+use crate::raft::transport::server::size_error;
 
 /// Gives the refusal of a message that is too large the code and text that callers know.
 pub fn known_refusal(response: Response<Body>) -> Response<Body> {

@@ -1,15 +1,17 @@
 //! One accepted connection: a TLS or plain stream that can be cut from outside.
 
-use super::room::Taken;
-use crate::identity::connection::Connection;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
+
+use super::quota::Taken;
+use crate::identity::tls::connect::Connection;
 
 /// A unix stream whose first byte has been looked at.
 pub struct Peeked {

@@ -1,5 +1,16 @@
 //! Real connections: TLS versions, ALPN, silent clients, the control socket, and who gets through.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Instant;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
 use super::control_socket::{ControlSocket, ControlSocketError};
 use super::*;
 use crate::api::roles::Role;
@@ -16,19 +27,10 @@ use crate::api::types::{
     GetUnlockKeyResponse, HealthCheckRequest, HealthCheckResponse, HeartbeatRequest, JoinRequest,
     ListNodesRequest,
 };
-use crate::identity::connect::{self, Address, PeerName, Protection};
-use crate::identity::connection::Connection;
-use crate::identity::testing::{TestCluster, TestNode, openssl};
-use crate::identity::{Caller, Clock, NodePair, tls};
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::time::Instant;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use crate::identity::testutil::{TestCluster, TestNode, openssl};
+use crate::identity::tls::connect::{self, Address, Connection, PeerName, Protection};
+use crate::identity::tls::{self};
+use crate::identity::{Caller, Clock, NodePair};
 
 /// Answers to nothing but tells the test who was asking.
 #[derive(Clone)]
@@ -206,7 +208,7 @@ async fn handlers_see_the_certificate_chain() {
     assert_eq!(caller.organization, served.cluster.id);
     assert!(!caller.local && caller.remote_addr.is_some());
     let pem = std::fs::read(peer.security.key_file().certificate_path()).unwrap();
-    let leaf = crate::identity::pem::first(&pem).unwrap();
+    let leaf = crate::identity::pki::pem::first(&pem).unwrap();
     assert_eq!(connection.chain.len(), 1);
     assert_eq!(connection.chain[0].as_ref(), leaf.der.as_slice());
 }
@@ -246,7 +248,7 @@ async fn foreign_certificates() {
 async fn wrong_clocks_are_counted() {
     let served = served().await;
     let count = |reason: &str| {
-        let metrics = crate::services::metrics::Metrics::of_process().unwrap();
+        let metrics = super::metrics::Metrics::of_process().unwrap();
         metrics.join_failures.with_label_values(&[reason]).get()
     };
     const DAY: i64 = 24 * 3600;
@@ -273,7 +275,7 @@ type Chain = (
 );
 
 fn foreign_chain(pair: &NodePair) -> Chain {
-    let chain = crate::identity::pem::blocks(&pair.certificate_pem)
+    let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
         .map(|block| block.der.to_vec().into())
         .collect();
     let key = rustls_pki_types::PrivatePkcs8KeyDer::from(pair.key.der().to_vec());

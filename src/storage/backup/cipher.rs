@@ -9,15 +9,17 @@
 //! Nonces are the file's number and the piece's number: each is used once under a key, which belongs to one
 //! backup.
 
-use super::BackupError;
+use std::num::NonZeroU32;
+use std::path::Path;
+
 use data_encoding::HEXLOWER;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, pbkdf2};
 use serde::{Deserialize, Serialize};
-use std::num::NonZeroU32;
-use std::path::Path;
 use zeroize::Zeroizing;
+
+use super::BackupError;
 
 /// Rounds of the key derivation (settled S18).
 const ROUNDS: u32 = 600_000;

@@ -1,16 +1,18 @@
 //! Single files on their way into a backup and out of it: hashed, sealed and opened as they pass.
 
-use super::cipher::{Cipher, PIECE_BYTES, PIECE_OVERHEAD_BYTES, Place};
-use super::manifest::FileEntry;
-use super::{BackupError, Observer, Progress, tell};
-use crate::storage::state_dir::FILE_MODE;
-use data_encoding::HEXLOWER;
-use ring::digest::{Context, SHA256};
-use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+use rustix::fs::{Advice, fadvise};
+
+use super::cipher::{Cipher, PIECE_BYTES, PIECE_OVERHEAD_BYTES, Place};
+use super::manifest::FileEntry;
+use super::{BackupError, Observer, Progress, tell};
+use crate::storage::state_dir::FILE_MODE;
 
 /// Free space that stays on the file system of a manager at work: what it keeps for itself before it refuses
 /// writes, the quarter more that it wants before it takes them again, and as much once more for the writes of

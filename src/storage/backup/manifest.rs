@@ -4,15 +4,17 @@
 //! sealed backup the JSON holds in clear only whose it is, when it was written and how it is sealed; the
 //! list of files and everything else is sealed, and with it the clear part.
 
-use super::cipher::{Cipher, Passphrase, Place, Sealing};
-use super::{BACKUP_FILE, BackupError, BackupName};
-use data_encoding::{BASE64, HEXLOWER};
-use ring::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Component, Path};
+
+use data_encoding::{BASE64, HEXLOWER};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use super::cipher::{Cipher, Passphrase, Place, Sealing};
+use super::{BACKUP_FILE, BackupError, BackupName};
 
 /// Layout of a backup that this program writes; raised with every change that an older release cannot read.
 pub const FORMAT_VERSION: u32 = 1;

@@ -1,10 +1,12 @@
 //! Names of backups: whose they are and when they were begun.
 
-use super::BackupError;
 use std::fmt;
+
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
+
+use super::BackupError;
 
 const PREFIX: &str = "backup-";
 /// End of the name while a backup is being written.

@@ -1,14 +1,15 @@
 //! Looking at backups: which there are, what one holds, whether it is whole.
 
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use zeroize::Zeroizing;
+
 use super::cipher::{Cipher, Passphrase};
 use super::files::{self, Meter};
 use super::manifest::{FileEntry, Head, Label, Manifest};
 use super::name::BackupName;
 use super::{BackupError, Observer, Progress, Step};
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
-use zeroize::Zeroizing;
 
 /// Backups of a directory that are looked at; whoever keeps more does not use this list.
 const LISTED_MAX: usize = 10_000;

@@ -4,19 +4,19 @@
 //! start in a directory that holds this name, so that a restore that was cut short is never taken for a
 //! state directory.
 
-use super::files::{Meter, create, free_bytes, no_space, sync};
-use super::write::running_engine;
-use super::{Backup, BackupError, Observer, Progress, Step};
-use crate::storage::engine::{Db, DbOptions};
-use crate::storage::engines;
-use crate::storage::files;
-use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
-use crate::storage::seal::DekRing;
-use crate::storage::state_dir::{self, StateDir};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use super::files::{Meter, create, free_bytes, no_space, sync};
+use super::write::running_engine;
+use super::{Backup, BackupError, Observer, Progress, Step};
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::{Db, DbOptions};
+use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
+use crate::storage::state_dir::{self, StateDir};
+use crate::storage::{files, recovery};
 
 /// Where the state directory is built.
 const STAGING: &str = ".restoring";
@@ -177,7 +177,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
 fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let (label, manifest) = (backup.label(), backup.manifest());
     let damaged = |reason: String| BackupError::damaged(backup.path(), "raft/db", reason);
-    let path = engines::database_path(dir, engines::FIRST_NUMBER);
+    let path = recovery::database_path(dir, recovery::FIRST_NUMBER);
     let at = {
         let messages = tempfile::tempdir_in(dir.path())
             .map_err(BackupError::io("create a directory in", dir.path()))?;

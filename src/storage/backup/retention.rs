@@ -1,12 +1,14 @@
 //! Which backups go. Only what this node wrote, only whole backups or remains of unfinished ones, and only
 //! below the directory of backups.
 
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock};
+
 use super::read::{Listed, list};
 use super::{BackupError, PARTIAL_SUFFIX};
 use crate::storage::{files, state_dir};
-use rustix::fs::{FlockOperation, flock};
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
 
 /// What was removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

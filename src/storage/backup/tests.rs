@@ -1,14 +1,16 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use zeroize::Zeroizing;
+
 use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::Table;
-use crate::storage::engines::{EngineOptions, Engines};
+use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::RESTORED_MARKER;
-use crate::storage::seal::DekRing;
+use crate::storage::recovery::{EngineOptions, Engines};
 use crate::storage::state_dir::StateDir;
-use crate::storage::testing::{TestStore, ring};
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use zeroize::Zeroizing;
+use crate::storage::testutil::{TestStore, ring};
 
 const NODE: &str = "node1";
 
@@ -169,7 +171,7 @@ async fn the_largest_object_is_restored() {
         }),
         ..Default::default()
     };
-    let most = crate::storage::proposer::MAX_REQUEST_BYTES;
+    let most = crate::storage::store::proposal::MAX_REQUEST_BYTES;
     let refused = store.update::<_, StoreError>(|tx| tx.create(object(most)).map(drop));
     assert!(refused.await.is_err());
     let large = object(most - 200);
@@ -297,7 +299,7 @@ async fn only_an_empty_directory_is_restored_into() {
     fs::create_dir(target.join("lost+found")).unwrap();
     restore_to(&written.path, None, &target).unwrap();
     // The keys must be those of the backup.
-    let other = DekRing::single(crate::storage::seal::Dek::generate().unwrap());
+    let other = DekRing::single(crate::storage::crypto::seal::Dek::generate().unwrap());
     let backup = Backup::open(&written.path, None).unwrap();
     let second = temp.path().join("second");
     assert!(restore(&backup, &second, &other, &mut go_on()).is_err());

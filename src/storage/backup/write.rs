@@ -1,23 +1,24 @@
 //! Writing a backup: from a copy of the tables that does not change any more, and a few small files.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use time::OffsetDateTime;
+
 use super::cipher::{Cipher, Passphrase};
 use super::files::{Content, Meter, Writer, free_bytes, no_space, require_reserve};
 use super::manifest::{self, Label, Manifest, ManifestMember};
 use super::name::BackupName;
 use super::retention::Claim;
 use super::{BACKUP_FILE, Backup, BackupError, Observer, Progress, Step};
-use crate::storage::engine::{Db, DbOptions};
-use crate::storage::object::Table;
-use crate::storage::seal::DekRing;
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::{Db, DbOptions, rows};
 use crate::storage::state_dir::{self, FILE_MODE};
-use crate::storage::store::Store;
-use crate::storage::{engines, files, rows, summary};
-use std::fs;
-use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use time::OffsetDateTime;
+use crate::storage::store::{Store, summary};
+use crate::storage::tables::object::Table;
+use crate::storage::{files, recovery};
 
 /// Files of a state directory that are copied through memory are small.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
@@ -201,8 +202,8 @@ fn fill(
 ) -> Result<(Label, Manifest), BackupError> {
     let found = look_into(database, ring)?;
     let tables = files_of(database)?;
-    let active = engines::active_text(engines::FIRST_NUMBER);
-    let numbered = format!("raft/db/{}", engines::FIRST_NUMBER);
+    let active = recovery::active_text(recovery::FIRST_NUMBER);
+    let numbered = format!("raft/db/{}", recovery::FIRST_NUMBER);
     for directory in ["certificates", "raft", "raft/db", &numbered] {
         state_dir::create_dir(&partial.join(directory))?;
     }

@@ -4,15 +4,17 @@
 //! whatever the size. Objects are equal if their opened bytes are. The log is not compared: an entry that
 //! only one side has applied shows as its effect.
 
-use super::Inspection;
-use crate::storage::engine::{Db, Rows, View};
-use crate::storage::object::{AnyObject, Table};
-use crate::storage::rows::{self, OpenRow};
-use crate::storage::{OpenError, StoreError};
-use serde::Serialize;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::Inspection;
+use crate::storage::db::rows::{self, OpenRow};
+use crate::storage::db::{Db, Rows, View};
+use crate::storage::tables::object::{AnyObject, Table};
+use crate::storage::{OpenError, StoreError};
 
 /// An object that is not the same on both sides.
 #[derive(Debug, Clone, PartialEq)]

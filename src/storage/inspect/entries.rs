@@ -4,17 +4,19 @@
 //! with the reason in its place; the ones behind it are still read. What a line holds of an object is its
 //! table and ID, never its content.
 
-use super::Inspection;
-use crate::api::raftpb;
-use crate::api::types::RaftMember;
-use crate::storage::engines::OpenError;
-use crate::storage::log::{LogError, Overlay, RaftLog};
-use crate::storage::object::{Action, AnyObject};
-use crate::storage::request::{self, RawAction};
+use std::ops::{ControlFlow, RangeInclusive};
+
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
-use std::ops::{ControlFlow, RangeInclusive};
+
+use super::Inspection;
+use crate::api::raftpb;
+use crate::api::types::RaftMember;
+use crate::storage::log::{LogError, Overlay, RaftLog};
+use crate::storage::recovery::OpenError;
+use crate::storage::store::proposal::{self, RawAction};
+use crate::storage::tables::object::{Action, AnyObject};
 
 /// Bytes of entries read at once, 1 MiB; a larger entry is read alone.
 const RUN_BYTES: u64 = 1 << 20;
@@ -207,7 +209,7 @@ fn line_of(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64
         EntryType::EntryNormal if entry.data.is_empty() => line.kind = EntryKind::Empty,
         EntryType::EntryNormal => {
             line.kind = EntryKind::Request;
-            match request::decode(entry.data) {
+            match proposal::decode(entry.data) {
                 Ok(request) => line.actions = request.actions.iter().map(action_line).collect(),
                 Err(error) => line.unreadable = Some(format!("no request of the store: {error}")),
             }
@@ -263,8 +265,9 @@ fn member_change(change: &raftpb::ConfChange) -> MemberChange {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::cell::Cell;
+
+    use super::*;
 
     #[test]
     fn a_broken_entry_fails_once_by_itself_and_once_with_others() {

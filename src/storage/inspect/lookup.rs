@@ -3,16 +3,17 @@
 //! An index that names an object which is not there, or cannot be read, is damage: the reason is handed out
 //! in the place of the object.
 
+use std::ops::ControlFlow;
+
 use super::Inspection;
+use super::check::entry_owner;
 use crate::api::naming::lower;
 use crate::api::types::{NodeRole, TaskState, node_spec};
-use crate::storage::check::entry_owner;
-use crate::storage::engine::{Family, View};
-use crate::storage::keys::{self, Index, ValueBuilder};
-use crate::storage::object::{AnyObject, Table};
+use crate::storage::db::keys::{self, Index, ValueBuilder};
+use crate::storage::db::{Family, View, records, rows};
+use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector};
-use crate::storage::{By, StoreError, records, rows};
-use std::ops::ControlFlow;
+use crate::storage::{By, StoreError};
 
 /// Bytes of a slot's number behind the service in a key.
 const SLOT_BYTES: usize = 8;

@@ -1,17 +1,19 @@
 //! Where the space of a state directory goes: by table, by family, by kind of file, and what could be given
 //! back.
 
-use super::Inspection;
-use crate::storage::engine::{Db, Family};
-use crate::storage::object::Table;
-use crate::storage::{OpenError, StoreError, request, rows};
-use raft::eraftpb::{Entry, EntryType};
-use serde::Serialize;
-use std::fs;
-use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
+
+use raft::eraftpb::{Entry, EntryType};
+use serde::Serialize;
+
+use super::Inspection;
+use crate::storage::db::{Db, Family, rows};
+use crate::storage::store::proposal;
+use crate::storage::tables::object::Table;
+use crate::storage::{OpenError, StoreError};
 
 /// The space of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -194,7 +196,7 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
     if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
         return;
     }
-    let Ok(request) = request::decode(entry.data) else {
+    let Ok(request) = proposal::decode(entry.data) else {
         return;
     };
     for (table, payload) in request.actions.iter().filter_map(|a| a.target.as_ref()) {

@@ -2,7 +2,7 @@
 
 use super::MarkError;
 use crate::storage::codec::CodecError;
-use crate::storage::seal::SealError;
+use crate::storage::crypto::seal::SealError;
 
 /// Why the log could not do what was asked.
 #[derive(Debug, Clone, thiserror::Error)]

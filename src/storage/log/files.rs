@@ -4,15 +4,17 @@
 //! stand where a disk can fail. [`Overlay`] keeps every change in memory: an engine opened through it
 //! sees a normal file system, and the files on disk stay as they are, byte for byte.
 
-use super::super::state_dir::FILE_MODE;
-use fail::fail_point;
-use parking_lot::RwLock;
-use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
+
+use fail::fail_point;
+use parking_lot::RwLock;
+use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
+
+use crate::storage::state_dir::FILE_MODE;
 
 /// What reserved space is filled with, piece by piece.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];

@@ -1,15 +1,17 @@
 //! Opening the log: reads the engine's state into a [`RaftLog`]. It judges nothing and repairs nothing.
 
-use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{ADVICE_DAMAGED, ADVICE_DISK, GROUP, LogError, LogOptions, MarkFile, RaftLog};
-use crate::storage::codec;
-use crate::storage::seal::{DekRing, SealError, Sealer, new_salt};
-use crate::storage::state_dir::StateDir;
-use raft_engine::env::FileSystem;
-use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
+
+use raft_engine::env::FileSystem;
+use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
+
+use super::records::{self, HardStateRecord, Identity, LogPosition, key};
+use super::{ADVICE_DAMAGED, ADVICE_DISK, GROUP, LogError, LogOptions, MarkFile, RaftLog};
+use crate::storage::codec;
+use crate::storage::crypto::seal::{DekRing, SealError, Sealer, new_salt};
+use crate::storage::state_dir::StateDir;
 
 impl<F: FileSystem> RaftLog<F> {
     /// Opens the log whose files [`super::scan::scan`] has found in order. `engine_dir` is where the engine

@@ -1,7 +1,8 @@
 //! The small records that lie beside the entries in the raft log (spec 03 section 20.1).
 
-use super::super::codec::Record;
 use serde::{Deserialize, Serialize};
+
+use crate::storage::codec::Record;
 
 /// Keys of the records.
 pub mod key {

@@ -1,9 +1,10 @@
 //! What an opening may change in a log: only what the comparison of both engines calls for, and what a
 //! person asked for who accepts the loss of entries.
 
+use raft_engine::LogBatch;
+
 use super::records::{HardStateRecord, LogPosition, key};
 use super::{LogError, Mark, MarkFile, Overlay, RaftLog};
-use raft_engine::LogBatch;
 
 impl RaftLog<Overlay> {
     /// Shows the log as the next start leaves it, which is going to [`RaftLog::reset`] it to this place.

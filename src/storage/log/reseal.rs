@@ -8,15 +8,16 @@
 //! removes the others ([`RaftLog::leave_old_files`]), so that nothing remains that an exchanged key opens
 //! (settled S15).
 
-use super::super::seal::DekRing;
-use super::super::state_dir::{self, StateDir};
-use super::scan::{self, Queue};
-use super::{ADVICE_DISK, Disk, LogError, LogOptions, RaftLog};
-use raft_engine::LogBatch;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
+
+use raft_engine::LogBatch;
+
+use super::scan::{self, Queue};
+use super::{ADVICE_DISK, Disk, LogError, LogOptions, RaftLog};
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::state_dir::{self, StateDir};
 
 /// Bytes of entries written again as one batch: a tenth of a second of a slow disk.
 pub const RESEAL_BYTES_MAX: u64 = 16 << 20;

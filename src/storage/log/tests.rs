@@ -1,7 +1,7 @@
 use super::*;
-use crate::storage::engine::{Applied, Db, meta};
-use crate::storage::engines::{EngineOptions, Engines};
-use crate::storage::seal::{Dek, DekRing};
+use crate::storage::crypto::seal::{Dek, DekRing};
+use crate::storage::db::{Applied, Db, meta};
+use crate::storage::recovery::{EngineOptions, Engines};
 use crate::storage::state_dir::StateDir;
 use crate::storage::tests::support::scaled;
 

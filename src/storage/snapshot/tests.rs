@@ -1,15 +1,16 @@
 //! A store's state goes out, comes in below another state directory, and is the same there.
 
+use tempfile::TempDir;
+
 use super::*;
 use crate::api::types::{
     Annotations, Config, ConfigSpec, Extension, Meta, RaftMember, Resource, Task, Version,
 };
-use crate::storage::engines::{EngineOptions, Engines};
-use crate::storage::events::QUEUE_CHANGES_MAX;
 use crate::storage::log::Identity;
-use crate::storage::testing::{TestStore, ring};
+use crate::storage::recovery::{EngineOptions, Engines};
+use crate::storage::testutil::{TestStore, ring};
+use crate::storage::watch::events::QUEUE_CHANGES_MAX;
 use crate::storage::{By, Interest, RecvError, Tx};
-use tempfile::TempDir;
 
 fn config(id: &str, bytes: usize) -> Config {
     Config {
@@ -249,7 +250,7 @@ async fn a_running_store_takes_the_state_over_with_events() {
         let entry = CommittedEntry {
             index,
             term: 1,
-            payload: Payload::Request(request::encode(0, 0, changes).into()),
+            payload: Payload::Request(proposal::encode(0, 0, changes).into()),
         };
         store.apply(vec![entry]).unwrap();
         assert_eq!(store.apply_errors().count(), 0);
@@ -556,7 +557,7 @@ async fn unknown_fields_survive_byte_for_byte() {
     for (index, action) in [(900, Action::Create), (901, Action::Update)] {
         let bytes = objects
             .iter()
-            .map(|(table, payload)| request::change_bytes(*table, payload.len()))
+            .map(|(table, payload)| proposal::change_bytes(*table, payload.len()))
             .sum();
         let changes = objects
             .iter()
@@ -564,7 +565,7 @@ async fn unknown_fields_survive_byte_for_byte() {
         let entry = CommittedEntry {
             index,
             term: 3,
-            payload: Payload::Request(request::encode(0, bytes, changes).into()),
+            payload: Payload::Request(proposal::encode(0, bytes, changes).into()),
         };
         store.apply(vec![entry]).unwrap();
     }

@@ -3,25 +3,19 @@
 //! [`index_keys`] is the only place that knows what an index contains. Creating, updating,
 //! deleting, applying, restoring, checking and the tools all use it, so they cannot disagree.
 
-mod cluster;
-mod config;
-mod extension;
-mod network;
-mod node;
-mod resource;
-mod secret;
-mod service;
-mod task;
-mod volume;
+pub mod object;
+mod schemas;
 
-pub use task::service_name;
+use std::borrow::Cow;
 
-use super::keys::{self, Index, KeyList};
-use super::object::{AnyObject, StoreObject, Table};
+use super::db::keys::{self, Index, KeyList};
 use super::{By, StoreError};
 use crate::api::naming::lower;
-use crate::api::types::{Annotations, TaskSpec, task_spec::Runtime};
-use std::borrow::Cow;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Annotations, TaskSpec};
+use object::{AnyObject, StoreObject, Table};
+
+pub use schemas::service_name;
 
 /// How many objects may carry one name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,13 +1,15 @@
 //! Entries of the log, and transactions whose member does not lead (any more).
 
+use std::sync::Arc;
+
+use prost::Message;
+
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::engine::Family;
-use crate::storage::testing::TestStore;
-use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table, keys, rows};
-use prost::Message;
-use std::sync::Arc;
+use crate::storage::db::{Family, keys, rows};
+use crate::storage::testutil::TestStore;
+use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
 
 // 04-A11
 #[tokio::test]

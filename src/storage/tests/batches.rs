@@ -1,14 +1,15 @@
 //! Batches, and how large an entry may become.
 
-use super::support::*;
-use crate::api::types::*;
-use crate::storage::proposer::MAX_REQUEST_BYTES;
-use crate::storage::testing::TestStore;
-use crate::storage::{
-    Action, Interest, ProposeError, StoreError, StoreObject, Subscription, Table, request,
-};
 use std::sync::Arc;
 use std::time::Duration;
+
+use super::support::*;
+use crate::api::types::*;
+use crate::storage::store::proposal::{self, MAX_REQUEST_BYTES};
+use crate::storage::testutil::TestStore;
+use crate::storage::{
+    Action, Interest, ProposeError, StoreError, StoreObject, Subscription, Table,
+};
 
 /// A service whose stored form is some bytes longer than `padding`.
 fn padded(id: &str, padding: usize) -> Service {
@@ -131,10 +132,10 @@ async fn the_largest_request_passes_and_one_byte_more_does_not() {
 #[test]
 fn a_request_is_counted_to_the_byte() {
     for payload in [0usize, 1, 127, 128, 300, 70_000] {
-        let bytes = request::REQUEST_ID_BYTES + request::change_bytes(Table::Service, payload);
+        let bytes = proposal::REQUEST_ID_BYTES + proposal::change_bytes(Table::Service, payload);
         let data = vec![0; payload].into();
         let changes = [(Action::Create, Table::Service, &data)];
-        let encoded = request::encode(1 << 63, bytes, changes.into_iter());
+        let encoded = proposal::encode(1 << 63, bytes, changes.into_iter());
         assert_eq!(encoded.len(), bytes);
     }
 }

@@ -1,11 +1,12 @@
 //! What a write costs on the disk.
 
+use std::path::Path;
+
 use super::support::{annotations, create, service, usual_task};
 use crate::api::types::*;
-use crate::storage::engine::Family;
-use crate::storage::testing::TestStore;
+use crate::storage::db::Family;
+use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Table};
-use std::path::Path;
 
 /// Bytes of the database's write-ahead logs.
 fn written_bytes(database: &Path) -> u64 {

@@ -1,15 +1,16 @@
 //! Measurements by hand: `cargo test --release measure_ -- --ignored --nocapture`.
 
-use super::support::*;
-use crate::api::types::*;
-use crate::storage::testing::TestStore;
-use crate::storage::{
-    CommittedEntry, Payload, Position, Proposal, ProposeError, Proposer, StoreError,
-    proposer::HistoryError,
-};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
+
+use super::support::*;
+use crate::api::types::*;
+use crate::storage::store::proposal::HistoryError;
+use crate::storage::testutil::TestStore;
+use crate::storage::{
+    CommittedEntry, Payload, Position, Proposal, ProposeError, Proposer, StoreError,
+};
 
 /// Commits everything at once, in runs, on a thread of its own; no log, no disk flush.
 struct InstantLog {

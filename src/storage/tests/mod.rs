@@ -2,12 +2,12 @@
 
 mod applied;
 mod batches;
+mod corruption;
 mod costs;
-mod damage;
-mod following;
 mod measure;
 mod model;
 mod rules;
 mod selectors;
-pub(in crate::storage) mod support;
+pub(super) mod support;
 mod transactions;
+mod watch;

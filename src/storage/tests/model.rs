@@ -6,15 +6,17 @@
 //! of the entries. The model replays them one by one with the simplest possible rules, and must come to
 //! the same objects; what writers were told must agree with what is there.
 
-use super::support::*;
-use crate::api::types::store_action::Target;
-use crate::api::types::*;
-use crate::storage::testing::TestStore;
-use crate::storage::{By, CommittedEntry, Interest, ProposeError, Store, StoreError};
+use std::collections::{BTreeMap, HashSet};
+
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use std::collections::{BTreeMap, HashSet};
+
+use super::support::*;
+use crate::api::types::store_action::Target;
+use crate::api::types::*;
+use crate::storage::testutil::TestStore;
+use crate::storage::{By, CommittedEntry, Interest, ProposeError, Store, StoreError};
 
 /// Few of them, so that transactions meet.
 const IDS: u64 = 12;

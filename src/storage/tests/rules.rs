@@ -2,7 +2,7 @@
 
 use super::support::*;
 use crate::api::types::*;
-use crate::storage::testing::TestStore;
+use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError};
 
 type Result<T> = std::result::Result<T, StoreError>;

@@ -3,7 +3,7 @@
 use super::support::*;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
-use crate::storage::testing::TestStore;
+use crate::storage::testutil::TestStore;
 use crate::storage::{By, Store, StoreError, StoreObject};
 
 fn name(name: &str) -> By {

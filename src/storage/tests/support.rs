@@ -1,12 +1,16 @@
 //! Objects for tests.
 
+use std::sync::Arc;
+
+use prost::Message;
+use tokio::task::JoinHandle;
+
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::testing::TestStore;
+use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreError, StoreObject};
-use prost::Message;
-use std::sync::Arc;
-use tokio::task::JoinHandle;
+
+pub use StoreActionKind::{StoreActionCreate as CREATE, StoreActionRemove as REMOVE};
 
 pub fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
@@ -46,8 +50,6 @@ pub fn task(id: &str, service_id: &str, slot: u64) -> Task {
         ..Default::default()
     }
 }
-
-pub use StoreActionKind::{StoreActionCreate as CREATE, StoreActionRemove as REMOVE};
 
 /// A task of the usual size, about 900 bytes encoded.
 pub fn usual_task(number: u64) -> Task {

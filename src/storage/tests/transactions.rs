@@ -3,9 +3,9 @@
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::engine::Family;
-use crate::storage::testing::TestStore;
-use crate::storage::{Interest, ProposeError, StoreError, Table, keys};
+use crate::storage::db::{Family, keys};
+use crate::storage::testutil::TestStore;
+use crate::storage::{Interest, ProposeError, StoreError, Table};
 
 // 04-A12 04-A13
 #[tokio::test]

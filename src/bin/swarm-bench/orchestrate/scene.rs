@@ -1,20 +1,22 @@
 //! One manager, processes of simulated nodes, and the service that is worked on.
 
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tonic::transport::Channel;
+
 use super::usage::{self, Usage};
 use super::{Measured, row};
 use crate::group::{Group, Plan, join_tokens};
-use anyhow::Context as _;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::{Child, Command};
-use tonic::transport::Channel;
 
 /// How long one row may take before the run is given up.
 const ROW_WITHIN: Duration = Duration::from_secs(900);

@@ -1,8 +1,9 @@
 //! What a process has used, as the kernel counts it.
 
-use anyhow::Context as _;
 use std::fs;
 use std::time::Duration;
+
+use anyhow::Context as _;
 
 /// Unit of processor times in `/proc`, the same on every system that this runs on.
 const TICKS_PER_SECOND: u64 = 100;

@@ -3,10 +3,10 @@
 use super::*;
 use crate::api::types::ExternalCa;
 use crate::identity::RootCa;
-use crate::identity::testing::authority::{Mood, TestAuthority};
+use crate::identity::testutil::authority::{Mood, TestAuthority};
 use crate::services::ca::change::decide;
 use crate::services::ca::signing::SigningLoop;
-use crate::services::reconcile::{Now, Reconciler};
+use crate::services::leader::reconcile::{Now, Reconciler};
 
 /// A cluster that does not sign yet, and an authority that stands for its root.
 async fn outside() -> (Authority, TestAuthority) {
@@ -164,7 +164,7 @@ async fn unfit_certificates_are_held_back() {
     let (mut authority, server) = outside().await;
     let foreign = TestCluster::new();
     let csr = request();
-    let names = crate::identity::issue::NodeNames {
+    let names = crate::identity::pki::issue::NodeNames {
         node_id: "x",
         role: Role::Worker,
         organization: "y",

@@ -1,16 +1,19 @@
 //! A whole node joins over the network: root download, certificate, renewal.
 
-use super::*;
-use crate::identity::authorize::Authorizer;
-use crate::identity::connect::Address;
-use crate::identity::renewal::Renewer;
-use crate::identity::start::{StartError, StartOptions, load_or_create};
-use crate::identity::{JoinToken, join};
-use crate::services::server::{Listener, bind_remote, serve};
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
+
 use tokio::sync::Notify;
 use tonic::service::Routes;
+
+use super::*;
+use crate::identity::JoinToken;
+use crate::identity::auth::authorize::Authorizer;
+use crate::identity::enroll::join;
+use crate::identity::enroll::renewal::Renewer;
+use crate::identity::enroll::start::{StartError, StartOptions, load_or_create};
+use crate::identity::tls::connect::Address;
+use crate::services::server::{Listener, bind_remote, serve};
 
 /// An authority with tokens that can be parsed, and its remote port.
 pub(super) struct Remote {
@@ -251,7 +254,7 @@ async fn a_second_root_makes_old_tokens_useless() {
         matches!(error, join::JoinError::Fingerprint { .. }),
         "{error}"
     );
-    let new = crate::identity::token::sha256(&both);
+    let new = crate::identity::enroll::token::sha256(&both);
     let roots = join::download_root(&manager, Some(&new), &clock)
         .await
         .unwrap();

@@ -9,8 +9,8 @@ use crate::api::admin::{
 };
 use crate::api::types::control_server::Control as _;
 use crate::api::types::{RemoveNodeRequest, node_status};
-use crate::identity::connect::Address;
-use crate::identity::join::{self, Applicant};
+use crate::identity::enroll::join::{self, Applicant};
+use crate::identity::tls::connect::Address;
 use crate::services::control::ControlService;
 
 async fn removed(control: &ControlService) -> Vec<RemovedNode> {

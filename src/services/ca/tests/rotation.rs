@@ -1,18 +1,20 @@
 //! Replacing the root: the loop over the nodes in virtual steps, and whole nodes that go over.
 
+use std::time::SystemTime;
+
 use super::joining::Remote;
 use super::*;
 use crate::api::types::{NodeDescription, NodeTlsInfo, RootRotation as Next};
-use crate::identity::connect::{Address, Protection, connect};
-use crate::identity::renewal::Renewer;
-use crate::identity::{JoinToken, RootCa, join};
+use crate::identity::enroll::join;
+use crate::identity::enroll::renewal::Renewer;
+use crate::identity::tls::connect::{Address, Protection, connect};
+use crate::identity::{JoinToken, RootCa};
 use crate::services::ca::change::decide;
 use crate::services::ca::progress::Progress;
 use crate::services::ca::rotation::Rotation;
-use crate::services::reconcile::{Now, Reconciler};
+use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::server::bind_remote;
 use crate::storage::{By, Subscription};
-use std::time::SystemTime;
 
 /// The loop of a leader, one step at a time.
 pub(super) struct Steps<'a> {
@@ -389,7 +391,7 @@ async fn whole_nodes_go_over() {
     assert_eq!(root_given_out(&remote).await, next.ca_cert);
     let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
     assert!(tokens.worker != old_tokens.worker && tokens.manager != old_tokens.manager);
-    let digest = crate::identity::token::sha256(&next.ca_cert);
+    let digest = crate::identity::enroll::token::sha256(&next.ca_cert);
     assert_eq!(JoinToken::parse(&tokens.worker).unwrap().digest, digest);
 
     // Neither has heard of the end. What the new root signs now is unknown to both: the worker asks for the

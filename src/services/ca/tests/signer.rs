@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::services::ca::signing::SigningLoop;
-use crate::services::reconcile::{Now, Reconciler};
+use crate::services::leader::reconcile::{Now, Reconciler};
 
 #[tokio::test]
 async fn waits_end_with_the_run_and_with_the_deadline() {

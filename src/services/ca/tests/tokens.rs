@@ -1,6 +1,8 @@
 //! Join tokens as people handle them and as nodes use them: the calls of an operator and those of joining nodes,
 //! over one store.
 
+use std::collections::BTreeMap;
+
 use super::rotation::Steps;
 use super::*;
 use crate::api::admin::join_tokens_server::JoinTokens as _;
@@ -12,7 +14,6 @@ use crate::services::control::{
     ControlOptions, ControlService, Member as RaftMember, MembershipView, ReadFrom,
 };
 use crate::storage::{By, ProposeError};
-use std::collections::BTreeMap;
 
 /// A raft group that is led from here.
 struct Leading;

@@ -1,17 +1,18 @@
 //! What an update of the cluster means for its root CA: each row of the decision, with authorities outside of the
 //! cluster that are real servers.
 
+use std::time::SystemTime;
+
 use super::clusters::{get, update};
 use super::*;
 use crate::api::roles::Role;
-use crate::identity::ca_key::Protection;
-use crate::identity::cert::Certificate as Parsed;
-use crate::identity::pem::normalize_bundle;
-use crate::identity::root_ca::RootCa as Loaded;
-use crate::identity::testing::authority::{Mood, TestAuthority};
-use crate::identity::testing::openssl_ok;
+use crate::identity::keys::ca_key::Protection;
+use crate::identity::pki::cert::Certificate as Parsed;
+use crate::identity::pki::pem::normalize_bundle;
+use crate::identity::pki::root_ca::RootCa as Loaded;
+use crate::identity::testutil::authority::{Mood, TestAuthority};
+use crate::identity::testutil::openssl_ok;
 use crate::identity::{CaPassphrases, Clock, Kek, KeyFile, PrivateKey};
-use std::time::SystemTime;
 
 type Pem = Vec<u8>;
 

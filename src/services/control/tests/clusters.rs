@@ -1,10 +1,12 @@
 //! The cluster object.
 
-use super::*;
-use crate::identity::root_ca::RootCa as GeneratedRootCa;
-use crate::identity::token::JoinToken;
-use prost_types::Duration;
 use std::time::SystemTime;
+
+use prost_types::Duration;
+
+use super::*;
+use crate::identity::enroll::token::JoinToken;
+use crate::identity::pki::root_ca::RootCa as GeneratedRootCa;
 
 /// A cluster with everything in it that must not be given out.
 fn cluster() -> Cluster {
@@ -292,7 +294,7 @@ async fn join_tokens_are_rotated_one_by_one() {
     let third = rotate(true, true).await;
     assert_ne!(third.worker, second.worker);
     assert_ne!(third.manager, second.manager);
-    let digest = crate::identity::token::sha256(&get(&bed).await.root_ca.unwrap().ca_cert);
+    let digest = crate::identity::enroll::token::sha256(&get(&bed).await.root_ca.unwrap().ca_cert);
     for token in [third.worker, third.manager] {
         let token = JoinToken::parse(&token).unwrap();
         assert_eq!((token.digest, token.fips), (digest, false));
@@ -336,7 +338,7 @@ async fn the_unlock_key_follows_the_lock() {
         assert_redacted(&shown.await.unwrap());
         let stored = bed.get::<Cluster>("c1").unwrap();
         assert!(stored.unlock_keys.contains(&foreign));
-        let key = crate::services::unlock_keys::current(&stored);
+        let key = crate::services::keys::autolock::current(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
             (lock, 1 + usize::from(lock))

@@ -4,6 +4,7 @@
 mod authorities;
 mod clusters;
 mod lists;
+mod node_gc;
 mod nodes;
 mod ports;
 mod reads;
@@ -13,7 +14,6 @@ mod service_specs;
 mod service_updates;
 mod services;
 mod statuses;
-mod unfinished;
 
 use std::sync::Arc;
 
@@ -21,14 +21,14 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
+use super::*;
 use crate::api::roles::Role;
-pub(super) use crate::api::types::control_server::Control;
-pub(super) use crate::api::types::*;
-use crate::identity::testing::TestCluster;
-use crate::storage::testing::TestStore;
+use crate::identity::testutil::TestCluster;
+use crate::storage::testutil::TestStore;
 use crate::storage::{By, ProposeError, StoreError, StoreObject, Tx};
 
-use super::*;
+pub(super) use crate::api::types::control_server::Control;
+pub(super) use crate::api::types::*;
 
 /// A manager's Control service, its store, and a raft group to taste.
 pub(super) struct Bed {

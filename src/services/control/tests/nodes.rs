@@ -1,11 +1,12 @@
 //! Node calls: member overlay, filters, demotion, removal.
 
-use super::*;
-use crate::api::time;
 use NodeRole::{Manager, Worker};
 use node_status::State::{Disconnected, Down, Ready, Unknown};
 use prost_types::Timestamp;
 use raft_member_status::Reachability;
+
+use super::*;
+use crate::api::time;
 
 async fn get(bed: &Bed, id: &str) -> Node {
     let request = Request::new(GetNodeRequest { node_id: id.into() });
@@ -334,7 +335,8 @@ fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
 async fn what_becomes_of_a_removed_node() {
     const DAY: i64 = 86_400;
     let bed = Bed::new();
-    let root = crate::identity::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
+    let root =
+        crate::identity::pki::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
     let mut with_certificate = node("n1", Worker, Down);
     with_certificate.certificate = Some(Certificate {
         certificate: root.roots_pem().to_vec(),
@@ -416,7 +418,7 @@ async fn no_record_stays_of_a_node_whose_certificate_had_ended() {
     let bed = Bed::new();
     let thirty_years = std::time::Duration::from_secs(30 * 365 * 86_400);
     let long_ago = std::time::SystemTime::now() - thirty_years;
-    let root = crate::identity::root_ca::RootCa::generate(long_ago).unwrap();
+    let root = crate::identity::pki::root_ca::RootCa::generate(long_ago).unwrap();
     let mut ended = node("ended", Worker, Down);
     ended.certificate = Some(Certificate {
         certificate: root.roots_pem().to_vec(),
@@ -492,7 +494,7 @@ async fn a_new_term_finishes_what_a_dead_manager_began() {
         task("waiting", "s1", "", TaskState::Pending),
     ])
     .await;
-    orphans::sweep(&bed.store).await.unwrap();
+    node::orphans::sweep(&bed.store).await.unwrap();
     let orphaned: Vec<String> = bed
         .all::<Task>()
         .iter()

@@ -1,9 +1,10 @@
 //! Published ports that clash.
 
+use port_config::Protocol;
+use port_config::PublishMode::{self, Host, Ingress};
+
 use super::*;
-use crate::storage::testing::TestStore;
-use port_config::PublishMode::{Host, Ingress};
-use port_config::{Protocol, PublishMode};
+use crate::storage::testutil::TestStore;
 
 async fn bed() -> Bed {
     let bed = Bed::new();

@@ -1,9 +1,10 @@
 //! What makes a service spec invalid.
 
-use super::*;
-use crate::api::generic;
 use prost_types::{Any, Duration};
 use service_spec::Mode;
+
+use super::*;
+use crate::api::generic;
 
 const BAD_DURATION: Duration = Duration {
     seconds: 1,

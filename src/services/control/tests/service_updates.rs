@@ -1,8 +1,9 @@
 //! Changing services and going back.
 
+use update_service_request::Rollback;
+
 use super::*;
 use crate::api::time;
-use update_service_request::Rollback;
 
 /// An update of a stored service: its current version and spec, changed.
 fn request(bed: &Bed, id: &str, change: impl FnOnce(&mut ServiceSpec)) -> UpdateServiceRequest {

@@ -1,8 +1,9 @@
 //! Creating, reading and removing services.
 
+use port_config::PublishMode::Ingress;
+
 use super::*;
 use crate::api::time;
-use port_config::PublishMode::Ingress;
 
 // 05-A9
 #[tokio::test]

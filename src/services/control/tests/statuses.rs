@@ -1,8 +1,9 @@
 //! Counts of tasks per service.
 
-use super::*;
 use TaskState::{Complete, New, Running, Shutdown};
 use service_spec::Mode;
+
+use super::*;
 
 fn service(id: &str, mode: Mode, iteration: Option<u64>) -> Service {
     Service {

@@ -26,8 +26,8 @@ use crate::api::types::{
     SessionRequest, Task, TaskState, TaskStatus, UpdateTaskStatusRequest,
 };
 use crate::identity::Caller;
-use crate::services::keys::ensure_network_keys;
-use crate::storage::testing::TestStore;
+use crate::services::keys::network::ensure_network_keys;
+use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, StoreObject};
 
 const CLUSTER: &str = "c1";

@@ -1,7 +1,7 @@
 //! Registrations, the messages of a session, and how sessions end.
 
 use super::*;
-use crate::services::testing::scaled;
+use crate::services::testutil::scaled;
 use crate::storage::ProposeError;
 
 const READY: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];

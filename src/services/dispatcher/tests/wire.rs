@@ -1,11 +1,12 @@
 //! The dispatcher behind a real HTTP/2 connection: codes, the end of streams, and large messages.
 
+use hyper_util::rt::TokioIo;
+use tonic::transport::{Channel, Endpoint, Server};
+
 use super::*;
 use crate::api::types::Annotations;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::dispatcher_server::DispatcherServer;
-use hyper_util::rt::TokioIo;
-use tonic::transport::{Channel, Endpoint, Server};
 
 /// A client of the dispatcher over an in-memory connection, known as node `n1`.
 async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {

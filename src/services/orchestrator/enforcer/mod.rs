@@ -5,7 +5,7 @@
 //! them; what becomes of them is then decided by whoever looks after their service (spec 06 section 10).
 //! Only nodes that take tasks are looked at, whether they answer or not. Desired states are never touched.
 
-mod judge;
+mod eviction;
 #[cfg(test)]
 mod tests;
 
@@ -20,12 +20,12 @@ use tracing::info;
 use super::task::{self, COMPLETE, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches, read};
 use crate::services::leader::{LeaderService, Ready, Term};
-use crate::services::reconcile::{Now, Reconciler, drive, each_in_batches, read};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use judge::Judge;
+use eviction::Judge;
 
 const NAME: &str = "constraint-enforcer";
 

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::judge::Judge;
+use super::eviction::Judge;
 use crate::api::generic;
 use crate::api::types::{
     GenericResource, Meta, Node, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
 };
 use crate::services::orchestrator::task::{COMPLETE, PENDING, RUNNING};
-use crate::services::testing::objects;
-use crate::storage::testing::TestStore;
+use crate::services::testutil::objects;
+use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, Tx};
 
 fn task(id: &str, created: i64, cpus: i64, given: Vec<GenericResource>) -> Task {

@@ -13,19 +13,18 @@ mod visit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use place::{Place, Wants, create_where_free};
-
 use super::delays::DelayedStart;
-use super::family::{Family, FamilyService, Orchestrator, Pass};
 use super::jobs::slot_of;
+use super::mode::{Family, FamilyService, Orchestrator, Pass};
 use super::restart::{RestartContext, restart};
 use super::slots;
 use super::stop::Why;
 use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
-use crate::services::reconcile::{each_in_batches, read};
+use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use place::{Place, Wants, create_where_free};
 
 /// The leader service.
 pub type GlobalOrchestrator = FamilyService<PerNode>;

@@ -7,7 +7,7 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ContainerSpec, GlobalJob, GlobalService, Node, PluginDescription, Service, node_status,
 };
-use crate::services::testing::objects;
+use crate::services::testutil::objects;
 
 fn node(state: node_status::State, availability: Availability) -> Node {
     let mut node = objects::node("n1");

@@ -7,7 +7,7 @@
 //!
 //! Jobs with one task per node are looked after by [`super::global`].
 
-mod tally;
+mod progress;
 #[cfg(test)]
 mod tests;
 
@@ -16,16 +16,16 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
-pub use tally::{Slot, Tally, slot_of};
-
-use super::family::{Family, FamilyService, Orchestrator, Pass, Pending};
+use super::mode::{Family, FamilyService, Orchestrator, Pass, Pending};
 use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
 use super::stop::Why;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
-use crate::services::reconcile::{each_in_batches, items, read};
+use crate::services::leader::reconcile::{each_in_batches, items, read};
 use crate::storage::{Action, By, ReadTx, Store, StoreError};
+
+pub use progress::{Slot, Tally, slot_of};
 
 /// The leader service.
 pub type JobOrchestrator = FamilyService<Jobs>;

@@ -113,7 +113,7 @@ fn task(id: &str, desired: i32, observed: i32, policy: RestartCondition) -> Arc<
 #[test]
 fn what_a_slot_is_taken_by() {
     use RestartCondition::{Any, None as Never};
-    let mut service = crate::services::testing::objects::service("job");
+    let mut service = crate::services::testutil::objects::service("job");
     service.spec.get_or_insert_default().mode = Some(Mode::ReplicatedJob(job(1, 1)));
     service.job_status = Some(JobStatus {
         job_iteration: Some(Version { index: 1 }),

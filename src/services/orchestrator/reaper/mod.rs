@@ -24,9 +24,9 @@ use tokio::time::Instant;
 use super::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE, SlotKey};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
-use crate::services::founding::default_cluster;
+use crate::services::leader::bootstrap::default_cluster;
+use crate::services::leader::reconcile::{Now, Reconciler, drive};
 use crate::services::leader::{LeaderService, Ready, Term};
-use crate::services::reconcile::{Now, Reconciler, drive};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };

@@ -8,9 +8,9 @@ use tracing::debug;
 
 use super::{Left, Pass, Passed, is_discarded, overfull_slots, slot_limit, time_left};
 use crate::api::types::{Node, Service, Task};
+use crate::services::leader::reconcile::{items, read};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, ASSIGNED, REMOVE, SlotKey};
-use crate::services::reconcile::{items, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Slots of one service that are read from one view, before others get a turn.

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use super::{BATCH_ENTRIES_MAX, BATCH_INTERVAL, Reaper};
 use crate::api::types::{Service, Task, TaskState, TaskStatus};
+use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::orchestrator::task::{RUNNING, SHUTDOWN};
-use crate::services::reconcile::{Now, Reconciler};
-use crate::services::testing::objects;
-use crate::storage::testing::TestStore;
+use crate::services::testutil::objects;
+use crate::storage::testutil::TestStore;
 use crate::storage::{Action, Change, EventBatch, StoreError, StoreObject, Tx};
 
 fn created(task: Task) -> EventBatch {

@@ -5,7 +5,7 @@
 
 mod pass;
 
-use super::family::{Family, FamilyService, Orchestrator, Pass, Pending};
+use super::mode::{Family, FamilyService, Orchestrator, Pass, Pending};
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};

@@ -6,13 +6,13 @@ use tracing::info;
 
 use super::Services;
 use crate::api::types::{Service, Task};
-use crate::services::orchestrator::family::Pass;
+use crate::services::leader::reconcile::{items, read};
+use crate::services::orchestrator::mode::Pass;
 use crate::services::orchestrator::pass::{CREATIONS_MAX, Vacant, create_in_slot};
 use crate::services::orchestrator::slots::{self, Slots};
 use crate::services::orchestrator::stop::Why;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
 use crate::services::orchestrator::updater::is_rolling_back;
-use crate::services::reconcile::{items, read};
 use crate::storage::{Batch, By, Store, StoreError};
 
 /// Brings one service to its number of replicas. `true` if there is more to do than one pass allows.

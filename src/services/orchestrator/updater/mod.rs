@@ -36,15 +36,15 @@ use tracing::warn;
 use super::delays::DelayedStart;
 use super::task::TaskMaker;
 use crate::api::types::{Service, Task};
-use crate::services::reconcile::{Now, each_in_batches, read};
+use crate::services::leader::reconcile::{Now, each_in_batches, read};
 use crate::storage::{Action, ReadTx, Store, StoreError, Tx};
-
-pub use dirty::is_dirty;
-pub use policy::{Policy, is_busy, is_rolling_back};
 use run::{Job, Run, TaskNews};
 use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
+
+pub use dirty::is_dirty;
+pub use policy::{Policy, is_busy, is_rolling_back};
 
 /// Slots that one pass works on, of all services together. The rest is left to the next pass, so that a
 /// very large update does not keep restarts waiting.

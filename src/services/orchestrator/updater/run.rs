@@ -11,8 +11,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::super::history::has_ended_by_itself;
-use super::super::task::{self, FAILED, RUNNING, SlotKey};
 use super::metrics::{self, Counted};
 use super::policy::{self, Policy};
 use super::slot::Progress;
@@ -20,6 +18,8 @@ use super::status::StatusChange;
 use super::survey::Survey;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
+use crate::services::orchestrator::history::has_ended_by_itself;
+use crate::services::orchestrator::task::{self, FAILED, RUNNING, SlotKey};
 
 /// After this time without progress, and once more each time it has passed again, the log says what the
 /// update waits for.

@@ -6,13 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::delays::{DelayedStart, OldTask};
-use super::super::global::is_open;
-use super::super::stop::Why;
-use super::super::task::{self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker};
 use super::dirty::is_dirty;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
+use crate::services::orchestrator::delays::{DelayedStart, OldTask};
+use crate::services::orchestrator::global::is_open;
+use crate::services::orchestrator::stop::Why;
+use crate::services::orchestrator::task::{
+    self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,
+};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// What a slot needs next.

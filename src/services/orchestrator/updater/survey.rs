@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::super::history::has_ended_by_itself;
-use super::super::moving::without_successor;
-use super::super::task::{self, RUNNING, SlotKey};
 use super::dirty::is_dirty;
 use super::policy;
 use super::slot::{Vacancy, vacancy};
 use crate::api::types::{Node, Service, Task};
+use crate::services::orchestrator::history::has_ended_by_itself;
+use crate::services::orchestrator::rebalance::without_successor;
+use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
 /// What one look at a service has shown.

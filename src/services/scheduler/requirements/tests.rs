@@ -1,12 +1,13 @@
 //! Filters one by one, and the explanations.
 
+use std::sync::Arc;
+
 use super::*;
 use crate::api::types::{
     Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig, SpreadOver, mount,
 };
 use crate::services::scheduler::nodes::Nodes;
-use crate::services::testing::objects;
-use std::sync::Arc;
+use crate::services::testutil::objects;
 
 fn with_container(container: ContainerSpec) -> Task {
     Task {

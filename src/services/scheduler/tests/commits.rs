@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use super::{node, state, task};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
+use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::orchestrator::task::{ASSIGNED, PENDING, SHUTDOWN, observed};
-use crate::services::reconcile::{Now, Reconciler as _};
 use crate::services::scheduler::commit::{self, Written};
 use crate::services::scheduler::state::State;
 use crate::services::scheduler::{Knowledge, Scheduling};
-use crate::services::testing::objects;
-use crate::storage::testing::TestStore;
+use crate::services::testutil::objects;
+use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, StoreError, StoreObject, Table, Tx};
 
 async fn write<T: StoreObject>(store: &TestStore, object: T) {

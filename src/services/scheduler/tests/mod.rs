@@ -19,7 +19,7 @@ use crate::api::types::{
     TaskSpec, TaskStatus, Version,
 };
 use crate::services::orchestrator::task::{PENDING, RUNNING};
-use crate::services::testing::objects;
+use crate::services::testutil::objects;
 
 const CPU: i64 = 1_000_000_000;
 

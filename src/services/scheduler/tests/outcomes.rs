@@ -12,7 +12,7 @@ use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
 use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
 use crate::services::scheduler::commit::Verdict;
 use crate::services::scheduler::state::State;
-use crate::services::testing::objects;
+use crate::services::testutil::objects;
 
 fn reasons(state: &mut State, now: Instant) -> BTreeMap<String, String> {
     told(&state.pass(now).0).1

@@ -15,7 +15,7 @@ use crate::services::orchestrator::task::{
 };
 use crate::services::scheduler::commit::{Decision, Verdict};
 use crate::services::scheduler::state::State;
-use crate::services::testing::objects;
+use crate::services::testutil::objects;
 use crate::storage::{Action, Change, StoreObject};
 
 /// One step of a random history.
@@ -338,7 +338,7 @@ proptest! {
     /// less what its tasks reserve, negative if it shrank below that, and then it gets nothing that needs any. P155
     #[test]
     fn nobody_is_promised_what_is_not_there(
-        steps in prop::collection::vec(step(), crate::services::testing::scaled(10_000))
+        steps in prop::collection::vec(step(), crate::services::testutil::scaled(10_000))
     ) {
         let now = Instant::now();
         let mut world = World::default();

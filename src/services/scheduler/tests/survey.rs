@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use super::{node, running, state, task, told};
 use crate::api::types::Node;
 use crate::api::types::node_spec::Availability;
-use crate::services::scheduler::requirements::refusal::{Reason, Resource};
+use crate::services::scheduler::requirements::rejection::{Reason, Resource};
 use crate::services::scheduler::requirements::{Filter, Requirements};
 use crate::services::scheduler::state::State;
 use crate::services::scheduler::{Knowledge, Scheduling};
-use crate::services::testing::objects;
+use crate::services::testutil::objects;
 
 /// A scheduler that knows this, and what it lets others see.
 fn knowing(mut state: State) -> (Scheduling, Knowledge) {

@@ -1,0 +1,395 @@
+//! Secrets and configs of a task as files: payloads, with their templates expanded.
+//!
+//! A config into which a secret was inserted is as sensitive as the secret.
+
+use std::cell::{Cell, RefCell};
+
+use super::plan::{FilePlan, Plan};
+use crate::agent::dependencies::TaskDependencies;
+use crate::agent::exec::TaskError;
+use crate::api::template::{Context, Expander, Functions};
+use crate::api::types::Driver;
+
+/// The one template language.
+const GOLANG: &str = "golang";
+
+/// Which kind of object a file comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Secret,
+    Config,
+}
+
+impl Kind {
+    /// Name of the object, and of the directory its files are in (with an `s`).
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Kind::Secret => "secret",
+            Kind::Config => "config",
+        }
+    }
+}
+
+/// A file to be written.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Payload {
+    pub(crate) kind: Kind,
+    pub(crate) file: FilePlan,
+    pub(crate) data: Vec<u8>,
+    /// Must not get onto a disk.
+    pub(crate) sensitive: bool,
+}
+
+/// All files of a task, as they are planned.
+pub(crate) fn files(plan: &Plan) -> impl Iterator<Item = (Kind, &FilePlan)> {
+    let secrets = plan.secrets.iter().map(|file| (Kind::Secret, file));
+    let configs = plan.configs.iter().map(|file| (Kind::Config, file));
+    secrets.chain(configs)
+}
+
+/// All files of a task.
+pub(crate) fn payloads(
+    plan: &Plan,
+    dependencies: &TaskDependencies,
+) -> Result<Vec<Payload>, TaskError> {
+    files(plan)
+        .map(|(kind, file)| payload(kind, file, plan, dependencies))
+        .collect()
+}
+
+fn payload(
+    kind: Kind,
+    file: &FilePlan,
+    plan: &Plan,
+    dependencies: &TaskDependencies,
+) -> Result<Payload, TaskError> {
+    let (data, templating) = raw(kind, &file.id, dependencies)?;
+    let mut payload = Payload {
+        kind,
+        file: file.clone(),
+        data,
+        sensitive: kind == Kind::Secret,
+    };
+    let Some(templating) = templating else {
+        return Ok(payload);
+    };
+    if templating.name != GOLANG {
+        return Err(TaskError::fatal("unrecognized template type"));
+    }
+    let failed = |reason: String| {
+        let kind = kind.name();
+        TaskError::Fatal(format!(
+            "failed to expand templated {kind} {}: {reason}",
+            file.id
+        ))
+    };
+    let text = std::str::from_utf8(&payload.data)
+        .map_err(|_| failed("template: the payload is not text".to_owned()))?;
+    let (expanded, with_secret) = expand(text, plan, dependencies).map_err(failed)?;
+    payload.data = expanded.into_bytes();
+    payload.sensitive |= with_secret;
+    Ok(payload)
+}
+
+/// The payload as stored, and how it is to be expanded.
+fn raw(
+    kind: Kind,
+    id: &str,
+    dependencies: &TaskDependencies,
+) -> Result<(Vec<u8>, Option<Driver>), TaskError> {
+    Ok(match kind {
+        Kind::Secret => {
+            let secret = dependencies.secret(id)?;
+            let spec = secret.spec.clone().unwrap_or_default();
+            (spec.data, spec.templating)
+        }
+        Kind::Config => {
+            let config = dependencies.config(id)?;
+            let spec = config.spec.clone().unwrap_or_default();
+            (spec.data, spec.templating)
+        }
+    })
+}
+
+/// The expanded text, and whether a secret is in it. An error is the reason as engines word it.
+fn expand(
+    text: &str,
+    plan: &Plan,
+    dependencies: &TaskDependencies,
+) -> Result<(String, bool), String> {
+    // Engines expand payloads without a description of the node.
+    let context = Context {
+        node_hostname: String::new(),
+        node_os: String::new(),
+        node_architecture: String::new(),
+        ..plan.context.clone()
+    };
+    let functions = PayloadFunctions {
+        plan,
+        dependencies,
+        used_secret: Cell::new(false),
+        failure: RefCell::new(None),
+    };
+    let expanded = Expander::with_functions(&context, &functions).expand(text);
+    match expanded {
+        Ok(Some(expanded)) => Ok((expanded, functions.used_secret.get())),
+        Ok(None) => {
+            Err("template: it uses a part of the language that is not known here".to_owned())
+        }
+        Err(error) => Err(match functions.failure.into_inner() {
+            Some(failure) => failure.describe(text),
+            None => error.to_string(),
+        }),
+    }
+}
+
+/// A call that failed.
+struct Failure {
+    function: String,
+    argument: String,
+    reason: String,
+}
+
+impl Failure {
+    /// The failure with its place in the template: line, and bytes before it in that line.
+    fn describe(&self, template: &str) -> String {
+        let call = format!("{} {:?}", self.function, self.argument);
+        let at = template
+            .find(&call)
+            .or_else(|| template.find(&self.function))
+            .unwrap_or(0);
+        let before = &template[..at];
+        let line = before.matches('\n').count() + 1;
+        let column = at - before.rfind('\n').map_or(0, |end| end + 1);
+        format!(
+            "template: expansion:{line}:{column}: executing \"expansion\" at <{call}>: error calling {}: {}",
+            self.function, self.reason
+        )
+    }
+}
+
+struct PayloadFunctions<'a> {
+    plan: &'a Plan,
+    dependencies: &'a TaskDependencies,
+    used_secret: Cell<bool>,
+    failure: RefCell<Option<Failure>>,
+}
+
+impl PayloadFunctions<'_> {
+    /// Another payload of the task, by its target file name, as it is stored.
+    fn insert(&self, kind: Kind, target: &str) -> Result<String, String> {
+        let files = match kind {
+            Kind::Secret => &self.plan.secrets,
+            Kind::Config => &self.plan.configs,
+        };
+        let file = files
+            .iter()
+            .find(|file| file.target == target)
+            .ok_or_else(|| format!("{} target {target} not found", kind.name()))?;
+        let (data, _) =
+            raw(kind, &file.id, self.dependencies).map_err(|error| error.to_string())?;
+        if kind == Kind::Secret {
+            self.used_secret.set(true);
+        }
+        String::from_utf8(data).map_err(|_| format!("{} target {target} is not text", kind.name()))
+    }
+
+    fn env(&self, name: &str) -> String {
+        let entries = self.plan.spec_env.iter();
+        entries
+            .filter_map(|entry| entry.split_once('='))
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.to_owned())
+            .unwrap_or_default()
+    }
+}
+
+impl Functions for PayloadFunctions<'_> {
+    fn names(&self) -> &[&'static str] {
+        &["secret", "config", "env"]
+    }
+
+    fn call(&self, name: &str, arguments: &[&str]) -> Result<String, String> {
+        let [argument] = arguments else {
+            return Err(format!("wants one argument, got {}", arguments.len()));
+        };
+        let result = match name {
+            "secret" => self.insert(Kind::Secret, argument),
+            "config" => self.insert(Kind::Config, argument),
+            _ => return Ok(self.env(argument)),
+        };
+        if let Err(reason) = &result {
+            self.failure.replace(Some(Failure {
+                function: name.to_owned(),
+                argument: (*argument).to_owned(),
+                reason: reason.clone(),
+            }));
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::agent::dependencies::Dependencies;
+    use crate::agent::exec::process::plan::{Strictness, plan};
+    use crate::api::types::assignment::Item;
+    use crate::api::types::task_spec::Runtime;
+    use crate::api::types::{
+        Annotations, Assignment, AssignmentChange, Config, ConfigReference, ConfigSpec,
+        ContainerSpec, FileTarget, NodeDescription, Secret, SecretReference, SecretSpec, Task,
+        TaskSpec, config_reference, secret_reference,
+    };
+
+    fn file(name: &str) -> FileTarget {
+        FileTarget {
+            name: name.to_owned(),
+            mode: 0o444,
+            ..Default::default()
+        }
+    }
+
+    fn templating(name: &str) -> Option<Driver> {
+        (!name.is_empty()).then(|| Driver {
+            name: name.to_owned(),
+            ..Default::default()
+        })
+    }
+
+    /// Expands a config `c` beside a secret with target `word`, another with bytes, and a config `raw`.
+    fn expanded(template: &str, language: &str) -> Result<Payload, TaskError> {
+        let secrets = [
+            ("s", "word", &b"{{not expanded}}"[..]),
+            ("b", "bytes", b"\xff"),
+        ];
+        let configs = [
+            ("c", "conf", template, language),
+            ("r", "raw", "{{.Task.ID}}", "golang"),
+        ];
+        let mut items = Vec::new();
+        for (id, _, data) in secrets {
+            items.push(Item::Secret(Secret {
+                id: id.to_owned(),
+                spec: Some(SecretSpec {
+                    data: data.to_vec(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }));
+        }
+        for (id, _, data, language) in configs {
+            items.push(Item::Config(Config {
+                id: id.to_owned(),
+                spec: Some(ConfigSpec {
+                    data: data.as_bytes().to_vec(),
+                    templating: templating(language),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }));
+        }
+        let dependencies = Dependencies::new();
+        let changes: Vec<AssignmentChange> = items
+            .into_iter()
+            .map(|item| AssignmentChange {
+                assignment: Some(Assignment { item: Some(item) }),
+                action: 0,
+            })
+            .collect();
+        dependencies.replace(&changes);
+        let spec = ContainerSpec {
+            image: "host".to_owned(),
+            command: vec!["true".to_owned()],
+            env: ["A=1", "B={{.Task.ID}}", "A=2", "C"]
+                .map(str::to_owned)
+                .to_vec(),
+            secrets: secrets
+                .map(|(id, target, _)| SecretReference {
+                    secret_id: id.to_owned(),
+                    target: Some(secret_reference::Target::File(file(target))),
+                    ..Default::default()
+                })
+                .to_vec(),
+            configs: configs
+                .map(|(id, target, _, _)| ConfigReference {
+                    config_id: id.to_owned(),
+                    target: Some(config_reference::Target::File(file(target))),
+                    ..Default::default()
+                })
+                .to_vec(),
+            ..Default::default()
+        };
+        let task = Arc::new(Task {
+            id: "t".to_owned(),
+            slot: 1,
+            service_annotations: Some(Annotations {
+                name: "web".to_owned(),
+                ..Default::default()
+            }),
+            spec: Some(TaskSpec {
+                runtime: Some(Runtime::Container(spec)),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let node = NodeDescription {
+            hostname: "box".to_owned(),
+            ..Default::default()
+        };
+        let plan = plan(&task, &node, Strictness::default()).unwrap();
+        let all = payloads(&plan, &dependencies.restricted(task))?;
+        assert_eq!(all.len(), 4);
+        assert!(all[..2].iter().all(|secret| secret.sensitive));
+        Ok(all
+            .into_iter()
+            .find(|payload| payload.file.id == "c")
+            .unwrap())
+    }
+
+    // 08-A36
+    #[test]
+    fn functions_of_payloads() {
+        for (template, text, sensitive) in [
+            ("plain", "plain", false),
+            ("{{.Task.Name}} {{.Task.Slot}}", "web.1.t 1", false),
+            ("[{{.Node.Hostname}}]", "[]", false),
+            ("{{env \"A\"}}{{env \"C\"}}{{env \"D\"}}", "1", false),
+            ("{{env \"B\"}}", "{{.Task.ID}}", false),
+            ("{{config \"raw\"}}", "{{.Task.ID}}", false),
+            ("x={{secret \"word\"}}", "x={{not expanded}}", true),
+            ("{{if secret \"word\"}}yes{{end}}", "yes", true),
+        ] {
+            let payload = expanded(template, "golang").unwrap();
+            assert_eq!(String::from_utf8(payload.data).unwrap(), text, "{template}");
+            assert_eq!(payload.sensitive, sensitive, "{template}");
+        }
+        let raw = expanded("{{secret \"word\"}}", "").unwrap();
+        assert_eq!(raw.data, b"{{secret \"word\"}}");
+        assert!(!raw.sensitive);
+    }
+
+    // 08-A36
+    #[test]
+    fn errors_of_payloads() {
+        let error =
+            |template: &str, language: &str| expanded(template, language).unwrap_err().to_string();
+        assert_eq!(error("x", "jinja"), "unrecognized template type");
+        assert_eq!(
+            error("SECRET_VAL={{secret \"x\"}}", "golang"),
+            "failed to expand templated config c: template: expansion:1:13: executing \"expansion\" at \
+         <secret \"x\">: error calling secret: secret target x not found"
+        );
+        assert_eq!(
+            error("a\n  {{config \"y\"}}", "golang"),
+            "failed to expand templated config c: template: expansion:2:4: executing \"expansion\" at \
+         <config \"y\">: error calling config: config target y not found"
+        );
+        let text = error("{{secret \"bytes\"}}", "golang");
+        assert!(text.ends_with("secret target bytes is not text"), "{text}");
+        assert!(error("{{env}}", "golang").contains("wants one argument, got 0"));
+        assert!(error("{{nofunction}}", "golang").contains("not defined"));
+    }
+}

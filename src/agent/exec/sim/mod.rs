@@ -1,0 +1,147 @@
+//! The driver `sim`: tasks that only take time, for load tests and for trying things out.
+//!
+//! No process is started and nothing is kept. How long a task takes to prepare, start, run and stop, and
+//! how often that fails, says a [`Plan`]; a task may have its own in the labels of its container. The
+//! same task always takes the same course, so a run can be repeated.
+//!
+//! Two things carry out plans: [`SimExecutor`] is a driver like any other, one controller per task;
+//! [`worker`] is the whole worker of a node in one small state machine, of which one process can hold
+//! thousands.
+
+mod controller;
+mod plan;
+#[cfg(test)]
+mod tests;
+pub(crate) mod worker;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::future::BoxFuture;
+
+use super::{Controller, Executor, ExecutorError, TaskError};
+use crate::agent::machine;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{
+    EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
+};
+use controller::SimController;
+
+pub use plan::{Plan, PlanError, Time};
+
+/// Prefix of the container labels that change the plan of a task.
+const LABEL_PREFIX: &str = "sim.";
+/// Engine label that counts the sessions that a load test has asked for.
+const ROUND_LABEL: &str = "sim.round";
+/// What the node claims to have, so that any service finds a place.
+const PLUGINS: &[(&str, &str)] = &[
+    ("Log", "json-file"),
+    ("Network", "bridge"),
+    ("Network", "host"),
+    ("Network", "overlay"),
+    ("Volume", "local"),
+];
+
+/// What a simulated node says it has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Capacity {
+    pub cpus: u32,
+    pub memory_bytes: i64,
+}
+
+impl Default for Capacity {
+    fn default() -> Capacity {
+        Capacity {
+            cpus: 64,
+            memory_bytes: 256 << 30,
+        }
+    }
+}
+
+/// See the module's comment.
+pub struct SimExecutor {
+    plan: Plan,
+    capacity: Capacity,
+    round: AtomicU64,
+}
+
+impl SimExecutor {
+    pub fn new(plan: Plan, capacity: Capacity) -> SimExecutor {
+        SimExecutor {
+            plan,
+            capacity,
+            round: AtomicU64::new(0),
+        }
+    }
+
+    /// Changes the description of the node, which makes its agent open a new session.
+    pub(crate) fn next_round(&self) {
+        self.round.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn description(&self) -> NodeDescription {
+        let round = self.round.load(Ordering::Relaxed);
+        let plugins = PLUGINS.iter().map(|(kind, name)| PluginDescription {
+            r#type: (*kind).to_owned(),
+            name: (*name).to_owned(),
+        });
+        NodeDescription {
+            hostname: "sim".to_owned(),
+            platform: Some(Platform {
+                architecture: std::env::consts::ARCH.to_owned(),
+                os: "linux".to_owned(),
+            }),
+            resources: Some(Resources {
+                nano_cpus: i64::from(self.capacity.cpus) * 1_000_000_000,
+                memory_bytes: self.capacity.memory_bytes,
+                generic: Vec::new(),
+            }),
+            engine: Some(EngineDescription {
+                engine_version: machine::engine_version(),
+                labels: (round > 0)
+                    .then(|| (ROUND_LABEL.to_owned(), round.to_string()))
+                    .into_iter()
+                    .collect(),
+                plugins: plugins.collect(),
+            }),
+            ..Default::default()
+        }
+    }
+}
+
+/// The plan of one task: the node's, changed by the labels of its container.
+fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
+    let Some(Runtime::Container(container)) =
+        task.spec.as_ref().and_then(|spec| spec.runtime.as_ref())
+    else {
+        return Ok(base.clone());
+    };
+    let mut plan = base.clone();
+    // In the order of their names, so that the first wrong one is always the same.
+    let labels: BTreeMap<_, _> = container.labels.iter().collect();
+    for (label, value) in labels {
+        if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
+            plan.set(key, value)?;
+        }
+    }
+    Ok(plan)
+}
+
+/// What the status of a simulated task names as its container.
+fn container_id(task_id: &str) -> String {
+    format!("sim-{task_id}")
+}
+
+impl Executor for SimExecutor {
+    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
+        Box::pin(std::future::ready(Ok(self.description())))
+    }
+
+    fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
+        let controller = plan_of(&task, &self.plan)
+            .map(|plan| Arc::new(SimController::new(&plan, &task.id)) as Arc<dyn Controller>)
+            .map_err(|error| TaskError::fatal(error.to_string()));
+        Box::pin(std::future::ready(controller))
+    }
+}

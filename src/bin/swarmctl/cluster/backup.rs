@@ -1,0 +1,289 @@
+//! `swarmctl backup`: backups of the manager behind the socket.
+
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, bail};
+use clap::Subcommand;
+
+use crate::Context;
+use swarm_manager::api::admin::create_backup_response::News;
+use swarm_manager::api::admin::{
+    BackupInfo, BackupSchedule, CreateBackupRequest, ListBackupsRequest, ListBackupsResponse,
+};
+use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::units::age;
+use swarm_manager::services::admin::listed_info;
+use swarm_manager::storage::backup::{self, Backup};
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Back up the manager behind the socket while it works, and read the backup back
+    ///
+    /// The backup holds the whole state of the cluster as this manager has it, the identity of its node, and
+    /// the keys of its data. It is written on the manager's host.
+    #[command(
+        after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. Of a locked manager, keep the unlock key that is valid now: the backup\nneeds it."
+    )]
+    Create {
+        /// Directory of backups (default: the manager's --backup-dir)
+        #[arg(long)]
+        dir: Option<PathBuf>,
+        #[command(flatten)]
+        passphrase: PassphraseArgs,
+    },
+    /// List backups and the manager's schedule
+    #[command(
+        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir no manager is asked."
+    )]
+    Ls {
+        /// Directory of backups (default: the manager's --backup-dir)
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
+    /// Read a backup and compare every file with its list; no manager is asked
+    #[command(
+        after_help = "Example:\n  swarmctl backup verify /var/backups/swarmd/backup-abc-20260101T020000-000"
+    )]
+    Verify {
+        /// The backup
+        path: PathBuf,
+        #[command(flatten)]
+        passphrase: PassphraseArgs,
+    },
+}
+
+impl Command {
+    /// Does what needs no manager; false if one is needed.
+    pub fn run_locally(&self, format: Format) -> anyhow::Result<bool> {
+        match self {
+            Command::Ls { dir: Some(dir) } => list_locally(dir, format)?,
+            Command::Verify { path, passphrase } => verify(path, passphrase)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Create { dir, passphrase } => create(context, dir, &passphrase).await,
+        Command::Ls { .. } => list(context).await,
+        Command::Verify { path, passphrase } => verify(&path, &passphrase),
+    }
+}
+
+async fn create(
+    context: &mut Context,
+    dir: Option<PathBuf>,
+    passphrase: &PassphraseArgs,
+) -> anyhow::Result<()> {
+    let directory = match dir {
+        Some(dir) => {
+            let dir = std::path::absolute(&dir)
+                .with_context(|| format!("cannot use {}", dir.display()))?;
+            let text = dir.to_str().map(str::to_owned);
+            text.with_context(|| format!("{} is not valid UTF-8", dir.display()))?
+        }
+        None => String::new(),
+    };
+    let passphrase = passphrase.read()?;
+    let request = CreateBackupRequest {
+        directory,
+        passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
+    };
+    let mut news = context.admin.create_backup(request).await?.into_inner();
+    let progress = ByteProgress::start();
+    let finished = loop {
+        match news.message().await?.and_then(|message| message.news) {
+            Some(News::Progress(now)) => {
+                progress.show(&now.step, now.bytes_done, now.bytes_total);
+            }
+            Some(News::Finished(info)) => break info,
+            None => bail!("the manager ended before the backup was finished"),
+        }
+    };
+    progress.finish();
+    match context.format {
+        Format::Json => print_json(&message_json("swarmmanager.v1.BackupInfo", &finished)?)?,
+        Format::Table => print_text(&format!("{}\n", finished.path))?,
+    }
+    if finished.locked {
+        eprintln!(
+            "To use it the unlock key that is valid now is needed; keep it beside the backup."
+        );
+    }
+    Ok(())
+}
+
+#[derive(serde::Serialize)]
+struct BackupRow {
+    path: String,
+    created: String,
+    state: String,
+    node: String,
+    index: u64,
+    size: String,
+    sealed: bool,
+}
+
+impl Row for BackupRow {
+    const COLUMNS: &'static [&'static str] = &[
+        "BACKUP", "CREATED", "STATE", "NODE", "INDEX", "SIZE", "SEALED",
+    ];
+    fn cells(&self) -> Vec<String> {
+        let sealed = if self.sealed { "yes" } else { "no" };
+        vec![
+            self.path.clone(),
+            self.created.clone(),
+            self.state.clone(),
+            self.node.clone(),
+            self.index.to_string(),
+            self.size.clone(),
+            sealed.to_owned(),
+        ]
+    }
+}
+
+fn row(info: &BackupInfo) -> BackupRow {
+    BackupRow {
+        path: info.path.clone(),
+        created: ago(info.created_unix_seconds),
+        state: match info.reason.as_str() {
+            "" => info.state.clone(),
+            reason => format!("{}: {reason}", info.state),
+        },
+        node: info.node_id.clone(),
+        index: info.applied_index,
+        size: format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
+        sealed: info.sealed,
+    }
+}
+
+async fn list(context: &mut Context) -> anyhow::Result<()> {
+    let request = ListBackupsRequest::default();
+    let found = context.admin.list_backups(request).await?.into_inner();
+    if context.format == Format::Json {
+        print_json(&message_json(
+            "swarmmanager.v1.ListBackupsResponse",
+            &found,
+        )?)?;
+        return Ok(());
+    }
+    let rows: Vec<BackupRow> = found.backups.iter().map(row).collect();
+    print_rows(context.format, &rows)?;
+    if let Some(schedule) = &found.schedule {
+        print_text(&format!("\n{}\n", schedule_text(schedule)))?;
+    }
+    Ok(())
+}
+
+fn list_locally(dir: &Path, format: Format) -> anyhow::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    if !dir.is_dir() {
+        bail!("there is no directory {}", dir.display());
+    }
+    let backups: Vec<BackupInfo> = backup::list(&dir)?.iter().map(listed_info).collect();
+    if format == Format::Json {
+        let found = ListBackupsResponse {
+            directory: dir.display().to_string(),
+            backups,
+            schedule: None,
+        };
+        print_json(&message_json(
+            "swarmmanager.v1.ListBackupsResponse",
+            &found,
+        )?)?;
+        return Ok(());
+    }
+    let rows: Vec<BackupRow> = backups.iter().map(row).collect();
+    Ok(print_rows(format, &rows)?)
+}
+
+fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
+    let backup = Backup::open(path, passphrase.read()?.as_ref())?;
+    let progress = ByteProgress::start();
+    let verified = backup.verify(&mut |now| {
+        progress.show(now.step.name(), now.bytes_done, now.bytes_total);
+        ControlFlow::Continue(())
+    });
+    progress.finish();
+    verified?;
+    let (label, manifest) = (backup.label(), backup.manifest());
+    let objects: u64 = manifest.objects.values().sum();
+    print_text(&format!(
+        "whole: entry {}, {objects} objects, {} files, {} bytes\n",
+        label.applied,
+        manifest.files.len(),
+        label.bytes
+    ))?;
+    Ok(())
+}
+
+/// One line about the backups that a manager makes by itself.
+pub fn schedule_text(schedule: &BackupSchedule) -> String {
+    let last = match schedule.last_unix_seconds {
+        0 => "none yet".to_owned(),
+        at => format!("last {}", ago(at)),
+    };
+    let next = match (schedule.interval_seconds, schedule.running) {
+        (_, true) => ", one is being written".to_owned(),
+        (0, false) => ", made when asked for".to_owned(),
+        (_, false) => {
+            let left = schedule.next_unix_seconds.saturating_sub(now_unix_s());
+            match u64::try_from(left).unwrap_or(0) {
+                0 => ", next one due now".to_owned(),
+                left => {
+                    let left = std::time::Duration::from_secs(left);
+                    format!(", next in {}", humantime::format_duration(left))
+                }
+            }
+        }
+    };
+    let place = match schedule.directory.as_str() {
+        "" => String::new(),
+        directory => format!(" in {directory}"),
+    };
+    let error = match schedule.error.as_str() {
+        "" => String::new(),
+        error => format!("; FAILED {}: {error}", ago(schedule.error_unix_seconds)),
+    };
+    format!("{last}{next}{place}{error}")
+}
+
+/// A time in words, as listings show it.
+fn ago(unix_s: i64) -> String {
+    let stamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
+    age(Some(&stamp(unix_s)), &stamp(now_unix_s()))
+}
+
+fn now_unix_s() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| since.as_secs() as i64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_of_the_schedule_is_not_overlooked() {
+        let mut schedule = BackupSchedule {
+            directory: "/b".into(),
+            interval_seconds: 3600,
+            next_unix_seconds: now_unix_s() + 1800,
+            ..Default::default()
+        };
+        let text = schedule_text(&schedule);
+        assert!(
+            text.starts_with("none yet, next in ") && text.ends_with(" in /b"),
+            "{text}"
+        );
+        schedule.error = "no space".into();
+        schedule.error_unix_seconds = now_unix_s();
+        assert!(schedule_text(&schedule).contains("FAILED"), "{text}");
+    }
+}

@@ -1,0 +1,375 @@
+//! `swarmctl ca`: the root CA of a cluster, and its replacement.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
+
+use crate::Context;
+use crate::resolve::{self, version};
+use crate::service::wait::Progress;
+use swarm_manager::api::time;
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::{self, Format, print_json, print_text};
+use swarm_manager::cli::units::{parse_duration, show_duration};
+use swarm_manager::identity::enroll::token::sha256;
+use swarm_manager::identity::pki::cert::Certificate as Parsed;
+use swarm_manager::identity::pki::pem::normalize_bundle;
+use swarm_manager::services::ca::progress::{Left, Progress as Rotation};
+use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_INSIST};
+
+/// How often the manager is asked how far a rotation is. Nodes are told every three seconds.
+const POLL: Duration = Duration::from_secs(1);
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// The root CA, who signs, and how far a rotation is
+    #[command(after_help = "Examples:\n  swarmctl ca show\n  swarmctl ca show --pem > root.crt")]
+    Show {
+        /// The certificate itself
+        #[arg(long)]
+        pem: bool,
+    },
+    /// Replace the root CA: all nodes get other certificates, one after another, and go on working
+    ///
+    /// The join tokens name the root and are made anew at the end. A rotation that is under way is replaced.
+    #[command(after_help = "Examples:
+  swarmctl ca rotate
+  swarmctl ca rotate --ca-cert company.crt --ca-key company.key
+  swarmctl ca rotate --ca-cert company.crt --external-ca https://ca.example:8888/api/v1/cfssl/sign
+  swarmctl ca rotate --detach && swarmctl ca wait --timeout 1h")]
+    Rotate(RotateArgs),
+    /// Wait until the rotation that is under way has ended
+    Wait {
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Give up the rotation that is under way: the present root CA stays
+    Abort,
+    /// Change how node certificates are made
+    #[command(after_help = "Examples:
+  swarmctl ca set --cert-expiry 720h
+  swarmctl ca set --external-ca https://ca-1.example/sign --external-ca https://ca-2.example/sign")]
+    Set {
+        /// Life of node certificates from their next renewal on, such as 2160h
+        #[arg(long, value_parser = parse_duration)]
+        cert_expiry: Option<prost_types::Duration>,
+        /// Authority outside of the cluster that signs, in place of all present ones: URL, or
+        /// url=URL,cacert=FILE with the root it signs for. Several are asked in this order
+        #[arg(long, value_name = "URL")]
+        external_ca: Vec<String>,
+        /// The cluster signs by itself
+        #[arg(long, conflicts_with = "external_ca")]
+        no_external_ca: bool,
+    },
+}
+
+#[derive(Args)]
+pub struct RotateArgs {
+    /// Certificate of the next root CA (PEM); without it a new one is made
+    #[arg(long, value_name = "FILE")]
+    ca_cert: Option<PathBuf>,
+    /// Its private key (PEM); without it an external CA has to sign
+    #[arg(long, value_name = "FILE", requires = "ca_cert")]
+    ca_key: Option<PathBuf>,
+    /// Authority outside of the cluster that signs for the next root CA. May be given several times
+    #[arg(long, value_name = "URL", requires = "ca_cert")]
+    external_ca: Vec<String>,
+    /// Life of node certificates from now on, such as 2160h
+    #[arg(long, value_parser = parse_duration)]
+    cert_expiry: Option<prost_types::Duration>,
+    /// Also if some nodes run engines that are too old to follow: they are cut off at the end
+    #[arg(long)]
+    force: bool,
+    /// Do not wait for the nodes
+    #[arg(short, long)]
+    detach: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Args)]
+pub struct WaitArgs {
+    /// Longest wait for the nodes, such as 1h; the rotation goes on after it
+    #[arg(long, value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+}
+
+pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Show { pem: true } => {
+            let cluster = resolve::cluster(context, "default").await?;
+            let root = cluster.root_ca.unwrap_or_default();
+            Ok(print_text(&String::from_utf8_lossy(&root.ca_cert))?)
+        }
+        Command::Show { pem: false } => show(context).await,
+        Command::Rotate(args) => rotate(context, args).await,
+        Command::Wait { wait } => until_rotated(context, wait.timeout).await,
+        Command::Abort => abort(context).await,
+        Command::Set {
+            cert_expiry,
+            external_ca,
+            no_external_ca,
+        } => {
+            let edit = |config: &mut CaConfig, _: &RootCa| {
+                config.node_cert_expiry = cert_expiry.or(config.node_cert_expiry);
+                if no_external_ca || !external_ca.is_empty() {
+                    config.external_cas = external_cas(&external_ca, b"")?;
+                }
+                Ok(())
+            };
+            update(context, None, edit).await
+        }
+    }
+}
+
+/// Reads the cluster's settings, changes those of the CA and sends them back, with a mark on the request if there is one.
+async fn update(
+    context: &mut Context,
+    mark: Option<&'static str>,
+    edit: impl FnOnce(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let cluster = resolve::cluster(context, "default").await?;
+    let mut spec = cluster.spec.clone().unwrap_or_default();
+    let root = cluster.root_ca.clone().unwrap_or_default();
+    edit(spec.ca_config.get_or_insert_default(), &root)?;
+    if Some(&spec) == cluster.spec.as_ref() && mark.is_none() {
+        bail!("no changes detected");
+    }
+    let mut request = tonic::Request::new(UpdateClusterRequest {
+        cluster_id: cluster.id.clone(),
+        cluster_version: version(&cluster.meta),
+        spec: Some(spec),
+        rotation: None,
+    });
+    if let Some(mark) = mark {
+        let yes = MetadataValue::from_static("true");
+        request.metadata_mut().insert(mark, yes);
+    }
+    context.control.update_cluster(request).await?;
+    Ok(())
+}
+
+/// Authorities as they were typed. One that names no root signs for this one.
+fn external_cas(typed: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
+    let parse = |text: &String| {
+        let mut found = ExternalCa {
+            ca_cert: root.to_vec(),
+            ..Default::default()
+        };
+        for part in text.split(',') {
+            match part.split_once('=') {
+                Some(("protocol", "cfssl")) => {}
+                Some(("protocol", other)) => bail!("--external-ca: protocol {other} is unknown"),
+                Some(("url", url)) => found.url = url.to_owned(),
+                Some(("cacert", file)) => found.ca_cert = read(&file.into())?,
+                _ => found.url = part.to_owned(),
+            }
+        }
+        if !found.url.starts_with("https://") {
+            bail!("--external-ca {text}: an address that begins with https:// is needed");
+        }
+        Ok(found)
+    };
+    typed.iter().map(parse).collect()
+}
+
+fn read(file: &PathBuf) -> anyhow::Result<Vec<u8>> {
+    std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
+    let certificate = args.ca_cert.as_ref().map(read).transpose()?;
+    let key = args.ca_key.as_ref().map(read).transpose()?;
+    let edit = |config: &mut CaConfig, root: &RootCa| {
+        config.node_cert_expiry = args.cert_expiry.or(config.node_cert_expiry);
+        // Those that sign for the present root must not be taken for signers of the next one later.
+        for known in &mut config.external_cas {
+            if known.ca_cert.is_empty() {
+                known.ca_cert.clone_from(&root.ca_cert);
+            }
+        }
+        match certificate {
+            Some(certificate) => {
+                let added = external_cas(&args.external_ca, &certificate)?;
+                config.external_cas.extend(added);
+                config.signing_ca_cert = certificate;
+                config.signing_ca_key = key.unwrap_or_default();
+            }
+            None => config.force_rotate = root.last_forced_rotation.wrapping_add(1),
+        }
+        Ok(())
+    };
+    update(context, args.force.then_some(METADATA_INSIST), edit).await?;
+    if args.detach {
+        print_text("The root CA is being replaced; `swarmctl ca show` tells how far it is.\n")?;
+        return Ok(());
+    }
+    until_rotated(context, args.wait.timeout).await
+}
+
+async fn abort(context: &mut Context) -> anyhow::Result<()> {
+    if state(context).await?.1.is_none() {
+        bail!("the root CA is not being replaced: there is nothing to give up");
+    }
+    update(context, Some(METADATA_ABORT_ROTATION), |_, _| Ok(())).await?;
+    print_text("The present root CA stays.\n")?;
+    Ok(())
+}
+
+/// The cluster, and its rotation if there is one.
+async fn state(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotation>)> {
+    let cluster = resolve::cluster(context, "default").await?;
+    let root = cluster.root_ca.as_ref();
+    if root.is_none_or(|root| root.root_rotation.is_none()) {
+        return Ok((cluster, None));
+    }
+    let nodes = context.control.list_nodes(ListNodesRequest::default());
+    let nodes = nodes.await?.into_inner().nodes;
+    let rotation = Rotation::of(&cluster, &nodes);
+    Ok((cluster, rotation))
+}
+
+/// Follows a rotation to its end.
+async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow::Result<()> {
+    let begin = Instant::now();
+    let mut progress = Progress::new("nodes have gone over");
+    loop {
+        let (cluster, rotation) = state(context).await?;
+        let Some(rotation) = rotation else {
+            progress.done();
+            let root = cluster.root_ca.unwrap_or_default();
+            print_text(&format!("The root CA is {}\n", root.ca_cert_hash))?;
+            return Ok(());
+        };
+        let first = rotation.left.first().map(left_text).unwrap_or_default();
+        let (done, all) = (rotation.gone_over() as u64, rotation.nodes as u64);
+        progress.show(done, all, &first);
+        if limit.is_some_and(|limit| begin.elapsed() >= limit) {
+            bail!(
+                "{done} of {all} nodes have gone over to the next root CA; the rotation goes on, see `swarmctl \
+                 ca show`. {first}"
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn left_text(left: &Left) -> String {
+    let name = match left.hostname.as_str() {
+        "" => &left.node_id,
+        name => name,
+    };
+    format!("node {name} {}", left.reason)
+}
+
+async fn show(context: &mut Context) -> anyhow::Result<()> {
+    let (cluster, rotation) = state(context).await?;
+    let root = cluster.root_ca.clone().unwrap_or_default();
+    let config = cluster.spec.and_then(|spec| spec.ca_config);
+    let config = config.unwrap_or_default();
+    let (name, expires) = about(&root.ca_cert);
+    let next = root.root_rotation.as_ref().map(|next| &next.ca_cert);
+    let next = next.map(|next| (digest(next), about(next)));
+    if context.format == Format::Json {
+        let rotation = rotation
+            .zip(next)
+            .map(|(rotation, (digest, (name, expires)))| {
+                let left = rotation.left.iter().map(|left| {
+                    serde_json::json!({
+                        "node_id": left.node_id, "hostname": left.hostname, "reason": left.reason,
+                    })
+                });
+                serde_json::json!({
+                    "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
+                    "gone_over": rotation.gone_over(), "left": left.collect::<Vec<_>>(),
+                })
+            });
+        let urls: Vec<&str> = config
+            .external_cas
+            .iter()
+            .map(|ca| ca.url.as_str())
+            .collect();
+        print_json(&serde_json::json!({
+            "digest": root.ca_cert_hash, "name": name, "expires": expires,
+            "cert_expiry": show_duration(config.node_cert_expiry.as_ref()),
+            "external_cas": urls, "rotation": rotation,
+        }))?;
+        return Ok(());
+    }
+    let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
+    text.push_str(&format!("Name:         {name}\nExpires:      {expires}\n"));
+    let life = show_duration(config.node_cert_expiry.as_ref());
+    text.push_str(&format!("Cert expiry:  {life}\n"));
+    for external in &config.external_cas {
+        let of = match external.ca_cert.as_slice() {
+            [] => root.ca_cert_hash.clone(),
+            named => digest(named),
+        };
+        text.push_str(&format!("External CA:  {} for {of}\n", external.url));
+    }
+    if let Some((rotation, (digest, (name, expires)))) = rotation.zip(next) {
+        text.push_str(&format!(
+            "Next root CA: {digest} ({name}, expires {expires})\nRotation:     {} of {} nodes have gone over\n\n",
+            rotation.gone_over(),
+            rotation.nodes
+        ));
+        let rows = rotation.left.into_iter();
+        let rows = rows.map(|left| vec![left.node_id, left.hostname, left.reason]);
+        text.push_str(&output::table(
+            &["NODE", "HOSTNAME", "WAITS BECAUSE IT"],
+            rows,
+        ));
+    }
+    print_text(&text)?;
+    Ok(())
+}
+
+/// Name and end of the first certificate.
+fn about(certificate: &[u8]) -> (String, String) {
+    match Parsed::parse_bundle(certificate).as_deref() {
+        Ok([first, ..]) => {
+            let end = time::rfc3339_secs(first.not_after);
+            (first.common_name.clone(), end)
+        }
+        _ => ("unreadable".to_owned(), "unknown".to_owned()),
+    }
+}
+
+/// As the digest of a root is shown.
+fn digest(certificate: &[u8]) -> String {
+    let digest = sha256(&normalize_bundle(certificate));
+    format!("sha256:{}", data_encoding::HEXLOWER.encode(&digest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn authorities_as_they_are_typed() {
+        let parse = |text: &str| external_cas(&[text.to_owned()], b"root");
+        for text in [
+            "https://ca/sign",
+            "url=https://ca/sign",
+            "protocol=cfssl,url=https://ca/sign",
+        ] {
+            let found = parse(text).unwrap();
+            assert_eq!(
+                (found[0].url.as_str(), &found[0].ca_cert[..]),
+                ("https://ca/sign", &b"root"[..])
+            );
+        }
+        for (text, expected) in [
+            ("http://ca", "begins with https://"),
+            ("protocol=scep,url=https://ca", "protocol scep"),
+            ("url=https://ca,cacert=/no/such/file", "/no/such/file"),
+        ] {
+            let error = format!("{:#}", parse(text).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! `swarmctl token`: join tokens beside the two that every cluster has.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use super::TokenRole;
+use crate::Context;
+use crate::resolve::Names;
+use swarm_manager::api::admin::{
+    CreateJoinTokenRequest, JoinToken, ListJoinTokensRequest, RevokeJoinTokenRequest,
+};
+use swarm_manager::api::time;
+use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+
+/// Nodes that a line of the list names.
+const NODES_SHOWN: usize = 3;
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Make a join token and print it: it is not shown again
+    ///
+    /// Docker Engines take it like any other: `docker swarm join --token TOKEN MANAGER`.
+    #[command(after_help = "Examples:
+  swarmctl token create --expires 1h --uses 20 --label zone=a
+  swarmctl token create --role manager --expires 10m")]
+    Create {
+        /// Role of the nodes that join with it
+        #[arg(long, value_enum, default_value = "worker")]
+        role: TokenRole,
+        /// How long it can be used, at most 365d
+        #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
+        expires: Duration,
+        /// How many nodes may join with it; 0 for any number
+        #[arg(long, default_value_t = 1)]
+        uses: u32,
+        /// Label of the nodes that join with it, KEY=VALUE, for constraints on node.labels.KEY. May be given several
+        /// times
+        #[arg(long, value_name = "KEY=VALUE")]
+        label: Vec<String>,
+    },
+    /// List these tokens and who has joined with them; those that have ended stay for a week
+    #[command(
+        after_help = "The two tokens of the cluster, which have no end, are shown by `swarmctl cluster tokens`."
+    )]
+    Ls,
+    /// End a token; nodes that have joined with it stay
+    #[command(visible_alias = "rm")]
+    Revoke {
+        /// IDs, or the tokens themselves
+        #[arg(required = true)]
+        token: Vec<String>,
+    },
+}
+
+pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Create {
+            role,
+            expires,
+            uses,
+            label,
+        } => {
+            let request = CreateJoinTokenRequest {
+                role: role.name().to_owned(),
+                lifetime_seconds: expires.as_secs(),
+                uses_max: uses,
+                labels: crate::service::flags::pairs(&label)?,
+            };
+            let made = context.tokens.create_join_token(request).await?;
+            let made = made.into_inner();
+            match context.format {
+                Format::Table => print_text(&format!("{}\n", made.text))?,
+                Format::Json => {
+                    print_json(&message_json(
+                        "swarmmanager.v1.CreateJoinTokenResponse",
+                        &made,
+                    )?)?;
+                }
+            }
+            Ok(())
+        }
+        Command::Ls => list(context).await,
+        Command::Revoke { token } => {
+            for token in token {
+                let request = RevokeJoinTokenRequest { token };
+                let ended = context.tokens.revoke_join_token(request).await?;
+                let ended = ended.into_inner().token.unwrap_or_default();
+                print_text(&format!("{}\n", ended.id))?;
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn list(context: &mut Context) -> anyhow::Result<()> {
+    let request = ListJoinTokensRequest {};
+    let found = context.tokens.list_join_tokens(request).await?.into_inner();
+    let names = match context.format {
+        Format::Table if found.tokens.iter().any(|token| token.uses > 0) => {
+            Names::load(context).await?
+        }
+        _ => Names::default(),
+    };
+    let rows: Vec<TokenRow> = found.tokens.iter().map(|one| row(one, &names)).collect();
+    Ok(print_rows(context.format, &rows)?)
+}
+
+#[derive(serde::Serialize)]
+struct TokenRow {
+    id: String,
+    role: String,
+    state: String,
+    created: String,
+    expires: String,
+    uses: u32,
+    uses_max: u32,
+    labels: std::collections::BTreeMap<String, String>,
+    /// The last nodes that have joined with it, oldest first.
+    joined: Vec<String>,
+}
+
+impl Row for TokenRow {
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "ROLE", "STATE", "EXPIRES", "USES", "LABELS", "JOINED"];
+    fn cells(&self) -> Vec<String> {
+        let labels = self.labels.iter();
+        let labels: Vec<String> = labels
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        let newest = self.joined.iter().rev().take(NODES_SHOWN);
+        let mut joined = newest.cloned().collect::<Vec<_>>().join(", ");
+        let others = (self.uses as usize).saturating_sub(NODES_SHOWN);
+        if others > 0 {
+            joined.push_str(&format!(" and {others} more"));
+        }
+        vec![
+            self.id.clone(),
+            self.role.clone(),
+            self.state.clone(),
+            self.expires.clone(),
+            match self.uses_max {
+                0 => self.uses.to_string(),
+                max => format!("{} of {max}", self.uses),
+            },
+            labels.join(", "),
+            joined,
+        ]
+    }
+}
+
+fn row(token: &JoinToken, names: &Names) -> TokenRow {
+    let time = time::rfc3339_secs;
+    TokenRow {
+        id: token.id.clone(),
+        role: token.role.clone(),
+        state: token.state.clone(),
+        created: time(token.created_unix_seconds),
+        expires: time(token.expires_unix_seconds),
+        uses: token.uses,
+        uses_max: token.uses_max,
+        labels: token.labels.clone(),
+        joined: token
+            .joined
+            .iter()
+            .map(|node| names.node(&node.node_id))
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use swarm_manager::api::admin::JoinedNode;
+
+    #[test]
+    fn a_line_of_the_list() {
+        let joined = |number: u32| JoinedNode {
+            node_id: format!("n{number}"),
+            joined_unix_seconds: 0,
+        };
+        let token = JoinToken {
+            id: "t1".into(),
+            role: "worker".into(),
+            state: "usable".into(),
+            expires_unix_seconds: 1_800_000_000,
+            uses: 5,
+            uses_max: 9,
+            labels: [("zone".to_owned(), "a".to_owned())].into(),
+            joined: (1..=5).map(joined).collect(),
+            ..Default::default()
+        };
+        let cells = row(&token, &Names::default()).cells();
+        assert_eq!(
+            cells[3..],
+            [
+                "2027-01-15T08:00:00Z",
+                "5 of 9",
+                "zone=a",
+                "n5, n4, n3 and 2 more"
+            ]
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! `swarmctl unlock`, `swarmctl unlock-key`, `swarmctl cluster rotate-kek`: the keys that wrap keys.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use console::Term;
+use zeroize::Zeroizing;
+
+use crate::Context;
+use crate::resolve::{self, version};
+use swarm_manager::api::admin::{
+    ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
+};
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
+use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::identity::UnlockKey;
+
+/// How long a manager that was unlocked may take until it answers.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two looks at it.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+#[derive(clap::Args)]
+pub struct UnlockKeyArgs {
+    /// Replace the key: the old one opens no manager any more that is up now
+    #[arg(long)]
+    rotate: bool,
+    /// Only the key
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// Gives a locked manager its key, and waits until it works.
+pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<()> {
+    let status = context.admin.status(StatusRequest {}).await?.into_inner();
+    if !status.locked {
+        bail!("this manager is not locked; it needs no unlock key");
+    }
+    let mut unlock_key = String::new();
+    for key in args.read()? {
+        unlock_key.push_str(&key.text());
+        unlock_key.push('\n');
+    }
+    if unlock_key.is_empty() {
+        let term = Term::stderr();
+        if !term.is_term() {
+            bail!("no unlock key: give it with --unlock-key-file, - is standard input");
+        }
+        term.write_str("Unlock key: ")?;
+        unlock_key = term
+            .read_secure_line()
+            .context("cannot read the unlock key")?;
+    }
+    context.admin.unlock(UnlockRequest { unlock_key }).await?;
+    let begin = Instant::now();
+    while begin.elapsed() < START_TIMEOUT {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let status = context.admin.status(StatusRequest {}).await;
+        if status.is_ok_and(|status| !status.into_inner().locked) {
+            print_text("The manager is unlocked.\n")?;
+            return Ok(());
+        }
+    }
+    print_text("The key fits; the manager is still starting.\n")?;
+    Ok(())
+}
+
+/// Prints the unlock key of the cluster, if its managers are locked.
+pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::Result<()> {
+    if args.rotate {
+        let cluster = resolve::cluster(context, "default").await?;
+        let spec = cluster.spec.clone().unwrap_or_default();
+        if !is_locked(&spec) {
+            bail!(
+                "the managers are not locked; `swarmctl cluster update --autolock=true` locks them"
+            );
+        }
+        let request = UpdateClusterRequest {
+            cluster_id: cluster.id.clone(),
+            cluster_version: version(&cluster.meta),
+            spec: Some(spec),
+            rotation: Some(KeyRotation {
+                manager_unlock_key: true,
+                ..Default::default()
+            }),
+        };
+        context.control.update_cluster(request).await?;
+    }
+    show(context, args.quiet).await
+}
+
+fn is_locked(spec: &ClusterSpec) -> bool {
+    let config = spec.encryption_config.as_ref();
+    config.is_some_and(|config| config.auto_lock_managers)
+}
+
+/// Prints the unlock key, or that there is none.
+pub async fn show(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
+    let answer = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
+    let bytes = Zeroizing::new(answer.into_inner().unlock_key);
+    let text = UnlockKey::from_bytes(&bytes).map(|key| key.text());
+    if context.format == Format::Json {
+        let key = text.as_ref().map(|text| text.as_str());
+        print_json(&serde_json::json!({ "locked": key.is_some(), "unlockKey": key }))?;
+        return Ok(());
+    }
+    let Some(text) = text else {
+        return Ok(print_text(
+            "The managers are not locked: they start without an unlock key.\n",
+        )?);
+    };
+    let text = Zeroizing::new(match quiet {
+        true => format!("{}\n", text.as_str()),
+        false => format!(
+            "Unlock key: {}\n\nKeep it in a safe place outside of the cluster: a manager that is started anew needs it, \
+             with `swarmctl unlock`\nor --unlock-key-file. A manager that is down now opens with the key that was \
+             valid before.\n",
+            text.as_str()
+        ),
+    });
+    Ok(print_text(&text)?)
+}
+
+/// Has the leader bring the key of the root CA under its passphrase.
+pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
+    let answer = context.root_key.protect(ProtectRootKeyRequest {}).await?;
+    let state = answer.into_inner();
+    if context.format == Format::Json {
+        print_json(&message_json("swarmmanager.v1.RootKeyState", &state)?)?;
+        return Ok(());
+    }
+    let change = match state.changed {
+        true => "was encrypted anew",
+        false => "stays as it is",
+    };
+    let by = &state.node_id;
+    let text = format!(
+        "The key of the root CA {change}.\nAs the leader {by} sees it: {}.\n",
+        root_key_text(&state)
+    );
+    Ok(print_text(&text)?)
+}
+
+/// How the key of the root CA is protected, in words.
+pub fn root_key_text(state: &RootKeyState) -> &'static str {
+    match (state.protection.as_str(), state.passphrase) {
+        ("none", _) => "not in the cluster: the CA is external",
+        ("plain", false) => "without a passphrase",
+        ("plain", true) => {
+            "without a passphrase, though one was given; see `swarmctl cluster rotate-kek`"
+        }
+        ("current", _) => "under the passphrase",
+        ("previous", true) => "under the previous passphrase; see `swarmctl cluster rotate-kek`",
+        ("previous", false) => "under the previous passphrase",
+        ("unknown", _) => {
+            "under a passphrase that this manager does not know: it cannot issue certificates"
+        }
+        _ => "unusable",
+    }
+}

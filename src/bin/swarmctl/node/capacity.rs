@@ -1,0 +1,121 @@
+//! What a node has, what tasks reserve of it, and what is left: the scheduler's account in words.
+
+use std::cmp::Reverse;
+
+use crate::service::wait::observed;
+use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::types::{Node, Resources, Task, TaskState};
+use swarm_manager::services::explain::amount;
+use swarm_manager::services::scheduler::requirements::rejection::Resource;
+use swarm_manager::services::scheduler::requirements::reservations;
+
+/// Tasks that are named, those first that reserve most.
+const NAMED_MAX: usize = 5;
+
+/// A line for processors and one for memory. `tasks` are all of the node.
+pub fn text(node: &Node, tasks: &[Task]) -> String {
+    let cpus = line(node, tasks, Resource::Cpu, |all| all.nano_cpus);
+    let memory = line(node, tasks, Resource::Memory, |all| all.memory_bytes);
+    format!("CPUs:    {cpus}\nMemory:  {memory}\n")
+}
+
+fn line(node: &Node, tasks: &[Task], resource: Resource, of: fn(&Resources) -> i64) -> String {
+    let show = |value: i128| amount(&resource, value);
+    let mut holders: Vec<(i64, &Task)> = Vec::new();
+    for task in tasks {
+        let reserved = reservations(task).map_or(0, of);
+        // What has ended holds nothing.
+        let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
+        if is_live && reserved > 0 {
+            holders.push((reserved, task));
+        }
+    }
+    holders.sort_by_key(|(reserved, _)| Reverse(*reserved));
+    let reserved: i128 = holders.iter().map(|(value, _)| i128::from(*value)).sum();
+    let description = node.description.as_ref();
+    let all = description.and_then(|description| description.resources.as_ref());
+    let all = i128::from(all.map_or(0, of));
+    let mut text = format!(
+        "{} free of {}, {} reserved",
+        show(all - reserved),
+        show(all),
+        show(reserved)
+    );
+    let named = holders.iter().take(NAMED_MAX);
+    let named = named.map(|(value, task)| {
+        let value = show(i128::from(*value));
+        format!("{} {value}", short_task_name(task))
+    });
+    let mut named: Vec<String> = named.collect();
+    if holders.len() > NAMED_MAX {
+        named.push(format!("{} more", holders.len() - NAMED_MAX));
+    }
+    if !named.is_empty() {
+        text.push_str(&format!(" ({})", named.join(", ")));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use swarm_manager::api::types::{
+        Annotations, NodeDescription, ResourceRequirements, TaskSpec, TaskStatus,
+    };
+
+    const GIB: i64 = 1 << 30;
+
+    fn resources(cpus: i64, memory_bytes: i64) -> Option<Resources> {
+        Some(Resources {
+            nano_cpus: cpus * 1_000_000_000,
+            memory_bytes,
+            ..Default::default()
+        })
+    }
+
+    fn task(slot: u64, state: TaskState, memory_bytes: i64) -> Task {
+        Task {
+            id: format!("id{slot}"),
+            slot,
+            service_annotations: Some(Annotations {
+                name: "db".into(),
+                ..Default::default()
+            }),
+            spec: Some(TaskSpec {
+                resources: Some(ResourceRequirements {
+                    reservations: resources(0, memory_bytes),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            status: Some(TaskStatus {
+                state: state as i32,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    // P154
+    #[test]
+    fn who_has_reserved_a_node_is_told() {
+        let node = Node {
+            description: Some(NodeDescription {
+                resources: resources(4, 4 * GIB),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let tasks = [
+            task(1, TaskState::Running, GIB),
+            task(2, TaskState::Assigned, 2 * GIB),
+            task(3, TaskState::Failed, GIB),
+        ];
+        let expected = "CPUs:    4 free of 4, 0 reserved\n\
+                        Memory:  1 GiB free of 4 GiB, 3 GiB reserved (db.2 2 GiB, db.1 1 GiB)\n";
+        assert_eq!(text(&node, &tasks), expected);
+        // A node may shrink, and is overcommitted then.
+        let more = [tasks[1].clone(), task(4, TaskState::Running, 3 * GIB)];
+        assert!(text(&node, &more).contains("-1 GiB free"));
+    }
+}

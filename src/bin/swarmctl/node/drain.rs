@@ -1,0 +1,170 @@
+//! `swarmctl node drain`: takes all tasks off a node, and waits until they run elsewhere if that is wanted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::bail;
+use tokio::time::Instant;
+
+use crate::service::wait::{Progress, observed};
+use crate::{Context, node, resolve};
+use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::api::types::*;
+
+/// How often the managers are asked.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Reasons that are told when the wait is given up.
+const REASONS_MAX: usize = 10;
+
+#[derive(clap::Args)]
+pub struct DrainArgs {
+    node: String,
+    /// Wait until nothing is left on the node and what it did runs elsewhere
+    #[arg(short, long)]
+    wait: bool,
+    /// Give up waiting after this time; the node stays drained
+    #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
+    timeout: Duration,
+}
+
+pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
+    if !args.wait {
+        return node::availability(context, &args.node, Availability::Drain).await;
+    }
+    let node = resolve::node(context, &args.node).await?;
+    let before = on_node(context, &node.id).await?;
+    let services: BTreeSet<String> = before.iter().map(|task| task.service_id.clone()).collect();
+    let spec = node.spec.clone().unwrap_or_default();
+    // One that is drained already may still be waited for.
+    if spec.availability() != Availability::Drain {
+        node::availability(context, &node.id, Availability::Drain).await?;
+    }
+    let deadline = Instant::now() + args.timeout;
+    let mut progress = Progress::new("moved");
+    loop {
+        let left = on_node(context, &node.id).await?;
+        let homeless = homeless(context, &services, &node.id).await?;
+        let blocks = blocks(&left, &homeless);
+        // A task that is being replaced counts once, whether the old one stops or the new one starts.
+        let under_way = left.len().max(homeless.len());
+        let all = before.len().max(under_way);
+        let trouble = blocks.first().map_or("", String::as_str);
+        progress.show((all - under_way) as u64, all as u64, trouble);
+        if blocks.is_empty() {
+            progress.done();
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            bail!(
+                "the node is drained, but after {} s {} of its tasks have not stopped and {} have no other place: {}",
+                args.timeout.as_secs(),
+                left.len(),
+                homeless.len(),
+                blocks.join("; ")
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Tasks of the node that have not ended.
+async fn on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
+    let filters = list_tasks_request::Filters {
+        node_ids: vec![node_id.to_string()],
+        ..Default::default()
+    };
+    let mut tasks = resolve::tasks(context, filters).await?;
+    tasks.retain(|task| observed(task) <= TaskState::Running);
+    Ok(tasks)
+}
+
+/// Tasks of these services that are wanted and do not run anywhere yet.
+async fn homeless(
+    context: &mut Context,
+    services: &BTreeSet<String>,
+    node_id: &str,
+) -> anyhow::Result<Vec<Task>> {
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+    let filters = list_tasks_request::Filters {
+        service_ids: services.iter().cloned().collect(),
+        ..Default::default()
+    };
+    let mut tasks = resolve::tasks(context, filters).await?;
+    tasks.retain(|task| {
+        task.desired_state <= TaskState::Complete as i32
+            && observed(task) < TaskState::Running
+            && task.node_id != node_id
+    });
+    Ok(tasks)
+}
+
+/// What keeps the node from being done with, equal things together, most frequent first.
+fn blocks(left: &[Task], homeless: &[Task]) -> Vec<String> {
+    let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let tasks = left.iter().map(|task| (task, true));
+    for (task, stays) in tasks.chain(homeless.iter().map(|task| (task, false))) {
+        let err = task.status.as_ref().map_or("", |status| &status.err);
+        let reason = match (stays, err) {
+            (true, _) => "still on the node".to_string(),
+            (false, "") => format!("{} elsewhere", observed(task).as_str_name()),
+            (false, err) => err.to_string(),
+        };
+        let names = reasons.entry(reason).or_default();
+        names.push(short_task_name(task));
+    }
+    let mut reasons: Vec<(String, Vec<String>)> = reasons.into_iter().collect();
+    reasons.sort_by_key(|(_, tasks)| std::cmp::Reverse(tasks.len()));
+    let texts = reasons.iter().take(REASONS_MAX).map(|(reason, tasks)| {
+        let others = match tasks.len() {
+            1 => String::new(),
+            count => format!(" and {} more", count - 1),
+        };
+        format!("{}{others}: {reason}", tasks[0])
+    });
+    texts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task(slot: u64, state: TaskState, err: &str) -> Task {
+        Task {
+            id: format!("id{slot}"),
+            slot,
+            service_annotations: Some(Annotations {
+                name: "web".to_string(),
+                ..Default::default()
+            }),
+            status: Some(TaskStatus {
+                state: state as i32,
+                err: err.to_string(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn what_blocks_a_drain_is_told_once_per_reason() {
+        let left = [task(1, TaskState::Running, "")];
+        let homeless = [
+            task(2, TaskState::Pending, "no suitable node"),
+            task(3, TaskState::Pending, "no suitable node"),
+            task(4, TaskState::Preparing, ""),
+        ];
+        assert_eq!(
+            blocks(&left, &homeless),
+            [
+                "web.2 and 1 more: no suitable node",
+                "web.4: PREPARING elsewhere",
+                "web.1: still on the node"
+            ]
+        );
+        assert!(blocks(&[], &[]).is_empty());
+    }
+}

@@ -1,0 +1,208 @@
+//! `swarmctl node prune`: records of workers that are gone for good.
+//!
+//! A machine that leaves and joins again is a new node each time; its old records stay until somebody removes
+//! them. Managers are never touched, nor is a node with tasks that ought to run.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use crate::Context;
+use crate::resolve::node_name;
+use swarm_manager::api::time;
+use swarm_manager::api::types::node_spec::Membership;
+use swarm_manager::api::types::node_status::State;
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::{Row, print_rows};
+use swarm_manager::cli::units::age;
+
+/// Removals in flight at a time.
+const AT_ONCE: usize = 64;
+
+#[derive(clap::Args)]
+pub struct PruneArgs {
+    /// Only nodes that have been down, or have never registered, for at least so long
+    #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
+    down_for: Duration,
+    /// Show what would be removed, and remove nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(serde::Serialize)]
+struct PrunedRow {
+    id: String,
+    name: String,
+    status: String,
+    since: String,
+    removed: bool,
+    #[serde(skip)]
+    age: String,
+}
+
+impl Row for PrunedRow {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "STATUS", "SINCE", "REMOVED"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.status.clone(),
+            self.age.clone(),
+            if self.removed { "yes" } else { "no" }.to_string(),
+        ]
+    }
+}
+
+pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
+    let nodes = context.control.list_nodes(ListNodesRequest::default());
+    let nodes = nodes.await?.into_inner().nodes;
+    let tasks = context.control.list_tasks(ListTasksRequest::default());
+    let tasks = tasks.await?.into_inner().tasks;
+    let busy: HashSet<&str> = tasks
+        .iter()
+        .filter(|task| task.desired_state <= TaskState::Running as i32)
+        .map(|task| task.node_id.as_str())
+        .collect();
+    let now = time::now();
+    let gone = nodes.iter().filter(|node| {
+        !busy.contains(node.id.as_str())
+            && gone_since(node).is_some_and(|since| {
+                let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
+                seconds.is_ok_and(|seconds| seconds >= args.down_for.as_secs())
+            })
+    });
+    let gone: Vec<&Node> = gone.collect();
+    let mut removed = HashSet::new();
+    let mut failure = None;
+    if !args.dry_run {
+        for some in gone.chunks(AT_ONCE) {
+            let removals = some.iter().map(|node| {
+                let mut control = context.control.clone();
+                // Without force: a node that has just come back stays.
+                let request = RemoveNodeRequest {
+                    node_id: node.id.clone(),
+                    force: false,
+                };
+                async move { control.remove_node(request).await }
+            });
+            let answers = futures::future::join_all(removals).await;
+            for (node, answer) in some.iter().zip(answers) {
+                match answer {
+                    Ok(_) => drop(removed.insert(node.id.clone())),
+                    Err(status) => failure = Some(status),
+                }
+            }
+        }
+    }
+    let rows: Vec<PrunedRow> = gone
+        .iter()
+        .map(|node| {
+            let since = gone_since(node);
+            PrunedRow {
+                id: node.id.clone(),
+                name: node_name(node),
+                status: state(node).as_str_name().to_string(),
+                since: since.as_ref().map(time::rfc3339_nano).unwrap_or_default(),
+                removed: removed.contains(&node.id),
+                age: age(since.as_ref(), &now),
+            }
+        })
+        .collect();
+    print_rows(context.format, &rows)?;
+    match failure {
+        Some(status) => Err(status.into()),
+        None => Ok(()),
+    }
+}
+
+fn state(node: &Node) -> State {
+    node.status
+        .as_ref()
+        .map_or(State::Unknown, |status| status.state())
+}
+
+/// Since when a worker is gone at least: its record was not changed after it was written as down. One that
+/// has never registered counts from its creation. Nothing for a node that is there, or is a manager.
+fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
+    let spec = node.spec.as_ref()?;
+    let is_worker = spec.desired_role() == NodeRole::Worker
+        && node.role() == NodeRole::Worker
+        && node.manager_status.is_none();
+    if !is_worker || spec.membership() == Membership::Pending {
+        return None;
+    }
+    let meta = node.meta.as_ref()?;
+    match state(node) {
+        State::Down => meta.updated_at,
+        State::Unknown if node.description.is_none() => meta.created_at,
+        _ => None,
+    }
+}
+
+/// How many records of workers that are down bear the host name of another node: most are former lives of it.
+pub fn twins(nodes: &[Node]) -> usize {
+    let mut names = HashSet::new();
+    for node in nodes.iter().filter(|node| state(node) != State::Down) {
+        names.insert(node_name(node));
+    }
+    let down = nodes.iter().filter(|node| state(node) == State::Down);
+    let down = down.filter(|node| gone_since(node).is_some());
+    down.filter(|node| !names.insert(node_name(node))).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: &str, hostname: &str, state: State, role: NodeRole) -> Node {
+        let stamp = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+        let mut node = Node {
+            id: id.to_string(),
+            meta: Some(Meta {
+                created_at: stamp(1),
+                updated_at: stamp(5),
+                ..Default::default()
+            }),
+            spec: Some(NodeSpec::default()),
+            status: Some(NodeStatus::default()),
+            ..Default::default()
+        };
+        node.set_role(role);
+        let spec = node.spec.get_or_insert_default();
+        spec.set_desired_role(role);
+        spec.set_membership(Membership::Accepted);
+        node.status.get_or_insert_default().set_state(state);
+        if !hostname.is_empty() {
+            node.description = Some(NodeDescription {
+                hostname: hostname.to_string(),
+                ..Default::default()
+            });
+        }
+        node
+    }
+
+    #[test]
+    fn only_workers_that_are_gone_are_pruned() {
+        let since = |node: &Node| gone_since(node).map(|stamp| stamp.seconds);
+        let worker = NodeRole::Worker;
+        assert_eq!(since(&node("a", "h", State::Down, worker)), Some(5));
+        assert_eq!(since(&node("a", "", State::Unknown, worker)), Some(1));
+        // The new leader of a group calls everybody unknown for a while.
+        assert_eq!(since(&node("a", "h", State::Unknown, worker)), None);
+        assert_eq!(since(&node("a", "h", State::Ready, worker)), None);
+        assert_eq!(since(&node("a", "h", State::Down, NodeRole::Manager)), None);
+        let mut promoted = node("a", "h", State::Down, worker);
+        let spec = promoted.spec.get_or_insert_default();
+        spec.set_desired_role(NodeRole::Manager);
+        assert_eq!(since(&promoted), None);
+    }
+
+    #[test]
+    fn former_lives_of_a_host_are_counted() {
+        let worker = NodeRole::Worker;
+        let down = |id| node(id, "x", State::Down, worker);
+        let ready = |id, host| node(id, host, State::Ready, worker);
+        assert_eq!(twins(&[ready("a", "x"), down("b"), down("c")]), 2);
+        assert_eq!(twins(&[down("b"), down("c"), ready("a", "y")]), 1);
+        assert_eq!(twins(&[ready("a", "x"), ready("b", "x")]), 0);
+    }
+}

@@ -1,0 +1,169 @@
+//! `swarmctl node removed`, `restore`, `replace`, `renew`: nodes that were removed, that come back as new ones, or that
+//! are to get other certificates.
+
+use anyhow::bail;
+
+use super::{change, remove};
+use crate::Context;
+use crate::resolve::{self, Names};
+use swarm_manager::api::admin::{
+    ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
+};
+use swarm_manager::api::time;
+use swarm_manager::api::types::NodeRole;
+use swarm_manager::cli::output::{Format, Row, print_rows, print_text};
+
+#[derive(clap::Args)]
+pub struct ReplaceArgs {
+    /// The record of the machine's former life, which is removed
+    former: String,
+    /// The node that the machine is now: it gets labels, name and availability of the former one
+    node: String,
+}
+
+#[derive(serde::Serialize)]
+struct RemovedRow {
+    id: String,
+    name: String,
+    /// Empty if it was not recorded.
+    removed: String,
+    removed_by: String,
+    /// End of its certificate; empty if it is not known.
+    expires: String,
+}
+
+impl Row for RemovedRow {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "REMOVED", "BY", "EXPIRES"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.removed.clone(),
+            self.removed_by.clone(),
+            self.expires.clone(),
+        ]
+    }
+}
+
+fn row(node: &RemovedNode, names: &Names) -> RemovedRow {
+    let time = |seconds| match seconds {
+        0 => String::new(),
+        seconds => time::rfc3339_secs(seconds),
+    };
+    RemovedRow {
+        id: node.node_id.clone(),
+        name: node.name.clone(),
+        removed: time(node.removed_unix_seconds),
+        removed_by: names.node(&node.removed_by),
+        expires: time(node.certificate_ends_unix_seconds),
+    }
+}
+
+async fn removed(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {
+    let listed = context.nodes.list_removed_nodes(ListRemovedNodesRequest {});
+    Ok(listed.await?.into_inner().nodes)
+}
+
+pub async fn list(context: &mut Context) -> anyhow::Result<()> {
+    let names = match context.format {
+        Format::Table => Names::load(context).await?,
+        Format::Json => Names::default(),
+    };
+    let nodes = removed(context).await?;
+    let rows: Vec<RemovedRow> = nodes.iter().map(|node| row(node, &names)).collect();
+    Ok(print_rows(context.format, &rows)?)
+}
+
+pub async fn restore(context: &mut Context, wanted: &[String]) -> anyhow::Result<()> {
+    for wanted in wanted {
+        let node_id = find(&removed(context).await?, wanted)?;
+        let request = RestoreNodeRequest { node_id };
+        let answer = context.nodes.restore_node(request).await?.into_inner();
+        print_text(&format!("{}\n", answer.node.unwrap_or_default().node_id))?;
+    }
+    Ok(())
+}
+
+/// The removed node with this ID, or else the only one with this name.
+fn find(nodes: &[RemovedNode], wanted: &str) -> anyhow::Result<String> {
+    if let Some(node) = nodes.iter().find(|node| node.node_id == wanted) {
+        return Ok(node.node_id.clone());
+    }
+    let named = nodes.iter().filter(|node| node.name == wanted);
+    match named.collect::<Vec<_>>()[..] {
+        [node] => Ok(node.node_id.clone()),
+        [] => bail!("no removed node {wanted}; `swarmctl node removed` lists them"),
+        ref several => bail!(
+            "{} removed nodes were called {wanted}; give the ID of one",
+            several.len()
+        ),
+    }
+}
+
+pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result<()> {
+    let former = resolve::node(context, &args.former).await?;
+    let node = resolve::node(context, &args.node).await?;
+    if former.id == node.id {
+        bail!("{} is the same node twice", former.id);
+    }
+    let before = former.spec.clone().unwrap_or_default();
+    if before.desired_role() == NodeRole::Manager {
+        bail!(
+            "{} is a manager; demote it first: swarmctl node demote --wait {}",
+            former.id,
+            former.id
+        );
+    }
+    let is_like_it = node.spec.as_ref().is_some_and(|spec| {
+        spec.annotations == before.annotations && spec.availability == before.availability
+    });
+    if !is_like_it {
+        change(context, &node.id, |spec| {
+            spec.annotations.clone_from(&before.annotations);
+            spec.availability = before.availability;
+        })
+        .await?;
+    }
+    remove(context, &[former.id], false).await
+}
+
+pub async fn renew(context: &mut Context, wanted: &[String]) -> anyhow::Result<()> {
+    for wanted in wanted {
+        let node_id = resolve::node(context, wanted).await?.id;
+        let request = RenewNodeCertificateRequest {
+            node_id: node_id.clone(),
+        };
+        context.nodes.renew_node_certificate(request).await?;
+        print_text(&format!("{node_id}\n"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_node_is_found_by_id_or_by_a_name_of_its_own() {
+        let node = |id: &str, name: &str| RemovedNode {
+            node_id: id.into(),
+            name: name.into(),
+            ..Default::default()
+        };
+        let nodes = [
+            node("a", "db"),
+            node("b", "web"),
+            node("c", "web"),
+            node("web", "x"),
+        ];
+        assert_eq!(find(&nodes, "db").unwrap(), "a");
+        assert_eq!(
+            find(&nodes, "web").unwrap(),
+            "web",
+            "an ID goes before a name"
+        );
+        let error = find(&nodes[..3], "web").unwrap_err().to_string();
+        assert!(error.starts_with("2 removed nodes"), "{error}");
+        assert!(find(&nodes, "nobody").is_err());
+    }
+}

@@ -1,0 +1,187 @@
+//! How a service is updated and rolled back.
+
+use clap::{Args, ValueEnum};
+
+use swarm_manager::api::defaults;
+use swarm_manager::api::types::update_config::{FailureAction, UpdateOrder};
+use swarm_manager::api::types::{ServiceSpec, UpdateConfig};
+use swarm_manager::cli::units::parse_duration;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum OnFailure {
+    Pause,
+    Continue,
+    Rollback,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Order {
+    StopFirst,
+    StartFirst,
+}
+
+#[derive(Args)]
+pub struct UpdateFlags {
+    /// Tasks updated at the same time, 0 for all (1 unless given)
+    #[arg(long, help_heading = "Updates and rollbacks")]
+    update_parallelism: Option<u64>,
+    /// Pause after each updated task
+    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    update_delay: Option<prost_types::Duration>,
+    /// How long a new task that runs is watched for failure (5s unless given)
+    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    update_monitor: Option<prost_types::Duration>,
+    /// Share of the tasks that may fail, 0 to 1
+    #[arg(long, value_parser = parse_ratio, help_heading = "Updates and rollbacks")]
+    update_max_failure_ratio: Option<f32>,
+    /// What an update does when too many new tasks fail (pause unless given)
+    #[arg(
+        long,
+        value_enum,
+        alias = "update-failure-action",
+        help_heading = "Updates and rollbacks"
+    )]
+    update_on_failure: Option<OnFailure>,
+    /// Whether the old task stops before the new one starts, or the new one runs first
+    #[arg(long, value_enum, help_heading = "Updates and rollbacks")]
+    update_order: Option<Order>,
+    /// As --update-parallelism, for a rollback
+    #[arg(long, help_heading = "Updates and rollbacks")]
+    rollback_parallelism: Option<u64>,
+    /// As --update-delay, for a rollback
+    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    rollback_delay: Option<prost_types::Duration>,
+    /// As --update-monitor, for a rollback
+    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    rollback_monitor: Option<prost_types::Duration>,
+    /// As --update-max-failure-ratio, for a rollback
+    #[arg(long, value_parser = parse_ratio, help_heading = "Updates and rollbacks")]
+    rollback_max_failure_ratio: Option<f32>,
+    /// As --update-on-failure, for a rollback; one that fails is never rolled back itself
+    #[arg(
+        long,
+        value_enum,
+        alias = "rollback-failure-action",
+        help_heading = "Updates and rollbacks"
+    )]
+    rollback_on_failure: Option<OnFailure>,
+    /// As --update-order, for a rollback
+    #[arg(long, value_enum, help_heading = "Updates and rollbacks")]
+    rollback_order: Option<Order>,
+}
+
+/// The flags of one direction.
+struct Given {
+    parallelism: Option<u64>,
+    delay: Option<prost_types::Duration>,
+    monitor: Option<prost_types::Duration>,
+    ratio: Option<f32>,
+    on_failure: Option<OnFailure>,
+    order: Option<Order>,
+}
+
+impl UpdateFlags {
+    pub fn apply(&self, spec: &mut ServiceSpec) {
+        let update = Given {
+            parallelism: self.update_parallelism,
+            delay: self.update_delay,
+            monitor: self.update_monitor,
+            ratio: self.update_max_failure_ratio,
+            on_failure: self.update_on_failure,
+            order: self.update_order,
+        };
+        update.apply(&mut spec.update);
+        let rollback = Given {
+            parallelism: self.rollback_parallelism,
+            delay: self.rollback_delay,
+            monitor: self.rollback_monitor,
+            ratio: self.rollback_max_failure_ratio,
+            on_failure: self.rollback_on_failure,
+            order: self.rollback_order,
+        };
+        rollback.apply(&mut spec.rollback);
+    }
+}
+
+impl Given {
+    /// Changes what is given. A configuration that did not exist begins with the defaults of the API.
+    fn apply(self, config: &mut Option<UpdateConfig>) {
+        let before = config.unwrap_or_else(defaults::update_config);
+        let mut after = before;
+        after.parallelism = self.parallelism.unwrap_or(after.parallelism);
+        after.delay = self.delay.or(after.delay);
+        after.monitor = self.monitor.or(after.monitor);
+        after.max_failure_ratio = self.ratio.unwrap_or(after.max_failure_ratio);
+        if let Some(action) = self.on_failure {
+            after.set_failure_action(match action {
+                OnFailure::Pause => FailureAction::Pause,
+                OnFailure::Continue => FailureAction::Continue,
+                OnFailure::Rollback => FailureAction::Rollback,
+            });
+        }
+        if let Some(order) = self.order {
+            after.set_order(match order {
+                Order::StopFirst => UpdateOrder::StopFirst,
+                Order::StartFirst => UpdateOrder::StartFirst,
+            });
+        }
+        if after != before {
+            *config = Some(after);
+        }
+    }
+}
+
+fn parse_ratio(text: &str) -> Result<f32, String> {
+    match text.parse() {
+        Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(ratio),
+        _ => Err("write a number from 0 to 1, such as 0.25".to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        flags: UpdateFlags,
+    }
+
+    fn apply(spec: &mut ServiceSpec, words: &[&str]) {
+        let words = ["swarmctl"].iter().chain(words);
+        Cli::try_parse_from(words).unwrap().flags.apply(spec);
+    }
+
+    #[test]
+    fn only_what_is_given_changes() {
+        let mut spec = ServiceSpec::default();
+        apply(&mut spec, &[]);
+        assert_eq!((spec.update, spec.rollback), (None, None));
+        apply(&mut spec, &["--update-order", "start-first"]);
+        let update = spec.update.unwrap();
+        assert_eq!(
+            (update.parallelism, update.order()),
+            (1, UpdateOrder::StartFirst)
+        );
+        apply(
+            &mut spec,
+            &[
+                "--update-parallelism=0",
+                "--rollback-monitor=1m",
+                "--rollback-max-failure-ratio=0.5",
+            ],
+        );
+        let update = spec.update.unwrap();
+        assert_eq!(
+            (update.parallelism, update.order()),
+            (0, UpdateOrder::StartFirst)
+        );
+        let rollback = spec.rollback.unwrap();
+        assert_eq!(rollback.monitor.unwrap().seconds, 60);
+        assert_eq!((rollback.max_failure_ratio, rollback.parallelism), (0.5, 1));
+        assert!(Cli::try_parse_from(["swarmctl", "--update-max-failure-ratio=2"]).is_err());
+    }
+}

@@ -1,0 +1,154 @@
+//! `swarmctl service rebalance`: asks the leader for the next moves until nodes are used evenly.
+//!
+//! The leader plans anew each time, so it does not matter which one answers, nor whether somebody has begun before.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use tokio::time::Instant;
+
+use super::wait::{POLL, Progress};
+use crate::{Context, resolve};
+use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
+use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+
+/// How long a group may be without a leader before that is an error.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Args)]
+pub struct RebalanceArgs {
+    /// Only these services; otherwise all replicated ones
+    services: Vec<String>,
+    /// Show what would move, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Tasks that move at a time, of all services together
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    max_parallel: u32,
+    /// Give up after this time; what is under way is completed
+    #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+    timeout: Duration,
+}
+
+#[derive(serde::Serialize)]
+struct MoveRow {
+    task: String,
+    task_id: String,
+    from: String,
+    to: String,
+}
+
+impl Row for MoveRow {
+    const COLUMNS: &'static [&'static str] = &["TASK", "FROM", "TO"];
+    fn cells(&self) -> Vec<String> {
+        vec![self.task.clone(), self.from.clone(), self.to.clone()]
+    }
+}
+
+impl From<&PlannedMove> for MoveRow {
+    fn from(planned: &PlannedMove) -> MoveRow {
+        MoveRow {
+            task: planned.name.clone(),
+            task_id: planned.task_id.clone(),
+            from: planned.from_node.clone(),
+            to: planned.to_node.clone(),
+        }
+    }
+}
+
+pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<()> {
+    let mut service_ids = Vec::with_capacity(args.services.len());
+    for name in &args.services {
+        service_ids.push(resolve::service(context, name).await?.id);
+    }
+    let mut request = RebalanceRequest {
+        service_ids,
+        parallelism_max: args.max_parallel,
+        dry_run: true,
+    };
+    let plan = context.orchestration.rebalance(request.clone()).await?;
+    let plan = plan.into_inner();
+    for note in &plan.notes {
+        eprintln!("Note: {note}.");
+    }
+    if args.dry_run {
+        return show(context, &plan);
+    }
+    if plan.moves.is_empty() && plan.under_way == 0 {
+        print_text("Nodes are used evenly; nothing moves.\n")?;
+        return Ok(());
+    }
+
+    let all = plan.moves.len() as u64 + plan.under_way;
+    let deadline = Instant::now() + args.timeout;
+    let mut progress = Progress::new("moved");
+    let mut begun = 0;
+    loop {
+        // With a pause between two steps, a step is completed before the next one.
+        let pause = Duration::from_millis(plan.delay_milliseconds);
+        request.dry_run = false;
+        let mut now = ask(context, &request).await?;
+        begun += u64::from(now.begun);
+        if now.begun == 0 && now.under_way == 0 && !now.moves.is_empty() {
+            let notes = now.notes.join("; ");
+            bail!(
+                "{} moves are left and cannot begin: {notes}",
+                now.moves.len()
+            );
+        }
+        if now.begun > 0 && !pause.is_zero() {
+            request.dry_run = true;
+            while now.under_way > 0 && Instant::now() < deadline {
+                tokio::time::sleep(POLL).await;
+                now = ask(context, &request).await?;
+            }
+            tokio::time::sleep(pause).await;
+        }
+        let left = now.moves.len() as u64 + now.under_way;
+        progress.show(all.saturating_sub(left), all, "");
+        if left == 0 {
+            progress.done();
+            return Ok(());
+        }
+        // A move that fails is given up, and planned again.
+        if begun > all * 2 {
+            bail!(
+                "{left} moves are left, and new tasks keep failing: see `swarmctl service ps --all`"
+            );
+        }
+        if Instant::now() >= deadline {
+            bail!("{left} moves are left; call again to go on");
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Asks the leader, whoever that is: a group that elects one answers again soon.
+async fn ask(
+    context: &mut Context,
+    request: &RebalanceRequest,
+) -> anyhow::Result<RebalanceResponse> {
+    let begin = Instant::now();
+    loop {
+        match context.orchestration.rebalance(request.clone()).await {
+            Ok(answer) => return Ok(answer.into_inner()),
+            Err(failure) if begin.elapsed() >= SILENCE_MAX => return Err(failure.into()),
+            Err(_) => tokio::time::sleep(POLL).await,
+        }
+    }
+}
+
+fn show(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()> {
+    if context.format == Format::Json {
+        let plan = message_json("swarmmanager.v1.RebalanceResponse", plan)?;
+        return Ok(print_json(&plan)?);
+    }
+    let rows: Vec<MoveRow> = plan.moves.iter().map(MoveRow::from).collect();
+    if rows.is_empty() {
+        print_text("Nodes are used evenly; nothing would move.\n")?;
+    } else {
+        print_rows(context.format, &rows)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,354 @@
+//! How far the update of a service is, what it waits for, and why it has stopped.
+//!
+//! The manager says little in `update_status`, and always in the same words. What else people want to know is
+//! read off the tasks here.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::bail;
+use tokio::time::Instant;
+
+use super::wait::{POLL, Progress, observed, tasks, until_done};
+use crate::{Context, resolve};
+use swarm_manager::api::types::service_spec::Mode;
+use swarm_manager::api::types::task_spec::Runtime;
+use swarm_manager::api::types::update_config::{FailureAction, UpdateOrder};
+use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::types::*;
+use swarm_manager::api::{defaults, naming, time};
+use swarm_manager::services::orchestrator::updater::is_dirty;
+
+/// Checks that a health command has before a task counts as unwell, and the time between them, unless the
+/// service says otherwise: what an engine takes.
+const HEALTH_RETRIES: i32 = 3;
+const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The update of one service at one moment.
+#[derive(Debug, Default, serde::Serialize)]
+pub struct Rollout {
+    /// Nothing if the service was never updated.
+    pub state: String,
+    /// The manager's word.
+    pub message: String,
+    /// Wanted tasks that are as the service wants them, and run.
+    pub up_to_date: u64,
+    /// All wanted tasks.
+    pub tasks: u64,
+    /// What keeps the rest, or what made the update stop.
+    pub reason: String,
+}
+
+/// What an update is called in lists.
+pub fn state_name(service: &Service) -> &'static str {
+    match service.update_status.as_ref().map(|status| status.state()) {
+        None | Some(UpdateState::Unknown) => "",
+        Some(UpdateState::Updating) => "updating",
+        Some(UpdateState::Paused) => "paused",
+        Some(UpdateState::Completed) => "completed",
+        Some(UpdateState::RollbackStarted) => "rolling back",
+        Some(UpdateState::RollbackPaused) => "rollback paused",
+        Some(UpdateState::RollbackCompleted) => "rolled back",
+    }
+}
+
+impl Rollout {
+    pub async fn load(context: &mut Context, service: &Service) -> anyhow::Result<Rollout> {
+        let nodes = context.control.list_nodes(ListNodesRequest::default());
+        let nodes = nodes.await?.into_inner().nodes.into_iter();
+        let nodes = nodes.map(|node| (node.id.clone(), node)).collect();
+        let tasks = tasks(context, &service.id).await?;
+        Ok(Rollout::of(service, &tasks, &nodes))
+    }
+
+    fn of(service: &Service, tasks: &[Task], nodes: &HashMap<String, Node>) -> Rollout {
+        let status = service.update_status.clone().unwrap_or_default();
+        let wanted = tasks
+            .iter()
+            .filter(|task| task.desired_state <= TaskState::Running as i32);
+        let (done, rest): (Vec<&Task>, Vec<&Task>) = wanted.partition(|task| {
+            observed(task) == TaskState::Running
+                && !is_dirty(service, task, nodes.get(&task.node_id))
+        });
+        // The first one that does not run is what an update waits for.
+        let waits = rest
+            .iter()
+            .filter(|task| observed(task) != TaskState::Running);
+        let waits = waits.min_by_key(|task| (task.slot, &task.node_id));
+        let culprit = status.message.split_once("of task ").and_then(|(_, rest)| {
+            let id = rest.split([';', ' ']).next().unwrap_or_default();
+            tasks.iter().find(|task| task.id == id)
+        });
+        Rollout {
+            state: state_name(service).to_string(),
+            message: status.message,
+            up_to_date: done.len() as u64,
+            tasks: (done.len() + rest.len()) as u64,
+            reason: culprit
+                .or(waits.copied())
+                .map(|task| describe(task, nodes))
+                .unwrap_or_default(),
+        }
+    }
+
+    /// One line for people.
+    pub fn summary(&self) -> String {
+        let mut text = format!(
+            "Update {}: {}; {} of {} tasks are up to date",
+            self.state, self.message, self.up_to_date, self.tasks
+        );
+        if !self.reason.is_empty() {
+            text.push_str("; ");
+            text.push_str(&self.reason);
+        }
+        text
+    }
+}
+
+/// Which task, where it is, what it does and since when, and what it has to say.
+fn describe(task: &Task, nodes: &HashMap<String, Node>) -> String {
+    let status = task.status.clone().unwrap_or_default();
+    let mut text = format!("task {}", naming::short_task_name(task));
+    if let Some(node) = nodes.get(&task.node_id) {
+        text.push_str(&format!(" on node {}", resolve::node_name(node)));
+    }
+    let state = status.state().as_str_name().to_lowercase();
+    let since = status.timestamp.as_ref();
+    let since = since.and_then(|since| time::to_std(&time::between(since, &time::now())));
+    text.push_str(&format!(
+        " is {state} since {} s",
+        since.unwrap_or_default().as_secs()
+    ));
+    let why = match status.err.is_empty() {
+        true => status.message.clone(),
+        false => status.err.clone(),
+    };
+    if !why.is_empty() {
+        text.push_str(&format!(": {why}"));
+    }
+    if let Some(task_status::RuntimeStatus::Container(container)) = &status.runtime_status
+        && container.exit_code != 0
+        && !text.contains("exit")
+    {
+        text.push_str(&format!(" (exit code {})", container.exit_code));
+    }
+    text
+}
+
+/// Returns when an update, or with `rolls_back` a rollback, is complete and all tasks run. An error says why it
+/// has stopped, or what it waits for.
+pub async fn until_complete(
+    context: &mut Context,
+    service_id: &str,
+    rolls_back: bool,
+    limit: Duration,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + limit;
+    let mut progress = Progress::new("up to date");
+    let mut cause = String::new();
+    loop {
+        let service = resolve::service(context, service_id).await?;
+        let rollout = Rollout::load(context, &service).await?;
+        let state = service.update_status.as_ref().map(|status| status.state());
+        progress.show(rollout.up_to_date, rollout.tasks, &rollout.reason);
+        match state {
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
+                bail!("{}", rollout.summary());
+            }
+            Some(UpdateState::RollbackStarted) if !rolls_back => cause = rollout.summary(),
+            Some(UpdateState::RollbackCompleted) if !rolls_back => {
+                if cause.is_empty() {
+                    cause = rollout.summary();
+                }
+                bail!("the service runs as before the update: {cause}");
+            }
+            Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
+            _ if rollout.up_to_date == rollout.tasks => {
+                progress.done();
+                let left = deadline.saturating_duration_since(Instant::now());
+                return until_done(context, &service, left).await;
+            }
+            _ => {}
+        }
+        if Instant::now() >= deadline {
+            bail!(
+                "the update is not complete after {} s: {}",
+                limit.as_secs(),
+                rollout.summary()
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// What will surprise people when this service is updated.
+pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
+    let update = spec.update.unwrap_or_else(defaults::update_config);
+    let task = spec.task.clone().unwrap_or_default();
+    let mut warnings = Vec::new();
+    if let Some(Runtime::Container(container)) = &task.runtime
+        && let Some(needs) = container.healthcheck.as_ref().and_then(time_to_unwell)
+        && update.failure_action() != FailureAction::Continue
+    {
+        let monitor = update.monitor.unwrap_or(defaults::UPDATE_MONITOR);
+        let monitor = time::to_std_or_zero(Some(&monitor));
+        if needs > monitor {
+            warnings.push(format!(
+                "an update watches new tasks for {} s, but a health check takes up to {} s to find one unwell: \
+                 set --update-monitor {}s if that is to count as a failure of the update",
+                monitor.as_secs(),
+                needs.as_secs(),
+                needs.as_secs() + 1
+            ));
+        }
+    }
+    let per_node = task
+        .placement
+        .as_ref()
+        .map_or(0, |placement| placement.max_replicas);
+    if let Some(Mode::Replicated(mode)) = &spec.mode
+        && update.order() == UpdateOrder::StartFirst
+        && per_node > 0
+        && mode.replicas >= per_node.saturating_mul(nodes as u64)
+    {
+        warnings.push(format!(
+            "an update starts new tasks first, but no node can take an extra one (max replicas {per_node} on \
+             {nodes} nodes): it will wait for ever unless --update-order is stop-first"
+        ));
+    }
+    warnings
+}
+
+/// How long it takes until a task that is never well is called so.
+fn time_to_unwell(check: &HealthConfig) -> Option<Duration> {
+    if check.test.first().is_none_or(|kind| kind == "NONE") {
+        return None;
+    }
+    let given = |span: &Option<prost_types::Duration>| time::to_std_or_zero(span.as_ref());
+    let interval = match given(&check.interval) {
+        Duration::ZERO => HEALTH_INTERVAL,
+        interval => interval,
+    };
+    let retries = match check.retries {
+        0 => HEALTH_RETRIES,
+        retries => retries,
+    };
+    Some(given(&check.start_period) + interval * retries.unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec() -> ServiceSpec {
+        ServiceSpec {
+            mode: Some(Mode::Replicated(ReplicatedService { replicas: 6 })),
+            task: Some(TaskSpec {
+                runtime: Some(Runtime::Container(ContainerSpec::default())),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+        Some(prost_types::Duration { seconds, nanos: 0 })
+    }
+
+    // P107
+    #[test]
+    fn a_watch_that_ends_before_a_health_check_can_fail() {
+        let mut spec = spec();
+        if let Some(Runtime::Container(container)) = &mut spec.task.as_mut().unwrap().runtime {
+            container.healthcheck = Some(HealthConfig {
+                test: vec!["CMD-SHELL".into(), "false".into()],
+                interval: seconds(15),
+                retries: 3,
+                ..Default::default()
+            });
+        }
+        let found = warnings(&spec, 3);
+        assert!(
+            found.len() == 1 && found[0].contains("up to 45 s"),
+            "{found:?}"
+        );
+        spec.update = Some(UpdateConfig {
+            monitor: seconds(60),
+            ..defaults::update_config()
+        });
+        assert_eq!(warnings(&spec, 3), [""; 0]);
+    }
+
+    // P103
+    #[test]
+    fn no_room_for_an_extra_task() {
+        let mut spec = spec();
+        spec.task.as_mut().unwrap().placement = Some(Placement {
+            max_replicas: 2,
+            ..Default::default()
+        });
+        spec.update = Some(UpdateConfig {
+            order: UpdateOrder::StartFirst as i32,
+            ..defaults::update_config()
+        });
+        assert!(warnings(&spec, 3)[0].contains("max replicas 2"));
+        assert_eq!(warnings(&spec, 4), [""; 0]);
+    }
+
+    // P104 P108 P110
+    #[test]
+    fn what_an_update_waits_for_and_what_stopped_it() {
+        let service = Service {
+            spec: Some(spec()),
+            spec_version: Some(Version { index: 2 }),
+            update_status: Some(UpdateStatus {
+                state: UpdateState::Updating as i32,
+                message: "update in progress".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let task = |slot: u64, version: u64, state: TaskState, err: &str| Task {
+            id: format!("id{slot}"),
+            slot,
+            service_annotations: Some(Annotations {
+                name: "web".into(),
+                ..Default::default()
+            }),
+            spec_version: Some(Version { index: version }),
+            desired_state: TaskState::Running as i32,
+            status: Some(TaskStatus {
+                state: state as i32,
+                err: err.into(),
+                timestamp: Some(time::now()),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let mut tasks = vec![
+            task(1, 2, TaskState::Running, ""),
+            task(2, 1, TaskState::Running, ""),
+            task(3, 2, TaskState::Pending, "no suitable node"),
+        ];
+        let rollout = Rollout::of(&service, &tasks, &HashMap::new());
+        assert_eq!((rollout.up_to_date, rollout.tasks), (1, 3));
+        assert_eq!(
+            rollout.reason,
+            "task web.3 is pending since 0 s: no suitable node"
+        );
+
+        let mut paused = service;
+        let status = paused.update_status.as_mut().unwrap();
+        status.state = UpdateState::Paused as i32;
+        status.message =
+            "update paused due to failure or early termination of task id9".to_string();
+        let mut failed = task(9, 2, TaskState::Failed, "task: non-zero exit (1)");
+        failed.desired_state = TaskState::Shutdown as i32;
+        tasks.push(failed);
+        let summary = Rollout::of(&paused, &tasks, &HashMap::new()).summary();
+        assert!(
+            summary.ends_with("web.9 is failed since 0 s: task: non-zero exit (1)"),
+            "{summary}"
+        );
+    }
+}

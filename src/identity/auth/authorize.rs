@@ -1,0 +1,591 @@
+//! The authorization layer: decides on every request who is asking and whether they may.
+//!
+//! The rules come from the generated table [`crate::api::roles`]; texts and order of checks are those
+//! of spec 02 section 10.1, because clients and tests match them. A request that passes carries a
+//! [`Caller`]. Requests on the control socket are this node's own and always pass. A method that is
+//! not in the table does not reach any handler from the network.
+//!
+//! A manager may pass on a request of somebody else; it says so in metadata. Only a manager's word is
+//! taken, and the removed nodes are refused whether they call directly or through another manager.
+//!
+//! Who is calling: established once per request by the authorization layer, read by every handler.
+
+use std::future::{Ready, ready};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use http::{HeaderMap, Request, Response};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::{Layer, Service};
+
+use super::audit::Audit;
+use super::forwarded::{self, Forwarded};
+use crate::api::roles::{self, MethodAuth, Role};
+use crate::api::types::NodeRole;
+use crate::identity::tls::SecurityConfig;
+use crate::identity::tls::connect::Connection;
+
+/// Tells whether a node has been removed from the cluster. Reads the cluster object's list; with no
+/// cluster object nobody is removed.
+pub type RemovedNodes = dyn Fn(&str) -> bool + Send + Sync;
+
+/// Decides who may do what.
+pub struct Authorizer {
+    security: Arc<SecurityConfig>,
+    removed: Box<RemovedNodes>,
+    audit: Audit,
+}
+
+impl Authorizer {
+    /// Rules for the node with these credentials.
+    pub fn new(
+        security: Arc<SecurityConfig>,
+        removed: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> Authorizer {
+        Authorizer {
+            security,
+            removed: Box::new(removed),
+            audit: Audit::default(),
+        }
+    }
+
+    /// Judges one request, and puts a refusal on record.
+    fn judge(
+        &self,
+        path: &str,
+        connection: &Connection,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Status> {
+        let verdict = self.authorize(path, connection, headers);
+        if let Err(status) = &verdict
+            && status.code() == Code::PermissionDenied
+        {
+            let reason = status.message();
+            self.audit.refused(path, connection, headers, reason);
+        }
+        verdict
+    }
+
+    /// Judges one request: its path, its connection and its metadata.
+    pub fn authorize(
+        &self,
+        path: &str,
+        connection: &Connection,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Status> {
+        if connection.local {
+            return Ok(self.this_node());
+        }
+        let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
+        let caller = self.identify(method, connection, headers);
+        if method.insecure {
+            // Whoever is not recognised is a stranger, and welcome as such.
+            return Ok(caller.unwrap_or_else(|_| self.stranger(connection, headers)));
+        }
+        caller
+    }
+
+    /// The caller of a method with the roles it asks for; open methods ask for any role.
+    fn identify(
+        &self,
+        method: &MethodAuth,
+        connection: &Connection,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Status> {
+        const ANY: &[Role] = &[Role::Worker, Role::Manager];
+        let roles = if method.insecure { ANY } else { method.roles };
+        match forwarded::read(headers) {
+            Some(origin) => self.check_forwarded(origin, roles, connection),
+            None => self
+                .check_direct(roles, connection)
+                .map_err(|inner| denied(format!("unauthorized peer role: {}", wrapped(&inner)))),
+        }
+    }
+
+    fn check_forwarded(
+        &self,
+        origin: Forwarded,
+        roles: &[Role],
+        connection: &Connection,
+    ) -> Result<Caller, Status> {
+        let forwarder = self
+            .check_direct(&[Role::Manager], connection)
+            .map_err(|inner| denied(format!("unauthorized forwarder role: {}", wrapped(&inner))))?;
+        if origin.node_id.is_empty() || origin.organization.is_empty() || origin.units.is_empty() {
+            return Err(denied("missing information in forwarded request"));
+        }
+        let Some(role) = role_among(&origin.units, roles) else {
+            return Err(denied(format!(
+                "unauthorized forwarded role, expecting: {}",
+                role_list(roles)
+            )));
+        };
+        let cluster_id = self.security.current().cluster_id().to_owned();
+        if origin.organization != cluster_id {
+            return Err(denied(format!(
+                "organization mismatch, expecting: {cluster_id}"
+            )));
+        }
+        if (self.removed)(&origin.node_id) {
+            return Err(removed(&origin.node_id));
+        }
+        Ok(Caller {
+            node_id: origin.node_id,
+            organization: origin.organization,
+            role: Some(role),
+            remote_addr: origin.remote_addr,
+            forwarded_by: Some(forwarder.node_id),
+            local: false,
+        })
+    }
+
+    fn check_direct(&self, roles: &[Role], connection: &Connection) -> Result<Caller, Status> {
+        if !connection.has_certificate() {
+            return Err(Status::permission_denied(
+                "no client certificates in request",
+            ));
+        }
+        let Some(subject) = &connection.subject else {
+            return Err(Status::permission_denied(
+                "no verified chains for remote certificate",
+            ));
+        };
+        let Some(role) = role_among(&subject.units, roles) else {
+            return Err(denied(format!(
+                "remote certificate not part of OUs: {}",
+                role_list(roles)
+            )));
+        };
+        if (self.removed)(&subject.node_id) {
+            return Err(removed(&subject.node_id));
+        }
+        let cluster_id = self.security.current().cluster_id().to_owned();
+        if subject.organization != cluster_id {
+            return Err(denied(format!(
+                "remote certificate not part of organization: {cluster_id}"
+            )));
+        }
+        Ok(Caller {
+            node_id: subject.node_id.clone(),
+            organization: cluster_id,
+            role: Some(role),
+            remote_addr: connection.remote_addr,
+            forwarded_by: None,
+            local: false,
+        })
+    }
+
+    /// A caller of an open method who is nobody we know. The address that a request names is believed
+    /// only from a manager; it serves to limit guessing, not to grant anything.
+    fn stranger(&self, connection: &Connection, headers: &HeaderMap) -> Caller {
+        let forwarder = self.check_direct(&[Role::Manager], connection).ok();
+        let origin = forwarded::read(headers).filter(|_| forwarder.is_some());
+        Caller {
+            node_id: String::new(),
+            organization: String::new(),
+            role: None,
+            remote_addr: match &origin {
+                Some(origin) => origin.remote_addr,
+                None => connection.remote_addr,
+            },
+            forwarded_by: origin.and(forwarder).map(|manager| manager.node_id),
+            local: false,
+        }
+    }
+
+    /// The caller behind the control socket.
+    fn this_node(&self) -> Caller {
+        let credentials = self.security.current();
+        Caller {
+            node_id: credentials.node_id().to_owned(),
+            organization: credentials.cluster_id().to_owned(),
+            role: Some(credentials.node_role()),
+            remote_addr: None,
+            forwarded_by: None,
+            local: true,
+        }
+    }
+}
+
+/// The strongest accepted role among some organizational units.
+fn role_among(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
+    let has = |role: Role| accepted.contains(&role) && units.iter().any(|unit| unit == role.unit());
+    if has(Role::Manager) {
+        Some(NodeRole::Manager)
+    } else if has(Role::Worker) {
+        Some(NodeRole::Worker)
+    } else {
+        None
+    }
+}
+
+fn denied(text: impl AsRef<str>) -> Status {
+    Status::permission_denied(format!("Permission denied: {}", text.as_ref()))
+}
+
+fn removed(node_id: &str) -> Status {
+    denied(format!("node {node_id} was removed from swarm"))
+}
+
+/// A status inside the text of another, as Go clients know it.
+fn wrapped(inner: &Status) -> String {
+    let code = match inner.code() {
+        Code::PermissionDenied => "PermissionDenied",
+        _ => "Unknown",
+    };
+    format!("rpc error: code = {code} desc = {}", inner.message())
+}
+
+/// Roles as a list in brackets, separated by blanks.
+fn role_list(roles: &[Role]) -> String {
+    let units: Vec<&str> = roles.iter().map(|role| role.unit()).collect();
+    format!("[{}]", units.join(" "))
+}
+
+/// Puts an [`Authorizer`] in front of all services of a server.
+#[derive(Clone)]
+pub struct AuthorizeLayer(Arc<Authorizer>);
+
+impl AuthorizeLayer {
+    pub fn new(authorizer: Arc<Authorizer>) -> AuthorizeLayer {
+        AuthorizeLayer(authorizer)
+    }
+}
+
+impl<S> Layer<S> for AuthorizeLayer {
+    type Service = Authorized<S>;
+
+    fn layer(&self, inner: S) -> Authorized<S> {
+        Authorized {
+            authorizer: self.0.clone(),
+            inner,
+        }
+    }
+}
+
+/// See [`AuthorizeLayer`].
+#[derive(Clone)]
+pub struct Authorized<S> {
+    authorizer: Arc<Authorizer>,
+    inner: S,
+}
+
+impl<S, B> Service<Request<B>> for Authorized<S>
+where
+    S: Service<Request<B>, Response = Response<Body>>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = futures::future::Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+        let path = request.uri().path();
+        let verdict = match request.extensions().get::<Connection>() {
+            Some(connection) => self.authorizer.judge(path, connection, request.headers()),
+            None => Err(Status::permission_denied("request is not using TLS")),
+        };
+        match verdict {
+            Ok(caller) => {
+                request.extensions_mut().insert(caller);
+                futures::future::Either::Left(self.inner.call(request))
+            }
+            Err(status) => {
+                tracing::debug!(path, code = ?status.code(), "{}", status.message());
+                futures::future::Either::Right(ready(Ok(status.into_http())))
+            }
+        }
+    }
+}
+
+/// The authorized identity behind a request, placed into the request's extensions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Caller {
+    /// Certificate CN; this node's own ID on the control socket; empty for an anonymous caller.
+    pub node_id: String,
+    /// Certificate O (the cluster ID), empty for an anonymous caller.
+    pub organization: String,
+    /// Role from the certificate's OU; `None` for an anonymous caller.
+    pub role: Option<NodeRole>,
+    /// The original caller's address; `None` on the control socket.
+    pub remote_addr: Option<SocketAddr>,
+    /// Node ID of the manager that forwarded this call, if one did.
+    pub forwarded_by: Option<String>,
+    /// True on the control socket.
+    pub local: bool,
+}
+
+impl Caller {
+    /// The caller of a request that passed the authorization layer.
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Caller, tonic::Status> {
+        request
+            .extensions()
+            .get::<Caller>()
+            .cloned()
+            .ok_or_else(|| tonic::Status::internal("the caller of this request was not identified"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! The rules for direct and forwarded requests, with their exact texts.
+
+    use http::HeaderValue;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::identity::pki::cert::Subject;
+    use crate::identity::testutil::{TestCluster, TestNode};
+
+    const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";
+    const LIST_NODES: &str = "/docker.swarmkit.v1.Control/ListNodes";
+    const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
+    const ADDRESS: &str = "192.0.2.9:4000";
+
+    struct Gate {
+        cluster: TestCluster,
+        _node: TestNode,
+        authorizer: Authorizer,
+    }
+
+    impl Gate {
+        fn new() -> Gate {
+            let cluster = TestCluster::new();
+            let node = cluster.node("this", Role::Manager);
+            let removed = |node_id: &str| node_id == "removed";
+            let authorizer = Authorizer::new(node.security.clone(), removed);
+            Gate {
+                cluster,
+                _node: node,
+                authorizer,
+            }
+        }
+
+        fn connection(&self, node_id: &str, unit: &str, organization: &str) -> Connection {
+            let subject = Subject {
+                node_id: node_id.into(),
+                organization: organization.into(),
+                role: Role::from_unit(unit),
+                units: vec![unit.into()],
+            };
+            Connection {
+                remote_addr: Some(ADDRESS.parse().unwrap()),
+                local: false,
+                chain: Arc::from([vec![0u8].into()]),
+                subject: Some(Arc::new(subject)),
+                close: CancellationToken::new(),
+            }
+        }
+
+        fn worker(&self) -> Connection {
+            self.connection("worker", "swarm-worker", &self.cluster.id)
+        }
+
+        fn manager(&self) -> Connection {
+            self.connection("manager", "swarm-manager", &self.cluster.id)
+        }
+
+        fn nobody(&self) -> Connection {
+            Connection {
+                local: false,
+                remote_addr: Some(ADDRESS.parse().unwrap()),
+                ..Connection::local(CancellationToken::new())
+            }
+        }
+
+        fn forwarded(&self, node_id: &str, unit: &str) -> HeaderMap {
+            forwarded(node_id, &self.cluster.id, unit)
+        }
+
+        fn text(&self, path: &str, connection: &Connection, headers: &HeaderMap) -> String {
+            let status = self.authorizer.authorize(path, connection, headers);
+            let status = status.unwrap_err();
+            assert_eq!(status.code(), Code::PermissionDenied);
+            status.message().to_owned()
+        }
+    }
+
+    fn forwarded(node_id: &str, organization: &str, unit: &str) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        let value = |text: &str| HeaderValue::from_str(text).unwrap();
+        headers.insert("forwarded_cert", value("true"));
+        headers.insert("forwarded_cert_cn", value(node_id));
+        headers.insert("forwarded_cert_org", value(organization));
+        if !unit.is_empty() {
+            headers.insert("forwarded_cert_ou", value(unit));
+        }
+        headers.insert("remote_addr", value("198.51.100.1:7"));
+        headers
+    }
+
+    #[test]
+    fn direct_callers() {
+        let gate = Gate::new();
+        let none = HeaderMap::new();
+        let caller = gate
+            .authorizer
+            .authorize(SESSION, &gate.worker(), &none)
+            .unwrap();
+        assert_eq!(caller.node_id, "worker");
+        assert_eq!(caller.role, Some(NodeRole::Worker));
+        assert_eq!(caller.organization, gate.cluster.id);
+        assert_eq!(caller.remote_addr, ADDRESS.parse().ok());
+        assert_eq!((caller.forwarded_by, caller.local), (None, false));
+        assert!(
+            gate.authorizer
+                .authorize(LIST_NODES, &gate.manager(), &none)
+                .is_ok()
+        );
+
+        let prefix =
+            "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = ";
+        for (connection, inner) in [
+        (
+            gate.nobody(),
+            "no client certificates in request".to_owned(),
+        ),
+        (
+            Connection {
+                subject: None,
+                ..gate.worker()
+            },
+            "no verified chains for remote certificate".to_owned(),
+        ),
+        (
+            gate.connection("other", "swarm-ca", &gate.cluster.id),
+            "Permission denied: remote certificate not part of OUs: [swarm-worker swarm-manager]"
+                .to_owned(),
+        ),
+        (
+            gate.connection("removed", "swarm-worker", &gate.cluster.id),
+            "Permission denied: node removed was removed from swarm".to_owned(),
+        ),
+        (
+            gate.connection("worker", "swarm-worker", "another"),
+            format!(
+                "Permission denied: remote certificate not part of organization: {}",
+                gate.cluster.id
+            ),
+        ),
+    ] {
+        assert_eq!(
+            gate.text(SESSION, &connection, &none),
+            format!("{prefix}{inner}")
+        );
+    }
+    }
+
+    #[test]
+    fn forwarded_callers() {
+        let gate = Gate::new();
+        let headers = gate.forwarded("worker", "swarm-worker");
+        let caller = gate
+            .authorizer
+            .authorize(SESSION, &gate.manager(), &headers)
+            .unwrap();
+        assert_eq!(caller.node_id, "worker");
+        assert_eq!(caller.role, Some(NodeRole::Worker));
+        assert_eq!(caller.remote_addr, "198.51.100.1:7".parse().ok());
+        assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
+
+        let manager = gate.manager();
+        assert_eq!(
+            gate.text(SESSION, &gate.worker(), &headers),
+            "Permission denied: unauthorized forwarder role: rpc error: code = PermissionDenied desc = \
+         Permission denied: remote certificate not part of OUs: [swarm-manager]"
+        );
+        assert_eq!(
+            gate.text(LIST_NODES, &manager, &headers),
+            "Permission denied: unauthorized forwarded role, expecting: [swarm-manager]"
+        );
+        for blank in [
+            gate.forwarded("", "swarm-worker"),
+            gate.forwarded("worker", ""),
+            forwarded("worker", "", "swarm-worker"),
+        ] {
+            assert_eq!(
+                gate.text(SESSION, &manager, &blank),
+                "Permission denied: missing information in forwarded request"
+            );
+        }
+        assert_eq!(
+            gate.text(
+                SESSION,
+                &manager,
+                &forwarded("worker", "another", "swarm-worker")
+            ),
+            format!(
+                "Permission denied: organization mismatch, expecting: {}",
+                gate.cluster.id
+            )
+        );
+        assert_eq!(
+            gate.text(
+                SESSION,
+                &manager,
+                &gate.forwarded("removed", "swarm-worker")
+            ),
+            "Permission denied: node removed was removed from swarm"
+        );
+    }
+
+    #[test]
+    fn open_methods_know_members_and_take_strangers() {
+        let gate = Gate::new();
+        let none = HeaderMap::new();
+        let call = |connection: &Connection, headers: &HeaderMap| {
+            gate.authorizer
+                .authorize(ISSUE, connection, headers)
+                .unwrap()
+        };
+        assert_eq!(call(&gate.worker(), &none).node_id, "worker");
+        let headers = gate.forwarded("worker", "swarm-worker");
+        assert_eq!(call(&gate.manager(), &headers).node_id, "worker");
+
+        let stranger = |caller: Caller| caller.role.is_none() && caller.node_id.is_empty();
+        // An anonymous call that a manager passes on is not the manager's own.
+        let blank = forwarded("", "", "");
+        let caller = call(&gate.manager(), &blank);
+        assert_eq!(caller.remote_addr, "198.51.100.1:7".parse().ok());
+        assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
+        assert!(stranger(caller));
+        for (connection, headers) in [
+            (gate.nobody(), &none),
+            (
+                gate.connection("removed", "swarm-worker", &gate.cluster.id),
+                &none,
+            ),
+            (gate.connection("worker", "swarm-worker", "another"), &none),
+            // Only a manager's word is taken, about names as about addresses.
+            (gate.worker(), &headers),
+            (gate.nobody(), &headers),
+        ] {
+            let caller = call(&connection, headers);
+            assert_eq!(caller.remote_addr, ADDRESS.parse().ok());
+            assert_eq!(caller.forwarded_by, None);
+            assert!(stranger(caller));
+        }
+    }
+
+    #[test]
+    fn the_control_socket_is_this_node() {
+        let gate = Gate::new();
+        let local = Connection::local(CancellationToken::new());
+        for path in [SESSION, LIST_NODES, ISSUE, "/anything"] {
+            let headers = gate.forwarded("worker", "swarm-worker");
+            let caller = gate.authorizer.authorize(path, &local, &headers).unwrap();
+            assert_eq!(caller.node_id, "this");
+            assert_eq!(caller.role, Some(NodeRole::Manager));
+            assert!(caller.local);
+        }
+        let unknown = gate
+            .authorizer
+            .authorize("/anything", &gate.manager(), &HeaderMap::new());
+        assert_eq!(unknown.unwrap_err().code(), Code::Unimplemented);
+    }
+}

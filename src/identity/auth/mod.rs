@@ -1,0 +1,5 @@
+//! Authentication and authorization of requests.
+
+pub(super) mod audit;
+pub mod authorize;
+pub mod forwarded;

@@ -1,0 +1,505 @@
+//! The raft data keys (DEK) of a manager, as they travel in the headers of the node key file.
+//!
+//! The current key encrypts everything the manager keeps on disk. Each header value is a record that
+//! is sealed with the key-encryption key (KEK) of the node, or plain if there is none. The seal is
+//! authenticated, which makes these headers the final judge of a KEK (spec 02 section 15.2).
+//!
+//! The data keys of the node key file as the stores use them, and their exchange.
+//!
+//! Encrypted records: the small envelopes in which the peer keeps data keys and raft data.
+//!
+//! A record names its algorithm and carries ciphertext and nonce (spec 02 section 15.1). We write
+//! NaCl secretbox records and read those and Fernet ones. Whoever reads with a key refuses a record that is
+//! not encrypted. Without a key only such records are accepted: the headers of a node key file that no
+//! unlock key protects are written that way (spec 02 section 15.2).
+
+use std::fmt;
+
+use cbc::cipher::block_padding::Pkcs7;
+use cbc::cipher::{BlockDecryptMut, KeyIvInit};
+use crypto_secretbox::aead::{Aead, KeyInit};
+use crypto_secretbox::{Key, Nonce, XSalsa20Poly1305};
+use data_encoding::{BASE64, BASE64URL};
+use prost::Message;
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+use zeroize::Zeroizing;
+
+use super::key_file::{KeyFile, KeyFileError};
+use crate::api::types::MaybeEncryptedRecord;
+use crate::api::types::maybe_encrypted_record::Algorithm;
+use crate::storage::crypto::rotation::{KeyHolder, RotationError};
+use crate::storage::crypto::seal::{self, DekRing, SealError};
+
+/// Length of a new data key.
+pub const DEK_BYTES: usize = 32;
+
+const CURRENT: &str = "raft-dek";
+const PENDING: &str = "raft-dek-pending";
+const NEEDS_ROTATION: &str = "raft-dek-needs-rotation";
+
+/// Why the headers do not give data keys.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DekError {
+    /// The KEK is wrong or missing.
+    #[error("invalid KEK: {0}")]
+    InvalidKek(RecordError),
+    #[error("there is a pending DEK, but no current DEK")]
+    PendingWithoutCurrent,
+    #[error("header {0} is not base64")]
+    NotBase64(&'static str),
+    #[error("no random numbers from the operating system for a data key")]
+    Random,
+}
+
+/// A data key. Wiped from memory when dropped, never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Dek(Zeroizing<Vec<u8>>);
+
+impl Dek {
+    /// A new random key of [`DEK_BYTES`].
+    pub fn generate() -> Result<Dek, DekError> {
+        let mut key = Zeroizing::new(vec![0u8; DEK_BYTES]);
+        SystemRandom::new()
+            .fill(&mut key)
+            .map_err(|_| DekError::Random)?;
+        Ok(Dek(key))
+    }
+
+    /// A key with these bytes.
+    pub fn from_bytes(bytes: &[u8]) -> Dek {
+        Dek(Zeroizing::new(bytes.to_vec()))
+    }
+
+    /// The key's bytes, normally [`DEK_BYTES`] of them.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Dek {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dek(..)")
+    }
+}
+
+/// The data keys of a node. Empty on a worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DekHeaders {
+    /// The key in use.
+    pub current: Option<Dek>,
+    /// The key that is replacing it, while a rotation runs.
+    pub pending: Option<Dek>,
+    /// One more rotation is due.
+    pub needs_rotation: bool,
+}
+
+impl DekHeaders {
+    /// Reads the keys from PEM headers; other headers are ignored.
+    pub fn from_headers(
+        headers: &[(String, String)],
+        kek: Option<&[u8]>,
+    ) -> Result<DekHeaders, DekError> {
+        let find = |wanted: &'static str| {
+            let found = headers.iter().find(|(name, _)| name == wanted);
+            found.map(|(_, value)| open_header(wanted, value, kek))
+        };
+        let read = DekHeaders {
+            current: find(CURRENT).transpose()?,
+            pending: find(PENDING).transpose()?,
+            needs_rotation: headers.iter().any(|(name, _)| name == NEEDS_ROTATION),
+        };
+        if read.pending.is_some() && read.current.is_none() {
+            return Err(DekError::PendingWithoutCurrent);
+        }
+        Ok(read)
+    }
+
+    /// The headers that carry these keys, sealed with the KEK if there is one.
+    pub fn to_headers(&self, kek: Option<&[u8]>) -> Result<Vec<(String, String)>, DekError> {
+        let mut headers = Vec::new();
+        for (name, key) in [(CURRENT, &self.current), (PENDING, &self.pending)] {
+            if let Some(key) = key {
+                let sealed = seal(key.as_bytes(), kek).map_err(|_| DekError::Random)?;
+                headers.push((name.to_owned(), BASE64.encode(&sealed)));
+            }
+        }
+        if self.needs_rotation {
+            headers.push((NEEDS_ROTATION.to_owned(), "true".to_owned()));
+        }
+        Ok(headers)
+    }
+
+    /// A rotation begins: makes a pending key, unless one is there. The mark of a due rotation goes with
+    /// the making; one that finds a pending key stands for yet another rotation (spec 02 section 15.3).
+    pub fn begin_rotation(&mut self) -> Result<(), DekError> {
+        if self.pending.is_none() {
+            self.pending = Some(Dek::generate()?);
+            self.needs_rotation = false;
+        }
+        Ok(())
+    }
+
+    /// The pending key becomes the current one.
+    pub fn finish_rotation(&mut self) {
+        if let Some(pending) = self.pending.take() {
+            self.current = Some(pending);
+        }
+    }
+
+    /// Whether a rotation runs or is due.
+    pub fn rotation_due(&self) -> bool {
+        self.needs_rotation || self.pending.is_some()
+    }
+}
+
+fn open_header(name: &'static str, value: &str, kek: Option<&[u8]>) -> Result<Dek, DekError> {
+    let sealed = BASE64
+        .decode(value.as_bytes())
+        .map_err(|_| DekError::NotBase64(name))?;
+    let key = open(&sealed, kek).map_err(DekError::InvalidKek)?;
+    Ok(Dek(key))
+}
+
+/// Why the key file gives no data keys to the stores.
+#[derive(Debug, thiserror::Error)]
+pub enum DataKeyError {
+    #[error(transparent)]
+    File(#[from] KeyFileError),
+    #[error("the data key in the node key file: {0}")]
+    Key(#[from] SealError),
+    #[error("the node key file holds no data key")]
+    Missing,
+}
+
+impl KeyFile {
+    /// The data keys to open the stores with; makes and writes one if there is none. While a rotation is
+    /// under way the pending key is the one to write with.
+    pub fn data_keys(&self) -> Result<DekRing, DataKeyError> {
+        self.ensure_dek()?;
+        self.deks().ring()
+    }
+
+    /// Notes, durably, that the data key is to be exchanged. Whoever runs the manager then does it.
+    pub fn request_rotation(&self) -> Result<(), KeyFileError> {
+        self.update_deks(|deks| {
+            deks.needs_rotation = true;
+            Ok(())
+        })
+    }
+}
+
+impl DekHeaders {
+    /// The keys as the stores use them. While a rotation is under way the pending key is the one to write
+    /// with.
+    pub fn ring(&self) -> Result<DekRing, DataKeyError> {
+        let current = key(self.current.as_ref().ok_or(DataKeyError::Missing)?)?;
+        Ok(match &self.pending {
+            Some(pending) => DekRing::new(key(pending)?, vec![current]),
+            None => DekRing::single(current),
+        })
+    }
+}
+
+fn key(dek: &Dek) -> Result<seal::Dek, SealError> {
+    seal::Dek::from_bytes(dek.as_bytes())
+}
+
+impl KeyHolder for KeyFile {
+    fn begin(&self) -> Result<DekRing, RotationError> {
+        self.update_deks(|deks| deks.begin_rotation().map_err(KeyFileError::Headers))
+            .map_err(failed)?;
+        self.data_keys().map_err(failed)
+    }
+
+    fn finish(&self) -> Result<(), RotationError> {
+        self.update_deks(|deks| {
+            deks.finish_rotation();
+            Ok(())
+        })
+        .map_err(failed)
+    }
+}
+
+fn failed(error: impl ToString) -> RotationError {
+    RotationError::KeyFile(error.to_string())
+}
+
+/// Bytes of a key after padding or cutting.
+const KEY_BYTES: usize = 32;
+const NONCE_BYTES: usize = 24;
+
+/// Why a record does not open. Callers treat all of them as "cannot decrypt".
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    #[error("cannot decrypt: not an encrypted record")]
+    NotARecord,
+    #[error("cannot decrypt: record is encrypted")]
+    Encrypted,
+    #[error("cannot decrypt: record is not encrypted")]
+    NotEncrypted,
+    #[error("cannot decrypt record encrypted using {0}")]
+    NoDecrypter(String),
+    #[error("cannot decrypt: invalid nonce size {0}, expected {NONCE_BYTES}")]
+    NonceSize(usize),
+    #[error("cannot decrypt: wrong key or damaged record")]
+    Open,
+    #[error("cannot encrypt: no random numbers from the operating system")]
+    Random,
+}
+
+/// Wraps a plaintext in a record: secretbox under the key, or as it is without one.
+pub fn seal(plain: &[u8], key: Option<&[u8]>) -> Result<Vec<u8>, RecordError> {
+    let record = match key.filter(|key| !key.is_empty()) {
+        None => MaybeEncryptedRecord {
+            algorithm: Algorithm::None as i32,
+            data: plain.to_vec(),
+            nonce: Vec::new(),
+        },
+        Some(key) => {
+            let mut nonce = [0u8; NONCE_BYTES];
+            SystemRandom::new()
+                .fill(&mut nonce)
+                .map_err(|_| RecordError::Random)?;
+            seal_secretbox(plain, key, nonce)?
+        }
+    };
+    Ok(record.encode_to_vec())
+}
+
+fn seal_secretbox(
+    plain: &[u8],
+    key: &[u8],
+    nonce: [u8; NONCE_BYTES],
+) -> Result<MaybeEncryptedRecord, RecordError> {
+    let data = secretbox(key)
+        .encrypt(&Nonce::from(nonce), plain)
+        .map_err(|_| RecordError::Open)?;
+    Ok(MaybeEncryptedRecord {
+        algorithm: Algorithm::SecretboxSalsa20Poly1305 as i32,
+        data,
+        nonce: nonce.to_vec(),
+    })
+}
+
+/// Opens a record. With a key, only encrypted records are accepted; without one, only plain ones.
+pub fn open(record: &[u8], key: Option<&[u8]>) -> Result<Zeroizing<Vec<u8>>, RecordError> {
+    let record = MaybeEncryptedRecord::decode(record).map_err(|_| RecordError::NotARecord)?;
+    let algorithm = Algorithm::try_from(record.algorithm).map_err(|_| {
+        RecordError::NoDecrypter(format!("the unknown algorithm {}", record.algorithm))
+    })?;
+    match (algorithm, key.filter(|key| !key.is_empty())) {
+        (Algorithm::None, None) => Ok(Zeroizing::new(record.data)),
+        (Algorithm::None, Some(_)) => Err(RecordError::NotEncrypted),
+        (_, None) => Err(RecordError::Encrypted),
+        (Algorithm::SecretboxSalsa20Poly1305, Some(key)) => open_secretbox(&record, key),
+        (Algorithm::FernetAes128Cbc, Some(key)) => open_fernet(&record.data, key),
+    }
+}
+
+fn open_secretbox(
+    record: &MaybeEncryptedRecord,
+    key: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, RecordError> {
+    let nonce: [u8; NONCE_BYTES] = record
+        .nonce
+        .as_slice()
+        .try_into()
+        .map_err(|_| RecordError::NonceSize(record.nonce.len()))?;
+    secretbox(key)
+        .decrypt(&Nonce::from(nonce), record.data.as_slice())
+        .map(Zeroizing::new)
+        .map_err(|_| RecordError::Open)
+}
+
+/// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The first
+/// half of the key signs, the second encrypts. Its age is not checked.
+fn open_fernet(token: &[u8], key: &[u8]) -> Result<Zeroizing<Vec<u8>>, RecordError> {
+    const VERSION: u8 = 0x80;
+    const HEAD: usize = 1 + 8;
+    const IV: usize = 16;
+    const MAC: usize = 32;
+    let token = BASE64URL.decode(token).map_err(|_| RecordError::Open)?;
+    if token.len() < HEAD + IV + MAC || token[0] != VERSION {
+        return Err(RecordError::Open);
+    }
+    let key = padded(key);
+    let (signed, mac) = token.split_at(token.len() - MAC);
+    let signing = hmac::Key::new(hmac::HMAC_SHA256, &key[..16]);
+    hmac::verify(&signing, signed, mac).map_err(|_| RecordError::Open)?;
+    let cipher =
+        cbc::Decryptor::<aes::Aes128>::new_from_slices(&key[16..], &signed[HEAD..HEAD + IV])
+            .map_err(|_| RecordError::Open)?;
+    cipher
+        .decrypt_padded_vec_mut::<Pkcs7>(&signed[HEAD + IV..])
+        .map(Zeroizing::new)
+        .map_err(|_| RecordError::Open)
+}
+
+fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {
+    XSalsa20Poly1305::new(Key::from_slice(padded(key).as_slice()))
+}
+
+/// A key of exactly 32 bytes: shorter ones are padded with zeros at the end, longer ones cut.
+fn padded(key: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
+    let mut out = Zeroizing::new([0u8; KEY_BYTES]);
+    let used = key.len().min(KEY_BYTES);
+    out[..used].copy_from_slice(&key[..used]);
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use data_encoding::{BASE64, HEXLOWER};
+
+    use super::*;
+
+    fn keys() -> DekHeaders {
+        DekHeaders {
+            current: Some(Dek::generate().unwrap()),
+            pending: Some(Dek::generate().unwrap()),
+            needs_rotation: true,
+        }
+    }
+
+    #[test]
+    fn round_trip_with_and_without_kek() {
+        for kek in [None, Some(b"kek".as_slice())] {
+            let headers = keys().to_headers(kek).unwrap();
+            let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
+            assert_eq!(names, [CURRENT, PENDING, NEEDS_ROTATION]);
+            let read = DekHeaders::from_headers(&headers, kek).unwrap();
+            assert_eq!(DekHeaders::from_headers(&headers, kek).unwrap(), read);
+            assert!(read.rotation_due());
+        }
+        assert_eq!(DekHeaders::default().to_headers(None).unwrap(), []);
+        assert!(!DekHeaders::from_headers(&[], None).unwrap().rotation_due());
+    }
+
+    #[test]
+    fn a_wrong_kek_is_found_out() {
+        let sealed = keys().to_headers(Some(b"right")).unwrap();
+        let plain = keys().to_headers(None).unwrap();
+        for (headers, kek) in [
+            (&sealed, Some(b"wrong".as_slice())),
+            (&sealed, None),
+            (&plain, Some(b"right")),
+        ] {
+            let read = DekHeaders::from_headers(headers, kek);
+            assert!(matches!(read, Err(DekError::InvalidKek(_))), "{read:?}");
+        }
+    }
+
+    #[test]
+    fn a_rotation_ends_with_one_key() {
+        let mut deks = DekHeaders {
+            pending: None,
+            ..keys()
+        };
+        let old = deks.current.clone();
+        deks.begin_rotation().unwrap();
+        assert!(!deks.needs_rotation);
+        let pending = deks.pending.clone();
+        assert!(pending.is_some() && deks.current == old);
+        // Asked for again while it runs: that is for later.
+        deks.needs_rotation = true;
+        deks.begin_rotation().unwrap();
+        assert_eq!(deks.pending, pending);
+        deks.finish_rotation();
+        assert_eq!((&deks.current, &deks.pending), (&pending, &None));
+        assert!(deks.needs_rotation);
+        deks.finish_rotation();
+        assert_eq!(deks.current, pending);
+    }
+
+    #[test]
+    fn bad_headers() {
+        let pending_only: Vec<_> = keys().to_headers(None).unwrap().split_off(1);
+        assert_eq!(
+            DekHeaders::from_headers(&pending_only, None),
+            Err(DekError::PendingWithoutCurrent)
+        );
+        let garbage = [(CURRENT.to_owned(), "***".to_owned())];
+        assert_eq!(
+            DekHeaders::from_headers(&garbage, None),
+            Err(DekError::NotBase64(CURRENT))
+        );
+    }
+
+    fn key() -> Vec<u8> {
+        (0..32).collect()
+    }
+
+    // 02-A25, without a FIPS reader: there is no FIPS mode
+    #[test]
+    fn known_secretbox() {
+        let nonce = std::array::from_fn(|at| at as u8);
+        let record = seal_secretbox(b"swarm", &key(), nonce).unwrap();
+        assert_eq!(
+            HEXLOWER.encode(&record.data),
+            "85376939cb692f3e6af412c8b1b57e222d88593daa"
+        );
+        let encoded = record.encode_to_vec();
+        assert_eq!(
+            BASE64.encode(&encoded),
+            "CAESFYU3aTnLaS8+avQSyLG1fiItiFk9qhoYAAECAwQFBgcICQoLDA0ODxAREhMUFRYX"
+        );
+        assert_eq!(open(&encoded, Some(&key())).unwrap().as_slice(), b"swarm");
+        assert_eq!(open(&encoded, Some(b"other")), Err(RecordError::Open));
+        assert_eq!(open(&encoded, None), Err(RecordError::Encrypted));
+    }
+
+    // 02-A25, without a FIPS reader: there is no FIPS mode
+    #[test]
+    fn known_fernet() {
+        let token = "gAAAAABlU_EAAAECAwQFBgcICQoLDA0ODzJY8giarVq3fGtfSm-jZ6DVsiqZrXoum-8SGlC34Aw3keScdvKYo4wA2NkFiDVOPw==";
+        let record = |data: &str| {
+            MaybeEncryptedRecord {
+                algorithm: Algorithm::FernetAes128Cbc as i32,
+                data: data.as_bytes().to_vec(),
+                nonce: vec![1],
+            }
+            .encode_to_vec()
+        };
+        let opened = open(&record(token), Some(&key())).unwrap();
+        assert_eq!(opened.as_slice(), b"swarm");
+        for damaged in ["", "!", "gAAAAA==", &token.replace("AAEC", "AAED")] {
+            assert_eq!(open(&record(damaged), Some(&key())), Err(RecordError::Open));
+        }
+    }
+
+    // 02-A25, without a FIPS reader: there is no FIPS mode. "Refused by both" speaks of the two that decrypt.
+    #[test]
+    fn plain_records_need_the_absence_of_a_key() {
+        let plain = seal(&key(), None).unwrap();
+        assert_eq!(
+            BASE64.encode(&plain),
+            "EiAAAQIDBAUGBwgJCgsMDQ4PEBESExQVFhcYGRobHB0eHw=="
+        );
+        assert_eq!(open(&plain, None).unwrap().as_slice(), key());
+        assert_eq!(open(&plain, Some(&[])).unwrap().as_slice(), key());
+        assert_eq!(open(&plain, Some(&key())), Err(RecordError::NotEncrypted));
+        let sealed = seal(&key(), Some(&key())).unwrap();
+        assert!(BASE64.encode(&sealed).starts_with("CAESM"));
+    }
+
+    // 02-A25, without a FIPS reader: there is no FIPS mode
+    #[test]
+    fn bad_records() {
+        assert_eq!(open(&[0xff], None), Err(RecordError::NotARecord));
+        let record = MaybeEncryptedRecord {
+            algorithm: Algorithm::SecretboxSalsa20Poly1305 as i32,
+            data: vec![0; 40],
+            nonce: vec![0; 20],
+        };
+        let error = open(&record.encode_to_vec(), Some(&key())).unwrap_err();
+        assert_eq!(error, RecordError::NonceSize(20));
+        assert!(error.to_string().contains("invalid nonce size 20"));
+        let unknown = MaybeEncryptedRecord {
+            algorithm: 9,
+            ..Default::default()
+        };
+        let opened = open(&unknown.encode_to_vec(), Some(&key()));
+        assert!(matches!(opened, Err(RecordError::NoDecrypter(_))));
+    }
+}

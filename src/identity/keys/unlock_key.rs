@@ -1,0 +1,129 @@
+//! The unlock key of locked managers: the key that wraps a manager's own keys, as people handle it.
+//!
+//! Its text is `SWMKEY-1-` and the key in base64 without padding (spec 02 section 14.2). Who keeps it in a file
+//! may keep several there, one per line: while a key is being replaced, each manager opens with the old or the
+//! new one, and a start with both never fails.
+
+use std::fmt;
+
+use data_encoding::BASE64_NOPAD;
+use ring::rand::{SecureRandom, SystemRandom};
+use zeroize::Zeroizing;
+
+/// In front of the text.
+const PREFIX: &str = "SWMKEY-1-";
+/// Length of a new key.
+const KEY_BYTES: usize = 32;
+/// Keys of one text that are looked at.
+const KEYS_MAX: usize = 16;
+
+/// Why a text is no unlock key. Never shows the text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnlockKeyError {
+    #[error(
+        "invalid key string: an unlock key begins with {PREFIX}, and `swarmctl unlock-key` prints it"
+    )]
+    Malformed,
+    #[error("there is no unlock key")]
+    Missing,
+    #[error("no random numbers from the operating system for an unlock key")]
+    Random,
+}
+
+/// An unlock key. Wiped from memory when dropped, never printed by accident.
+#[derive(Clone, PartialEq, Eq)]
+pub struct UnlockKey(Zeroizing<Vec<u8>>);
+
+impl fmt::Debug for UnlockKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("UnlockKey(..)")
+    }
+}
+
+impl UnlockKey {
+    /// A new random key.
+    pub fn generate() -> Result<UnlockKey, UnlockKeyError> {
+        let mut key = Zeroizing::new(vec![0u8; KEY_BYTES]);
+        SystemRandom::new()
+            .fill(&mut key)
+            .map_err(|_| UnlockKeyError::Random)?;
+        Ok(UnlockKey(key))
+    }
+
+    /// A key with these bytes, if there are any.
+    pub fn from_bytes(bytes: &[u8]) -> Option<UnlockKey> {
+        (!bytes.is_empty()).then(|| UnlockKey(Zeroizing::new(bytes.to_vec())))
+    }
+
+    /// Reads the text of one key.
+    pub fn parse(text: &str) -> Result<UnlockKey, UnlockKeyError> {
+        let encoded = text.strip_prefix(PREFIX);
+        let encoded = encoded.ok_or(UnlockKeyError::Malformed)?;
+        let key = BASE64_NOPAD.decode(encoded.as_bytes()).map(Zeroizing::new);
+        let key = key.map_err(|_| UnlockKeyError::Malformed)?;
+        UnlockKey::from_bytes(&key).ok_or(UnlockKeyError::Malformed)
+    }
+
+    /// Reads all keys of a text, at least one; blanks and line ends separate them.
+    pub fn parse_all(text: &str) -> Result<Vec<UnlockKey>, UnlockKeyError> {
+        let keys = text.split_whitespace().take(KEYS_MAX);
+        let keys: Vec<UnlockKey> = keys.map(UnlockKey::parse).collect::<Result<_, _>>()?;
+        match keys.is_empty() {
+            true => Err(UnlockKeyError::Missing),
+            false => Ok(keys),
+        }
+    }
+
+    /// The text that people are given.
+    pub fn text(&self) -> Zeroizing<String> {
+        let encoded = Zeroizing::new(BASE64_NOPAD.encode(&self.0));
+        let mut text = Zeroizing::new(String::with_capacity(PREFIX.len() + encoded.len()));
+        text.push_str(PREFIX);
+        text.push_str(&encoded);
+        text
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_has_one_form() {
+        let text = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
+        let bytes: Vec<u8> = (0..32).collect();
+        let key = UnlockKey::parse(text).unwrap();
+        assert_eq!(key.as_bytes(), bytes);
+        assert_eq!(key.text().as_str(), text);
+        assert_eq!(format!("{key:?}"), "UnlockKey(..)");
+        for bad in [
+            "",
+            "AAEC",
+            "SWMKEY-1-",
+            "SWMKEY-1-AA=",
+            "SWMKEY-1-*",
+            " SWMKEY-1-AAAA",
+        ] {
+            let error = UnlockKey::parse(bad).unwrap_err().to_string();
+            assert!(error.starts_with("invalid key string"), "{error}");
+        }
+        assert_eq!(UnlockKey::generate().unwrap().as_bytes().len(), KEY_BYTES);
+    }
+
+    #[test]
+    fn several_keys_in_one_text() {
+        let (a, b) = (
+            UnlockKey::generate().unwrap(),
+            UnlockKey::generate().unwrap(),
+        );
+        let text = format!("{}\n\n  {}\r\n", a.text().as_str(), b.text().as_str());
+        assert_eq!(UnlockKey::parse_all(&text), Ok(vec![a, b]));
+        assert_eq!(UnlockKey::parse_all(" \n"), Err(UnlockKeyError::Missing));
+        let mixed = format!("{text}garbage");
+        assert_eq!(UnlockKey::parse_all(&mixed), Err(UnlockKeyError::Malformed));
+    }
+}

@@ -1,0 +1,228 @@
+//! How an old root vouches for a new one.
+//!
+//! A cross-signed certificate has the name, the key and all properties of the new root, but is signed by the
+//! old one. Whoever trusts only the old root accepts what the new key has issued, if this certificate comes
+//! along; whoever trusts the new root does not need it. That is what lets the nodes of a cluster go over to
+//! another root one by one (spec 02 section 4.3).
+//!
+//! Generated roots all have the same name. The certificate therefore always says by the identifier of its key
+//! which root signed it: Go and webpki find the way without that, OpenSSL takes it for self-signed.
+
+use const_oid::{AssociatedOid, ObjectIdentifier};
+use der::asn1::{OctetString, SetOfVec};
+use der::{Any, AnyRef, Decode, Encode};
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, BasicConstraints};
+
+use super::cert::Certificate;
+use super::issue::{
+    Attribute, CSR_LABEL, IssueError, RequestInfo, Signed, ToBeSigned, extension, reparse, sign,
+};
+use super::pem::Block;
+use super::private_key::SigningKey;
+
+/// The attribute of a request that lists the extensions asked for.
+const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
+
+/// The new root's certificate as the old root signs it.
+pub fn cross_signed(
+    new_root: &Certificate,
+    old_root: &Certificate,
+    old_key: &SigningKey,
+) -> Result<Certificate, IssueError> {
+    let raw = content_of(new_root)?;
+    let mut content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
+    content.issuer = AnyRef::from_der(&old_root.subject)?;
+    content.signature = old_key.algorithm_identifier();
+    content.extensions.retain(is_own);
+    if let Some(id) = &old_root.subject_key_id {
+        let authority = AuthorityKeyIdentifier {
+            key_identifier: Some(OctetString::new(id.as_slice())?),
+            ..Default::default()
+        };
+        content.extensions.push(extension(&authority, false)?);
+    }
+    reparse(&sign(old_key, &content.to_der()?)?)
+}
+
+/// What an authority outside of the cluster needs for signing a root.
+#[derive(Debug)]
+pub struct CaRequest {
+    /// PEM.
+    pub csr: Vec<u8>,
+    /// Whether the basic constraints are critical, and their value in DER.
+    pub constraints: (bool, Vec<u8>),
+}
+
+/// A request for a certificate with the name, the key and the extensions of a root; signed by the root's key.
+pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, IssueError> {
+    let raw = content_of(root)?;
+    let content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
+    let extensions: Vec<Extension> = content.extensions.into_iter().filter(is_own).collect();
+    let constraints = extensions
+        .iter()
+        .find(|extension| extension.extn_id == BasicConstraints::OID)
+        .map(|found| (found.critical, found.extn_value.as_bytes().to_vec()))
+        .ok_or(IssueError::NotCa)?;
+    let mut values = SetOfVec::new();
+    values.insert(Any::from_der(&extensions.to_der()?)?)?;
+    let asked = Attribute {
+        kind: EXTENSION_REQUEST,
+        value: Any::from_der(&values.to_der()?)?,
+    };
+    let mut attributes = SetOfVec::new();
+    attributes.insert(Any::from_der(&asked.to_der()?)?)?;
+    let info = RequestInfo {
+        version: 0,
+        subject: content.subject,
+        public_key: content.public_key,
+        attributes,
+    };
+    let der = sign(key, &info.to_der()?)?;
+    Ok(CaRequest {
+        csr: Block::new(CSR_LABEL, der).encode().as_bytes().to_vec(),
+        constraints,
+    })
+}
+
+/// The signed part of a CA's certificate.
+fn content_of(root: &Certificate) -> Result<Vec<u8>, IssueError> {
+    if !root.is_ca {
+        return Err(IssueError::NotCa);
+    }
+    let whole = Signed::from_der(&root.der).map_err(|_| IssueError::UnreadableCa)?;
+    Ok(whole.content.to_der()?)
+}
+
+/// Whether an extension speaks of the certificate itself, not of who signed it.
+fn is_own(extension: &Extension) -> bool {
+    extension.extn_id != AuthorityKeyIdentifier::OID
+}
+
+#[cfg(test)]
+mod tests {
+    //! OpenSSL judges every certificate and request that this program makes, with roots of all kinds; and this program
+    //! reads what OpenSSL has made.
+
+    use std::path::Path;
+    use std::time::SystemTime;
+
+    use crate::api::roles::Role;
+    use crate::identity::pki::issue::{NodeNames, signing_request};
+    use crate::identity::pki::private_key::PrivateKey;
+    use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
+    use crate::identity::testutil::{openssl, openssl_ok};
+
+    /// A root from OpenSSL, with its key in the form that these arguments make.
+    fn foreign(dir: &Path, name: &str, key_arguments: &str) -> RootCa {
+        let run = |line: String| openssl_ok(dir, &line.split_whitespace().collect::<Vec<_>>());
+        run(format!("{key_arguments} -out {name}.key"));
+        run(format!(
+            "req -x509 -new -key {name}.key -days 500 -subj /C=DE/O=Company/CN={name} -out {name}.crt"
+        ));
+        let read = |end: &str| std::fs::read(dir.join(format!("{name}.{end}"))).unwrap();
+        let (certificate, key) = (read("crt"), read("key"));
+        let parts = RootCaParts {
+            roots: &certificate,
+            signing: Some((&certificate, &key)),
+            ..Default::default()
+        };
+        RootCa::new(parts, SystemTime::now()).unwrap()
+    }
+
+    // 02-A27, 02-A28: a node's certificate passes under the old root with the cross-signed one, and under the new root.
+    #[test]
+    fn openssl_follows_every_chain() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let own = || RootCa::generate(SystemTime::now()).unwrap();
+        let roots = [
+            ("own", own()),
+            ("own-next", own()),
+            // SEC1 after a block of parameters, PKCS#8, PKCS#8, PKCS#1.
+            (
+                "p256",
+                foreign(dir, "p256", "ecparam -genkey -name prime256v1"),
+            ),
+            (
+                "p384",
+                foreign(
+                    dir,
+                    "p384",
+                    "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384",
+                ),
+            ),
+            ("rsa", foreign(dir, "rsa", "genrsa")),
+            ("rsa1", foreign(dir, "rsa1", "genrsa -traditional")),
+        ];
+        let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
+        for (name, root) in &roots {
+            write(&format!("{name}.root"), root.roots_pem());
+        }
+        let csr = signing_request(&PrivateKey::generate().unwrap()).unwrap();
+        write("csr", &csr);
+        let names = NodeNames {
+            node_id: "node",
+            role: Role::Manager,
+            organization: "cluster",
+        };
+        for (old_name, old) in &roots {
+            for (new_name, new) in &roots {
+                if old_name == new_name {
+                    continue;
+                }
+                let cross = old.cross_sign(new.roots_pem()).unwrap();
+                let (_, key) = new.signing_pem().unwrap();
+                let parts = RootCaParts {
+                    roots: old.roots_pem(),
+                    signing: Some((&cross, key)),
+                    intermediates: &cross,
+                    ..Default::default()
+                };
+                let during = RootCa::new(parts, SystemTime::now()).unwrap();
+                let issued = during.issue(&csr, names, SystemTime::now()).unwrap();
+                write("cross", &cross);
+                write("issued", &issued);
+                for root in [old_name, new_name] {
+                    for purpose in ["sslclient", "sslserver"] {
+                        let root = format!("{root}.root");
+                        let arguments = ["verify", "-purpose", purpose, "-CAfile", &root];
+                        let chain = ["-untrusted", "cross", "issued"];
+                        let text = openssl_ok(dir, &[&arguments[..], &chain].concat());
+                        assert!(text.contains("issued: OK"), "{old_name} {new_name}: {text}");
+                    }
+                }
+                for judge in [old, new] {
+                    judge.verify(&issued, SystemTime::now(), false).unwrap();
+                }
+                let alone = ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
+                assert!(!openssl(dir, &alone).1, "{old_name} {new_name}");
+            }
+            let request = old.ca_request().unwrap();
+            write("ca-csr", &request.csr);
+            let arguments = ["req", "-in", "ca-csr", "-noout", "-verify", "-text"];
+            let text = openssl_ok(dir, &arguments);
+            assert!(
+                text.contains("CA:TRUE") && text.contains("verify OK"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_an_authority_is_vouched_for() {
+        let root = RootCa::generate(SystemTime::now()).unwrap();
+        let names = NodeNames {
+            node_id: "node",
+            role: Role::Worker,
+            organization: "cluster",
+        };
+        let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
+        let leaf = root.issue_for_key(&key, names, SystemTime::now()).unwrap();
+        let refusal = |pem: &[u8]| root.cross_sign(pem).unwrap_err().to_string();
+        assert_eq!(refusal(&leaf), "certificate not a CA");
+        assert_eq!(refusal(b"garbage"), "could not parse new CA certificate");
+        let keyless = root.without_signer().cross_sign(root.roots_pem());
+        assert_eq!(keyless, Err(RootCaError::NoSigner));
+    }
+}

@@ -1,0 +1,768 @@
+//! The certificate authority of a cluster: which roots are trusted, and who signs for them.
+//!
+//! A [`RootCa`] is immutable. It is checked when it is made (spec 02 section 4.5), so that a value that
+//! exists can be used. The trusted bundle is kept as the exact bytes that were received, because its
+//! digest is part of every join token.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use data_encoding::HEXLOWER;
+use zeroize::Zeroizing;
+
+use super::cert::{CertError, Certificate, Roots, Verified};
+use super::cross_sign::{self, CaRequest};
+use super::issue::{self, IssueError, NodeNames};
+use super::pem;
+use super::private_key::{KeyError, PrivateKey, SigningKey};
+use crate::identity::enroll::token::{Digest, sha256};
+use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::tls::TlsError;
+
+/// Life of a node certificate when the cluster does not say otherwise: 90 days.
+pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(2160 * 3600);
+/// Shortest life of a node certificate; less means the default.
+pub const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Why a root CA cannot be used, or did not sign.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RootCaError {
+    #[error("invalid root certificates: {0}")]
+    InvalidRoots(CertError),
+    #[error("no valid root CA certificates found")]
+    NoRoots,
+    #[error("error while validating Root CA Certificate: {0}")]
+    Root(CertError),
+    #[error("invalid intermediate chain: {0}")]
+    Intermediates(CertError),
+    #[error("must provide both a signing key and a signing cert, or neither")]
+    HalfSigner,
+    #[error("no valid signing CA certificates found")]
+    NoSigningCertificate,
+    #[error("error while validating signing CA certificate against roots and intermediates: {0}")]
+    SigningCertificate(CertError),
+    #[error("malformed private key")]
+    MalformedKey,
+    #[error("certificate key mismatch")]
+    KeyMismatch,
+    #[error("the first intermediate must have the same subject and public key as the signing cert")]
+    IntermediateMismatch,
+    /// Only the trusted roots are known here; another manager or a later moment may sign.
+    #[error("no valid signer found")]
+    NoSigner,
+    #[error(transparent)]
+    Issue(#[from] IssueError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The key is known, and encrypted.
+    #[error(transparent)]
+    CaKey(#[from] CaKeyError),
+}
+
+/// A CA key and its certificate.
+pub struct Signer {
+    certificate: Certificate,
+    certificate_pem: Vec<u8>,
+    key: SigningKey,
+    key_pem: Zeroizing<Vec<u8>>,
+}
+
+/// Trusted roots, and the signer if it is known.
+#[derive(Clone)]
+pub struct RootCa {
+    roots_pem: Vec<u8>,
+    roots: Roots,
+    digest: Digest,
+    intermediates_pem: Vec<u8>,
+    signer: Option<Arc<Signer>>,
+    node_lifetime: Duration,
+}
+
+impl fmt::Debug for RootCa {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RootCa")
+            .field("digest", &self.digest_text())
+            .field("signs", &self.signer.is_some())
+            .finish_non_exhaustive()
+    }
+}
+
+/// What a root CA is made from; all texts are PEM.
+#[derive(Clone, Copy, Default)]
+pub struct RootCaParts<'a> {
+    pub roots: &'a [u8],
+    /// Certificate and private key that sign.
+    pub signing: Option<(&'a [u8], &'a [u8])>,
+    /// Certificates appended to every issued one.
+    pub intermediates: &'a [u8],
+    /// Life of issued node certificates; see [`node_lifetime`].
+    pub node_lifetime: Duration,
+}
+
+/// The life that node certificates get when a cluster asks for this one.
+pub fn node_lifetime(wanted: Duration) -> Duration {
+    if wanted < MIN_NODE_LIFETIME {
+        DEFAULT_NODE_LIFETIME
+    } else {
+        wanted
+    }
+}
+
+impl RootCa {
+    /// A new root CA with a new P-256 key that is kept in SEC1 form, as the peer does.
+    pub fn generate(now: SystemTime) -> Result<RootCa, RootCaError> {
+        let key = PrivateKey::generate().map_err(IssueError::from)?;
+        let certificate = issue::self_signed_root(&key, now)?;
+        let roots = pem::encode_certificates([certificate.der.as_slice()]);
+        let key = key.to_traditional().map_err(IssueError::from)?;
+        let key_pem = key.to_block().encode();
+        let parts = RootCaParts {
+            roots: &roots,
+            signing: Some((&roots, key_pem.as_bytes())),
+            ..RootCaParts::default()
+        };
+        RootCa::new(parts, now)
+    }
+
+    /// A CA that only trusts.
+    pub fn trusting(roots_pem: &[u8], now: SystemTime) -> Result<RootCa, RootCaError> {
+        let parts = RootCaParts {
+            roots: roots_pem,
+            ..RootCaParts::default()
+        };
+        RootCa::new(parts, now)
+    }
+
+    /// Checks all parts and puts them together.
+    pub fn new(parts: RootCaParts<'_>, now: SystemTime) -> Result<RootCa, RootCaError> {
+        let roots = check_roots(parts.roots, now)?;
+        let intermediates = check_intermediates(&roots, parts.intermediates, now)?;
+        let signer = match parts.signing {
+            None => None,
+            Some((certificate, key)) => {
+                Some(check_signer(&roots, &intermediates, certificate, key, now)?)
+            }
+        };
+        Ok(RootCa {
+            roots_pem: parts.roots.to_vec(),
+            roots,
+            digest: sha256(parts.roots),
+            intermediates_pem: pem::normalize_bundle(parts.intermediates),
+            signer: signer.map(Arc::new),
+            node_lifetime: node_lifetime(parts.node_lifetime),
+        })
+    }
+
+    /// The trusted bundle, exactly as it was given.
+    pub fn roots_pem(&self) -> &[u8] {
+        &self.roots_pem
+    }
+
+    pub fn roots(&self) -> &Roots {
+        &self.roots
+    }
+
+    /// SHA-256 of the bundle: what join tokens carry.
+    pub fn digest(&self) -> &Digest {
+        &self.digest
+    }
+
+    /// The digest as the cluster object shows it.
+    pub fn digest_text(&self) -> String {
+        format!("sha256:{}", HEXLOWER.encode(&self.digest))
+    }
+
+    /// The private key that signs, as PEM, and its certificate; absent if it is not known here.
+    pub fn signing_pem(&self) -> Option<(&[u8], &[u8])> {
+        let signer = self.signer.as_ref()?;
+        Some((&signer.certificate_pem, &signer.key_pem))
+    }
+
+    /// Certificates that go along with every issued one, PEM; empty unless the root is being replaced.
+    pub fn intermediates_pem(&self) -> &[u8] {
+        &self.intermediates_pem
+    }
+
+    /// Whether this CA can sign.
+    pub fn can_sign(&self) -> bool {
+        self.signer.is_some()
+    }
+
+    /// The same trust without the key.
+    pub fn without_signer(&self) -> RootCa {
+        RootCa {
+            signer: None,
+            ..self.clone()
+        }
+    }
+
+    /// Issues a node certificate for a PEM signing request. The result is PEM: leaf, intermediates.
+    pub fn issue(
+        &self,
+        csr: &[u8],
+        names: NodeNames<'_>,
+        now: SystemTime,
+    ) -> Result<Vec<u8>, RootCaError> {
+        let public_key = issue::public_key_of_request(csr)?;
+        self.issue_for_key(&public_key, names, now)
+    }
+
+    /// Issues a node certificate for a public key (DER SubjectPublicKeyInfo).
+    pub fn issue_for_key(
+        &self,
+        public_key: &[u8],
+        names: NodeNames<'_>,
+        now: SystemTime,
+    ) -> Result<Vec<u8>, RootCaError> {
+        let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
+        let leaf = issue::node_certificate(
+            &signer.certificate,
+            &signer.key,
+            public_key,
+            names,
+            self.node_lifetime,
+            now,
+        )?;
+        let mut bundle = pem::encode_certificates([leaf.der.as_slice()]);
+        bundle.extend_from_slice(&self.intermediates_pem);
+        Ok(bundle)
+    }
+
+    /// Vouches for another root: its certificate, signed by this CA's key. PEM in and out.
+    pub fn cross_sign(&self, new_root_pem: &[u8]) -> Result<Vec<u8>, RootCaError> {
+        let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
+        let new_root = Certificate::parse_bundle(new_root_pem)
+            .ok()
+            .and_then(|bundle| bundle.into_iter().next())
+            .ok_or(IssueError::UnreadableCa)?;
+        let made = cross_sign::cross_signed(&new_root, &signer.certificate, &signer.key)?;
+        Ok(pem::encode_certificates([made.der.as_slice()]))
+    }
+
+    /// What another authority needs for vouching for this CA.
+    pub fn ca_request(&self) -> Result<CaRequest, RootCaError> {
+        let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
+        Ok(cross_sign::ca_request(&signer.certificate, &signer.key)?)
+    }
+
+    /// Judges a PEM bundle of a node against these roots.
+    pub fn verify(
+        &self,
+        bundle_pem: &[u8],
+        now: SystemTime,
+        allow_expired: bool,
+    ) -> Result<Verified, CertError> {
+        let bundle = Certificate::parse_bundle(bundle_pem)?;
+        self.roots.verify_bundle(bundle, now, allow_expired)
+    }
+}
+
+/// The roots must be readable, of supported kinds and valid now. Whether they signed themselves is not
+/// looked at: an intermediate CA may serve as a cluster's root.
+fn check_roots(roots_pem: &[u8], now: SystemTime) -> Result<Roots, RootCaError> {
+    let certificates = Certificate::parse_bundle(roots_pem).map_err(RootCaError::InvalidRoots)?;
+    if certificates.is_empty() {
+        return Err(RootCaError::NoRoots);
+    }
+    for (index, certificate) in certificates.iter().enumerate() {
+        certificate
+            .check_ca_algorithms()
+            .and_then(|()| certificate.check_validity(index, now))
+            .map_err(RootCaError::Root)?;
+    }
+    Roots::new(certificates).map_err(RootCaError::InvalidRoots)
+}
+
+fn check_intermediates(
+    roots: &Roots,
+    intermediates_pem: &[u8],
+    now: SystemTime,
+) -> Result<Vec<Certificate>, RootCaError> {
+    if intermediates_pem.is_empty() {
+        return Ok(Vec::new());
+    }
+    let intermediates =
+        Certificate::parse_bundle(intermediates_pem).map_err(RootCaError::Intermediates)?;
+    for (index, certificate) in intermediates.iter().enumerate() {
+        certificate
+            .check_validity(index, now)
+            .map_err(RootCaError::Intermediates)?;
+        if let Some(next) = intermediates.get(index + 1)
+            && !certificate.is_signed_by(next)
+        {
+            let name = certificate.common_name.clone();
+            return Err(RootCaError::Intermediates(CertError::NoChain {
+                index,
+                name,
+            }));
+        }
+    }
+    if let Some((first, rest)) = intermediates.split_first()
+        && !roots.reaches(first, rest)
+    {
+        return Err(RootCaError::Intermediates(CertError::UnknownAuthority));
+    }
+    Ok(intermediates)
+}
+
+fn check_signer(
+    roots: &Roots,
+    intermediates: &[Certificate],
+    certificate_pem: &[u8],
+    key_pem: &[u8],
+    now: SystemTime,
+) -> Result<Signer, RootCaError> {
+    if certificate_pem.is_empty() || key_pem.is_empty() {
+        return Err(RootCaError::HalfSigner);
+    }
+    let mut certificates = Certificate::parse_bundle(certificate_pem)
+        .map_err(|_| RootCaError::NoSigningCertificate)?;
+    if certificates.is_empty() {
+        return Err(RootCaError::NoSigningCertificate);
+    }
+    let certificate = certificates.swap_remove(0);
+    certificate
+        .check_ca_algorithms()
+        .and_then(|()| certificate.check_validity(0, now))
+        .map_err(RootCaError::SigningCertificate)?;
+    if !roots.reaches(&certificate, intermediates) {
+        let error = CertError::UnknownAuthority;
+        return Err(RootCaError::SigningCertificate(error));
+    }
+    let key = PrivateKey::from_pem(key_pem).map_err(|_| RootCaError::MalformedKey)?;
+    let public = key
+        .public_key_info()
+        .map_err(|_| RootCaError::MalformedKey)?;
+    if !certificate.matches_key(&public) {
+        return Err(RootCaError::KeyMismatch);
+    }
+    let signing_key = key.signer().map_err(|error| match error {
+        KeyError::Unsupported(_) => RootCaError::Issue(IssueError::Key(error)),
+        _ => RootCaError::MalformedKey,
+    })?;
+    if let Some(first) = intermediates.first()
+        && (first.subject != certificate.subject
+            || first.public_key_info != certificate.public_key_info)
+    {
+        return Err(RootCaError::IntermediateMismatch);
+    }
+    Ok(Signer {
+        certificate,
+        certificate_pem: certificate_pem.to_vec(),
+        key: signing_key,
+        key_pem: Zeroizing::new(key_pem.to_vec()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    //! What the CA issues, what it accepts as a CA, and how it judges chains.
+
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::identity::clock::{Clock, unix_secs};
+    use crate::identity::testutil::openssl_ok;
+
+    const HOUR: i64 = 3600;
+
+    fn now() -> SystemTime {
+        Clock::system().now()
+    }
+
+    fn names(role: Role) -> NodeNames<'static> {
+        NodeNames {
+            node_id: "node0123456789012345678901",
+            role,
+            organization: "cluster012345678901234567",
+        }
+    }
+
+    fn with_lifetime(root: &RootCa, lifetime: Duration) -> RootCa {
+        let (certificate, key) = root.signing_pem().unwrap();
+        let parts = RootCaParts {
+            roots: root.roots_pem(),
+            signing: Some((certificate, key)),
+            node_lifetime: lifetime,
+            ..RootCaParts::default()
+        };
+        RootCa::new(parts, now()).unwrap()
+    }
+
+    fn leaf(bundle: &[u8]) -> Certificate {
+        Certificate::parse_bundle(bundle).unwrap().swap_remove(0)
+    }
+
+    /// Text that OpenSSL prints for a certificate.
+    fn printed(pem: &[u8]) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cert"), pem).unwrap();
+        openssl_ok(
+            dir.path(),
+            &[
+                "x509", "-in", "cert", "-noout", "-text", "-nameopt", "RFC2253",
+            ],
+        )
+    }
+
+    /// A self-signed CA made by OpenSSL: certificate and key.
+    fn foreign_ca(dir: &Path, key_arguments: &[&str], days: &str) -> (Vec<u8>, Vec<u8>) {
+        let mut arguments = vec!["genpkey", "-out", "ca.key"];
+        arguments.extend_from_slice(key_arguments);
+        openssl_ok(dir, &arguments);
+        let arguments = [
+            "req",
+            "-x509",
+            "-new",
+            "-key",
+            "ca.key",
+            "-days",
+            days,
+            "-subj",
+            "/O=Company/OU=One+OU=Two/OU=Three/CN=Company Root",
+            "-out",
+            "ca.crt",
+        ];
+        openssl_ok(dir, &arguments);
+        let read = |name| fs::read(dir.join(name)).unwrap();
+        (read("ca.crt"), read("ca.key"))
+    }
+
+    // 02-A1
+    #[test]
+    fn a_generated_root_has_the_peers_profile() {
+        let root = RootCa::generate(now()).unwrap();
+        let certificate = &root.roots().certificates()[0];
+        assert_eq!(certificate.subject, certificate.issuer);
+        assert_eq!(certificate.common_name, "swarm-ca");
+        assert!(certificate.organizations.is_empty() && certificate.units.is_empty());
+        assert_eq!(
+            certificate.not_after - certificate.not_before,
+            7300 * 24 * HOUR
+        );
+        let age = unix_secs(now()) - certificate.not_before;
+        // Five minutes, counted from the beginning of the present one.
+        assert!((300..=361).contains(&age), "{age}");
+        assert!(certificate.is_ca && certificate.is_signed_by(certificate));
+        let text = printed(root.roots_pem());
+        for expected in [
+            "Version: 3 (0x2)",
+            "Signature Algorithm: ecdsa-with-SHA256",
+            "Issuer: CN=swarm-ca\n",
+            "NIST CURVE: P-256",
+            "X509v3 Key Usage: critical\n                Certificate Sign, CRL Sign\n",
+            "X509v3 Basic Constraints: critical\n                CA:TRUE\n",
+            "X509v3 Subject Key Identifier",
+        ] {
+            assert!(text.contains(expected), "{expected} in {text}");
+        }
+        for absent in [
+            "Authority Key",
+            "Alternative Name",
+            "Extended Key",
+            "pathlen",
+        ] {
+            assert!(!text.contains(absent), "{absent} in {text}");
+        }
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate.der).unwrap();
+        let serial = parsed.raw_serial();
+        assert!(serial.len() <= 20 && serial[0] & 0x80 == 0 && serial != [0]);
+        let (_, key) = root.signing_pem().unwrap();
+        assert!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----\n"));
+    }
+
+    // 02-A2
+    #[test]
+    fn nothing_of_a_request_but_its_key_is_taken() {
+        let dir = tempfile::tempdir().unwrap();
+        let arguments = [
+            "req",
+            "-new",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:prime256v1",
+            "-nodes",
+            "-keyout",
+            "key",
+            "-subj",
+            "/O=evil/OU=swarm-manager/L=here/CN=other",
+            "-addext",
+            "subjectAltName=DNS:docker.com",
+            "-addext",
+            "basicConstraints=critical,CA:TRUE",
+            "-out",
+            "csr",
+        ];
+        openssl_ok(dir.path(), &arguments);
+        let csr = fs::read(dir.path().join("csr")).unwrap();
+        let root = RootCa::generate(now()).unwrap();
+        for (role, dns) in [
+            (
+                Role::Worker,
+                vec!["swarm-worker", names(Role::Worker).node_id],
+            ),
+            (
+                Role::Manager,
+                vec!["swarm-manager", names(Role::Manager).node_id, "swarm-ca"],
+            ),
+        ] {
+            let issued = root.issue(&csr, names(role), now()).unwrap();
+            let found = leaf(&issued);
+            assert_eq!(found.dns_names, dns);
+            assert!(!found.is_ca);
+            let text = printed(&issued);
+            let subject = format!(
+                "Subject: CN={},OU={},O={}\n",
+                names(role).node_id,
+                role.unit(),
+                names(role).organization
+            );
+            for expected in [
+                subject.as_str(),
+                "X509v3 Key Usage: critical\n                Digital Signature, Key Encipherment\n",
+                "TLS Web Server Authentication, TLS Web Client Authentication\n",
+                "X509v3 Basic Constraints: critical\n                CA:FALSE\n",
+                "X509v3 Authority Key Identifier",
+            ] {
+                assert!(text.contains(expected), "{expected} in {text}");
+            }
+            assert!(!text.contains("docker.com"), "{text}");
+            let verified = root.verify(&issued, now(), false).unwrap();
+            let signer = &root.roots().certificates()[0];
+            assert_eq!(verified.issuer_subject, signer.subject);
+            assert_eq!(verified.issuer_public_key, signer.public_key_info);
+        }
+    }
+
+    #[test]
+    fn issued_names_are_printable_strings() {
+        let root = RootCa::generate(now()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cert"), root.roots_pem()).unwrap();
+        let text = openssl_ok(dir.path(), &["asn1parse", "-in", "cert"]);
+        assert_eq!(text.matches("PRINTABLESTRING").count(), 2, "{text}");
+    }
+
+    // 02-A3 (what the signer itself decides)
+    #[test]
+    fn the_life_of_a_node_certificate() {
+        let root = RootCa::generate(now()).unwrap();
+        let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
+        for (asked, given) in [
+            (Duration::from_secs(3600), HOUR),
+            (Duration::from_secs(59 * 60), 90 * 24 * HOUR),
+            (Duration::ZERO, 90 * 24 * HOUR),
+        ] {
+            let issued =
+                with_lifetime(&root, asked).issue_for_key(&key, names(Role::Worker), now());
+            let found = leaf(&issued.unwrap());
+            let here = unix_secs(now());
+            assert!((found.not_after - here - given).abs() <= 60, "{asked:?}");
+            assert!((here - HOUR - found.not_before).abs() <= 60, "{asked:?}");
+        }
+    }
+
+    // 02-A6
+    #[test]
+    fn a_second_root_changes_the_digest() {
+        let one = RootCa::generate(now()).unwrap();
+        let two = RootCa::generate(now()).unwrap();
+        let both = [one.roots_pem(), two.roots_pem()].concat();
+        let together = RootCa::trusting(&both, now()).unwrap();
+        assert_ne!(together.digest(), one.digest());
+        assert_eq!(*together.digest(), sha256(&both));
+        assert_eq!(together.roots().certificates().len(), 2);
+        assert!(together.digest_text().starts_with("sha256:"));
+    }
+
+    #[test]
+    fn requests_that_cannot_be_signed() {
+        let root = RootCa::generate(now()).unwrap();
+        let key = PrivateKey::generate().unwrap();
+        let good = issue::signing_request(&key).unwrap();
+        assert!(root.issue(&good, names(Role::Worker), now()).is_ok());
+        let mut block = pem::first(&good).unwrap();
+        block.label = "NEW CERTIFICATE REQUEST".into();
+        let old_label = block.encode();
+        assert!(
+            root.issue(old_label.as_bytes(), names(Role::Worker), now())
+                .is_ok()
+        );
+        block.label = "CERTIFICATE".into();
+        let bad_label = block.encode();
+        block.label = "CERTIFICATE REQUEST".into();
+        *block.der.last_mut().unwrap() ^= 1;
+        let bad_signature = block.encode();
+        for bad in [
+            b"random garbage",
+            bad_label.as_bytes(),
+            bad_signature.as_bytes(),
+        ] {
+            let error = root.issue(bad, names(Role::Worker), now()).unwrap_err();
+            assert!(error.to_string().contains("CSR Decode failed"), "{error}");
+        }
+        let refused = root
+            .without_signer()
+            .issue(&good, names(Role::Worker), now());
+        assert_eq!(refused, Err(RootCaError::NoSigner));
+    }
+
+    #[test]
+    fn our_requests_have_no_names() {
+        let dir = tempfile::tempdir().unwrap();
+        let csr = issue::signing_request(&PrivateKey::generate().unwrap()).unwrap();
+        fs::write(dir.path().join("csr"), &csr).unwrap();
+        let text = openssl_ok(
+            dir.path(),
+            &["req", "-in", "csr", "-noout", "-text", "-verify"],
+        );
+        assert!(text.contains("Subject: \n"), "{text}");
+        assert!(
+            text.contains("Signature Algorithm: ecdsa-with-SHA256"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn foreign_roots_sign_and_their_names_survive() {
+        let dir = tempfile::tempdir().unwrap();
+        let csr = issue::signing_request(&PrivateKey::generate().unwrap()).unwrap();
+        for arguments in [
+            &["-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-384"][..],
+            &["-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"],
+        ] {
+            let (certificate, key) = foreign_ca(dir.path(), arguments, "400");
+            let parts = RootCaParts {
+                roots: &certificate,
+                signing: Some((&certificate, &key)),
+                ..RootCaParts::default()
+            };
+            let root = RootCa::new(parts, now()).unwrap();
+            let issued = root.issue(&csr, names(Role::Manager), now()).unwrap();
+            let found = leaf(&issued);
+            assert_eq!(found.issuer, root.roots().certificates()[0].subject);
+            root.verify(&issued, now(), false).unwrap();
+            fs::write(dir.path().join("leaf"), &issued).unwrap();
+            openssl_ok(dir.path(), &["verify", "-CAfile", "ca.crt", "leaf"]);
+        }
+    }
+
+    // 01-A29
+    #[test]
+    fn a_p521_root_is_refused_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let curve = ["-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-521"];
+        let (certificate, _) = foreign_ca(dir.path(), &curve, "400");
+        let error = RootCa::trusting(&certificate, now())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("unsupported ECDSA key parameters"),
+            "{error}"
+        );
+        assert!(error.contains("P-521"), "{error}");
+    }
+
+    #[test]
+    fn weak_and_unknown_keys_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let weak = ["-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:1024"];
+        let (certificate, _) = foreign_ca(dir.path(), &weak, "400");
+        let error = RootCa::trusting(&certificate, now())
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("unsupported RSA key parameters"), "{error}");
+        let (certificate, _) = foreign_ca(dir.path(), &["-algorithm", "ed25519"], "400");
+        let error = RootCa::trusting(&certificate, now())
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("unsupported signature algorithm"), "{error}");
+    }
+
+    #[test]
+    fn parts_that_do_not_belong_together() {
+        let one = RootCa::generate(now()).unwrap();
+        let two = RootCa::generate(now()).unwrap();
+        let (one_certificate, one_key) = one.signing_pem().unwrap();
+        let (two_certificate, two_key) = two.signing_pem().unwrap();
+        let make = |roots, signing, at| {
+            let parts = RootCaParts {
+                roots,
+                signing: Some(signing),
+                ..RootCaParts::default()
+            };
+            RootCa::new(parts, at).unwrap_err()
+        };
+        let roots = one.roots_pem();
+        assert_eq!(
+            make(roots, (one_certificate, two_key), now()),
+            RootCaError::KeyMismatch
+        );
+        assert_eq!(
+            make(roots, (one_certificate, b"garbage"), now()),
+            RootCaError::MalformedKey
+        );
+        assert_eq!(make(roots, (b"", one_key), now()), RootCaError::HalfSigner);
+        assert_eq!(
+            make(roots, (b"garbage", one_key), now()),
+            RootCaError::NoSigningCertificate
+        );
+        assert_eq!(
+            make(roots, (two_certificate, two_key), now()),
+            RootCaError::SigningCertificate(CertError::UnknownAuthority)
+        );
+        assert_eq!(
+            make(b"", (one_certificate, one_key), now()),
+            RootCaError::NoRoots
+        );
+        let garbage = make(b"garbage", (one_certificate, one_key), now());
+        assert!(garbage.to_string().contains("invalid root certificates"));
+        for (at, text) in [
+            (now() - Duration::from_secs(3600), "not valid before"),
+            (now() + Duration::from_secs(8000 * 24 * 3600), "expired"),
+        ] {
+            let error = make(roots, (one_certificate, one_key), at).to_string();
+            assert!(
+                error.starts_with("error while validating Root CA Certificate"),
+                "{error}"
+            );
+            assert!(error.contains(text), "{error}");
+        }
+    }
+
+    #[test]
+    fn chains_are_judged_at_their_time() {
+        let root = RootCa::generate(now() - Duration::from_secs(24 * 3600)).unwrap();
+        let root = with_lifetime(&root, Duration::from_secs(3600));
+        let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
+        let issue_at = |at| root.issue_for_key(&key, names(Role::Worker), at).unwrap();
+        let expired = issue_at(now() - Duration::from_secs(5 * 3600));
+        let future = issue_at(now() + Duration::from_secs(5 * 3600));
+        let error = root.verify(&expired, now(), false).unwrap_err();
+        assert!(
+            error.is_expired() && error.to_string().contains("not valid after"),
+            "{error}"
+        );
+        assert!(root.verify(&expired, now(), true).is_ok());
+        for allow_expired in [false, true] {
+            let error = root.verify(&future, now(), allow_expired).unwrap_err();
+            assert!(error.to_string().contains("not valid before"), "{error}");
+            let foreign = RootCa::generate(now()).unwrap();
+            let fresh = issue_at(now());
+            let error = foreign.verify(&fresh, now(), allow_expired).unwrap_err();
+            assert_eq!(error, CertError::UnknownAuthority);
+            let unrelated = [fresh.as_slice(), expired.as_slice()].concat();
+            let error = root.verify(&unrelated, now() - Duration::from_secs(1), allow_expired);
+            let error = error.unwrap_err().to_string();
+            assert!(error.contains("do not form a chain"), "{error}");
+        }
+        assert_eq!(
+            root.verify(b"", now(), false),
+            Err(CertError::NoCertificates)
+        );
+    }
+}

@@ -1,0 +1,215 @@
+//! A certificate authority outside of a cluster: a real HTTPS server that speaks the CFSSL protocol and can be
+//! told to misbehave.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use parking_lot::Mutex;
+use rustls::server::WebPkiClientVerifier;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::openssl_ok;
+use crate::api::roles::Role;
+use crate::identity::RootCa;
+use crate::identity::pki::issue::NodeNames;
+use crate::identity::pki::pem;
+use crate::identity::pki::private_key::PrivateKey;
+
+/// What the server answers.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Mood {
+    /// Signs, as the protocol says.
+    Signs,
+    /// This status code, and some text.
+    Fails(u16),
+    /// These bytes with status 200.
+    Says(String),
+    /// Bytes without end.
+    Babbles,
+    /// Nothing.
+    Hangs,
+}
+
+/// A running authority. It ends when dropped.
+pub struct TestAuthority {
+    pub url: String,
+    shared: Arc<Shared>,
+    _serving: AbortOnDropHandle<()>,
+}
+
+struct Shared {
+    root: RootCa,
+    mood: Mutex<Mood>,
+    requests: Mutex<Vec<Value>>,
+}
+
+impl TestAuthority {
+    /// An authority with this root and its key. It wants to see certificates from the same root.
+    pub async fn start(root: &RootCa) -> TestAuthority {
+        TestAuthority::start_for(root, root).await
+    }
+
+    /// An authority with one root, for clients with certificates from another.
+    pub async fn start_for(root: &RootCa, clients: &RootCa) -> TestAuthority {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let listener = TlsListener {
+            listener,
+            acceptor: acceptor(root, clients),
+        };
+        let shared = Arc::new(Shared {
+            root: root.clone(),
+            mood: Mutex::new(Mood::Signs),
+            requests: Mutex::default(),
+        });
+        let router = Router::new()
+            .route("/api/v1/cfssl/sign", post(answer))
+            .with_state(shared.clone());
+        let serving = tokio::spawn(async move {
+            axum::serve(listener, router).await.unwrap();
+        });
+        TestAuthority {
+            url: format!("https://localhost:{port}/api/v1/cfssl/sign"),
+            shared,
+            _serving: AbortOnDropHandle::new(serving),
+        }
+    }
+
+    pub fn set(&self, mood: Mood) {
+        *self.shared.mood.lock() = mood;
+    }
+
+    /// The requests so far.
+    pub fn requests(&self) -> Vec<Value> {
+        self.shared.requests.lock().clone()
+    }
+}
+
+/// TLS with a certificate for `localhost`; clients have to show one.
+fn acceptor(root: &RootCa, clients: &RootCa) -> TlsAcceptor {
+    let key = PrivateKey::generate().unwrap();
+    let names = NodeNames {
+        node_id: "localhost",
+        role: Role::Worker,
+        organization: "authority",
+    };
+    let public = key.public_key_info().unwrap();
+    let issued = root.issue_for_key(&public, names, SystemTime::now());
+    let issued = issued.unwrap();
+    let chain = pem::blocks(&issued).map(|block| CertificateDer::from(block.der.to_vec()));
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let clients = Arc::new(clients.roots().to_store());
+    let clients = WebPkiClientVerifier::builder_with_provider(clients, provider.clone())
+        .build()
+        .unwrap();
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(clients)
+        .with_single_cert(
+            chain.collect(),
+            PrivateKeyDer::Pkcs8(key.der().to_vec().into()),
+        );
+    TlsAcceptor::from(Arc::new(config.unwrap()))
+}
+
+struct TlsListener {
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+}
+
+impl axum::serve::Listener for TlsListener {
+    type Io = TlsStream<TcpStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+        loop {
+            if let Ok((stream, address)) = self.listener.accept().await
+                && let Ok(stream) = self.acceptor.accept(stream).await
+            {
+                return (stream, address);
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<Self::Addr> {
+        self.listener.local_addr()
+    }
+}
+
+async fn answer(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
+    let request: Value = serde_json::from_slice(&body).unwrap();
+    shared.requests.lock().push(request.clone());
+    let mood = shared.mood.lock().clone();
+    match mood {
+        Mood::Signs => signed(&shared.root, &request).into_response(),
+        Mood::Fails(code) => {
+            let code = StatusCode::from_u16(code).unwrap();
+            (code, "out of order").into_response()
+        }
+        Mood::Says(text) => text.into_response(),
+        Mood::Babbles => {
+            let piece = || Ok::<_, io::Error>(Bytes::from_static(&[b' '; 4096]));
+            Body::from_stream(futures::stream::repeat_with(piece)).into_response()
+        }
+        Mood::Hangs => {
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            StatusCode::OK.into_response()
+        }
+    }
+}
+
+fn signed(root: &RootCa, request: &Value) -> String {
+    let csr = request["certificate_request"].as_str().unwrap();
+    let certificate = match request["profile"].as_str().unwrap() {
+        "CA" => signed_ca(root, csr, &request["extensions"][0]),
+        _ => signed_node(root, csr, &request["subject"]),
+    };
+    let certificate = String::from_utf8(certificate).unwrap();
+    json!({"success": true, "result": {"certificate": certificate}, "errors": [], "messages": []})
+        .to_string()
+}
+
+fn signed_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
+    let name = &subject["names"][0];
+    let names = NodeNames {
+        node_id: subject["CN"].as_str().unwrap(),
+        role: Role::from_unit(name["OU"].as_str().unwrap()).unwrap(),
+        organization: name["O"].as_str().unwrap(),
+    };
+    root.issue(csr.as_bytes(), names, SystemTime::now())
+        .unwrap()
+}
+
+/// Signs with OpenSSL, which takes everything but the basic constraints from the request.
+fn signed_ca(root: &RootCa, csr: &str, constraints: &Value) -> Vec<u8> {
+    assert_eq!(constraints["id"], "2.5.29.19");
+    assert_eq!(constraints["critical"], true);
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, content: &[u8]| std::fs::write(dir.path().join(name), content);
+    let (certificate, key) = root.signing_pem().unwrap();
+    write("ca.crt", certificate).unwrap();
+    write("ca.key", key).unwrap();
+    write("csr", csr.as_bytes()).unwrap();
+    let value = constraints["value"].as_str().unwrap();
+    let constraints = format!("2.5.29.19=critical,DER:{value}\nauthorityKeyIdentifier=keyid\n");
+    write("extensions", constraints.as_bytes()).unwrap();
+    let arguments = "x509 -req -in csr -CA ca.crt -CAkey ca.key -days 500 -copy_extensions copy \
+                     -extfile extensions -out made";
+    let arguments: Vec<&str> = arguments.split_whitespace().collect();
+    openssl_ok(dir.path(), &arguments);
+    std::fs::read(dir.path().join("made")).unwrap()
+}

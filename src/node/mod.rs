@@ -1,0 +1,527 @@
+//! One node: its identity, its addresses, and the supervision of its agent and its manager.
+//!
+//! Every node runs an agent; a node whose certificate says *manager* also runs a manager, from the moment
+//! it gets such a certificate to the moment it gets another ([`supervisor`]). A manager's own agent talks to
+//! it over the control socket, any other agent to the managers it knows of. Stopping a node leaves its tasks
+//! running, so that a manager can be upgraded without restarting work.
+
+pub mod addresses;
+mod changes;
+mod erase;
+mod footprint;
+pub mod leave;
+pub mod locked;
+mod remotes;
+pub mod simulated;
+mod supervisor;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use crate::agent::connect::Broker;
+use crate::agent::dependencies::Dependencies;
+use crate::agent::exec::Executor;
+use crate::agent::key::{KeyError, WorkerKey};
+use crate::agent::remotes::{Remote, SharedRemotes, load};
+use crate::agent::worker::Left;
+use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
+use crate::api::admin::LeaveNodeResponse;
+use crate::api::roles::Role;
+use crate::api::types::node_spec::Availability;
+use crate::identity::enroll::renewal::Renewer;
+use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
+use crate::identity::tls::connect::ConnectError;
+use crate::identity::{CaPassphrases, SecurityConfig, UnlockKey};
+use crate::manager::ManagerError;
+use crate::services::admin::backups::BackupOptions;
+use crate::services::server::ServeError;
+use crate::storage::state_dir::{StateDir, StateDirError, create_dir};
+use addresses::{AddressError, DEFAULT_REMOTE_PORT};
+use changes::Changes;
+use erase::EraseError;
+use leave::{LeaveAsk, LeaveError, NodeSocket};
+use locked::WrongKey;
+use remotes::{NodeDialer, NodeManagers};
+use supervisor::{ManagerSettings, Supervisor};
+
+pub use supervisor::RunningManager;
+
+/// How a node is run.
+pub struct NodeConfig {
+    pub state_dir: PathBuf,
+    /// A manager to join through, `HOST[:PORT]`; without one a node without identity founds a cluster.
+    pub join_addr: Option<String>,
+    pub join_token: Option<String>,
+    /// Reported instead of the machine's name.
+    pub hostname: Option<String>,
+    pub listen_remote: SocketAddr,
+    pub advertise_remote: Option<String>,
+    pub control_socket: PathBuf,
+    pub control_group: Option<u32>,
+    pub metrics: Option<SocketAddr>,
+    pub availability: Availability,
+    pub raft_tick: Duration,
+    pub heartbeat_ticks: u32,
+    pub election_ticks: u32,
+    pub accept_log_loss: bool,
+    /// Backups that a manager makes by itself.
+    pub backups: BackupOptions,
+    /// Make a cluster with this node as its only manager: the others are lost for good.
+    pub force_new_cluster: bool,
+    /// When that is done, drop the log entries whose outcome is not known.
+    pub discard_uncommitted: bool,
+    /// Give the raft data up and get a copy from the group.
+    pub rejoin: bool,
+    /// What wraps this node's keys, and those of the cluster.
+    pub keys: NodeKeys,
+    /// Makes what runs the tasks, once the state directory is locked.
+    pub executor: ExecutorMaker,
+}
+
+/// Keys and passphrases over other keys.
+#[derive(Debug, Default, Clone)]
+pub struct NodeKeys {
+    /// A new cluster locks its managers: with the unlock key, or else with one that it makes.
+    pub autolock: bool,
+    /// Opens the keys of a manager that is locked; [`locked::open`] finds it.
+    pub unlock_key: Option<UnlockKey>,
+    /// Over the key of the root CA in the cluster object.
+    pub ca_passphrases: Arc<CaPassphrases>,
+}
+
+/// What an executor is made of.
+pub struct ExecutorParts {
+    pub node_id: String,
+    /// `<state directory>/worker`.
+    pub worker_dir: PathBuf,
+    pub worker_key: WorkerKey,
+    /// Secrets and configs that the node's tasks are given.
+    pub dependencies: Arc<Dependencies>,
+}
+
+/// Makes the executor once the node knows who it is.
+pub type ExecutorMaker = Box<dyn FnOnce(ExecutorParts) -> anyhow::Result<Arc<dyn Executor>> + Send>;
+
+/// Why a node did not start, or ended.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    #[error(transparent)]
+    Identity(#[from] StartError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error("cannot list the network interfaces: {0}")]
+    Interfaces(std::io::Error),
+    #[error(transparent)]
+    Listen(#[from] ServeError),
+    #[error("manager stopped: {0}")]
+    Manager(#[from] ManagerError),
+    #[error("cannot reach the own control socket: {0}")]
+    Control(#[from] ConnectError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error("cannot read the list of managers: {0}")]
+    Remotes(std::io::Error),
+    #[error("agent stopped: {0}")]
+    Agent(#[from] AgentError),
+    #[error("the task executor cannot be used: {0:#}")]
+    Executor(anyhow::Error),
+    #[error("the unlock key was not found: {0:#}")]
+    UnlockKey(anyhow::Error),
+    #[error(transparent)]
+    WrongKey(#[from] WrongKey),
+    #[error("the node is locked, and cannot be asked for its unlock key: {0}")]
+    Locked(String),
+    #[error(transparent)]
+    Erase(#[from] EraseError),
+    #[error(transparent)]
+    Leave(#[from] LeaveError),
+    #[error(
+        "--rejoin is for a manager that keeps its certificates, and there are none in {}; to join as a new \
+         node give --join-addr and --join-token", .0.display()
+    )]
+    RejoinWithoutIdentity(PathBuf),
+    #[error(
+        "there is nothing to recover in {}: --force-new-cluster is for the last manager of a cluster, and this \
+         directory holds no node. Is it the right --state-dir, and is its disk there? To found a new cluster start \
+         without the flag", .0.display()
+    )]
+    NothingToRecover(PathBuf),
+    #[error("--rejoin is for a manager, and this node is a worker: start it without the flag")]
+    RejoinWorker,
+    #[error("the node was interrupted")]
+    Interrupted,
+    #[error("{0}")]
+    Ended(Arc<NodeError>),
+}
+
+/// A running node.
+pub struct Node {
+    agent: AgentHandle,
+    security: Arc<SecurityConfig>,
+    /// The manager, while there is one.
+    running: watch::Receiver<Option<RunningManager>>,
+    /// Supervises the manager until the node stops.
+    supervision: JoinHandle<()>,
+    /// Why the supervision ended by itself.
+    failed: watch::Receiver<Option<Arc<NodeError>>>,
+    /// Where the node can be asked to leave.
+    socket: Option<NodeSocket>,
+    /// Ends renewal and the background tasks of the node.
+    cancel: CancellationToken,
+    /// Held until everything that writes has ended.
+    state_dir: Arc<StateDir>,
+}
+
+impl Node {
+    /// Locks the state directory, obtains an identity and starts what the role asks for.
+    pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
+        let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        let is_new = !has_certificate(state_dir.path());
+        if config.rejoin && is_new {
+            return Err(NodeError::RejoinWithoutIdentity(config.state_dir));
+        }
+        if config.force_new_cluster && is_new {
+            return Err(NodeError::NothingToRecover(config.state_dir));
+        }
+        let security = identity(&config, &state_dir).await?;
+        if config.rejoin && security.current().role() == Role::Worker {
+            return Err(NodeError::RejoinWorker);
+        }
+        let worker_key = open_worker_key(&state_dir, &security)?;
+        let remotes = known_managers(&config, &state_dir, is_new)?;
+        let settings = ManagerSettings::from(&config);
+        // Before the manager: a group that counts on it would lose its quorum to a wrong flag.
+        let work = Work::new(config.executor, &state_dir, worker_key, &security)?;
+        let cancel = CancellationToken::new();
+        let (running, seen) = watch::channel(None);
+        let socket = config.control_socket.clone();
+        let node_id = security.current().node_id().to_owned();
+        let managers = NodeManagers::new(node_id, remotes.clone(), seen.clone(), socket);
+        let renewer = Renewer::new(security.clone(), Arc::new(managers));
+        let renew = renewer.trigger();
+        let supervisor = Supervisor {
+            settings,
+            state_dir: state_dir.clone(),
+            security: security.clone(),
+            remotes: remotes.clone(),
+            renew: renew.clone(),
+            renewals: renewer.outcome(),
+            running,
+            cancel: cancel.clone(),
+        };
+        supervisor.tidy().await?;
+        let manager = match security.current().role() {
+            Role::Manager => Some(supervisor.start_first().await?),
+            Role::Worker => None,
+        };
+        fail::fail_point!("node::agent");
+        tokio::spawn(renewer.run(cancel.clone()));
+        tokio::spawn(footprint::release_after_start(cancel.clone()));
+        let dialer = Arc::new(NodeDialer(security.clone()));
+        let broker = Broker::new(remotes, dialer, own_channel(seen.clone(), cancel.clone()));
+        let agent_settings = AgentSettings {
+            hostname: config.hostname.unwrap_or_default(),
+            // A node that is of the cluster already does not give up for one manager that is not.
+            fail_if_untrusted: config.join_addr.is_some() && is_new,
+        };
+        let agent = start_agent(agent_settings, &state_dir, work, &security, broker, &cancel).await;
+        let agent = match agent {
+            Ok(agent) => agent,
+            Err(error) => {
+                cancel.cancel();
+                if let Some(manager) = manager {
+                    manager.stop().await?;
+                }
+                return Err(error);
+            }
+        };
+        let changes = Changes {
+            security: security.clone(),
+            renew,
+        };
+        tokio::spawn(changes.follow(agent.changes(), cancel.clone()));
+        let (failure, failed) = watch::channel(None);
+        let supervision = tokio::spawn(async move {
+            if let Err(error) = supervisor.run(manager).await {
+                failure.send_replace(Some(Arc::new(error)));
+            }
+        });
+        Ok(Node {
+            agent,
+            running: seen,
+            supervision,
+            failed,
+            socket: NodeSocket::start(&state_dir, &security),
+            security,
+            cancel,
+            state_dir,
+        })
+    }
+
+    /// Waits until the node is registered with a manager.
+    pub async fn ready(&self) -> Result<(), NodeError> {
+        Ok(self.agent.ready().await?)
+    }
+
+    pub fn security(&self) -> &Arc<SecurityConfig> {
+        &self.security
+    }
+
+    /// This node's manager, while it is one.
+    pub fn manager(&self) -> Option<RunningManager> {
+        self.running.borrow().clone()
+    }
+
+    /// Waits until a part of the node has ended by itself, and says why.
+    pub async fn ended(&self) -> NodeError {
+        let mut failed = self.failed.clone();
+        let manager = async {
+            match failed.wait_for(Option::is_some).await {
+                Ok(failure) => failure.clone(),
+                // It ended in order, because the node stops.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            error = manager => error.map_or(NodeError::Interrupted, NodeError::Ended),
+            result = self.agent.ended() => match result {
+                Ok(()) => AgentError::Stopped.into(),
+                Err(error) => error.into(),
+            },
+        }
+    }
+
+    /// Waits until somebody wants the node to leave.
+    pub async fn leave_asked(&self) -> LeaveAsk {
+        match &self.socket {
+            Some(socket) => socket.asked().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Makes ready for leaving: a manager has itself demoted. An error means that the node stays.
+    pub async fn prepare_leave(&self, ask: &LeaveAsk) -> Result<(), LeaveError> {
+        match ask.force {
+            true => Ok(()),
+            false => leave::demote(&self.security, &self.running).await,
+        }
+    }
+
+    /// Removes the tasks, ends everything and erases what the node keeps. The tasks that are left, if that
+    /// was forced, or else an error, are told to who asked.
+    pub async fn leave(mut self, ask: LeaveAsk) -> Result<(), NodeError> {
+        let left = match self.agent.leave().await? {
+            Left::Clean => 0,
+            Left::Remaining(count) => count,
+        };
+        let (socket, state_dir) = (self.socket.take(), self.state_dir.clone());
+        let node_id = self.security.current().node_id().to_owned();
+        let ended = self.end(Ok(())).await;
+        let result = match left {
+            0 => Ok(()),
+            _ if ask.force => Ok(()),
+            count => Err(LeaveError::Tasks(count)),
+        };
+        let result = match result {
+            Ok(()) => tokio::task::spawn_blocking(move || leave::wipe(&state_dir))
+                .await
+                .map_err(|_| NodeError::Interrupted)?,
+            refused => refused,
+        };
+        match &result {
+            Ok(()) => ask.grant(LeaveNodeResponse {
+                node_id,
+                tasks_left: u32::try_from(left).unwrap_or(u32::MAX),
+            }),
+            Err(error) => ask.refuse(error),
+        }
+        if let Some(socket) = socket {
+            socket.stop().await;
+        }
+        result?;
+        ended
+    }
+
+    /// Ends the agent, then the manager. Tasks go on running.
+    pub async fn stop(mut self) -> Result<(), NodeError> {
+        let agent = self.agent.stop().await;
+        if let Some(socket) = self.socket.take() {
+            socket.stop().await;
+        }
+        self.end(agent).await
+    }
+
+    /// Waits for the manager and tells how everything ended.
+    async fn end(self, agent: Result<(), AgentError>) -> Result<(), NodeError> {
+        self.cancel.cancel();
+        self.supervision.await.map_err(|_| NodeError::Interrupted)?;
+        if let Some(error) = self.failed.borrow().clone() {
+            return Err(NodeError::Ended(error));
+        }
+        Ok(agent?)
+    }
+}
+
+/// The channel to this node's own manager, for its agent. It is never closed while the node runs.
+fn own_channel(
+    mut running: watch::Receiver<Option<RunningManager>>,
+    cancel: CancellationToken,
+) -> watch::Receiver<Option<Channel>> {
+    let channel_of =
+        |running: &Option<RunningManager>| running.as_ref().map(|running| running.channel.clone());
+    let sender = watch::Sender::new(channel_of(&running.borrow_and_update()));
+    let receiver = sender.subscribe();
+    tokio::spawn(async move {
+        while let Some(Ok(())) = cancel.run_until_cancelled(running.changed()).await {
+            sender.send_replace(channel_of(&running.borrow_and_update()));
+        }
+        cancel.cancelled().await;
+    });
+    receiver
+}
+
+async fn identity(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+) -> Result<Arc<SecurityConfig>, NodeError> {
+    let options = StartOptions {
+        join_addr: config.join_addr.clone(),
+        join_token: config.join_token.clone(),
+        availability: config.availability as i32,
+        force_new_cluster: config.force_new_cluster,
+        unlock_key: config.keys.unlock_key.clone(),
+        autolock: config.keys.autolock,
+        ca_passphrases: config.keys.ca_passphrases.clone(),
+        ..StartOptions::new(state_dir.path())
+    };
+    Ok(load_or_create(&options).await?)
+}
+
+/// The managers remembered from earlier, or the one to join through.
+///
+/// A flag stays in the unit file of a node for years, and the manager that it names may be long gone. So a node that
+/// has joined before falls back on those it remembers.
+fn known_managers(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+    is_new: bool,
+) -> Result<SharedRemotes, NodeError> {
+    let remembered = || load(&state_dir.state_json());
+    let Some(addr) = &config.join_addr else {
+        // They are lost, and would only be asked in vain.
+        let initial = match config.force_new_cluster {
+            true => Vec::new(),
+            false => remembered().map_err(NodeError::Remotes)?,
+        };
+        return Ok(SharedRemotes::new(initial));
+    };
+    let given = SharedRemotes::new([Remote {
+        node_id: String::new(),
+        addr: with_port(addr),
+    }]);
+    if !is_new && !config.rejoin && !config.force_new_cluster {
+        // A list that cannot be read is one reason to name a manager.
+        given.add_spare(remembered().unwrap_or_default());
+    }
+    Ok(given)
+}
+
+/// `HOST:PORT`, with the default port where none is named.
+fn with_port(addr: &str) -> String {
+    let bare_v6 = addr.parse::<std::net::Ipv6Addr>().is_ok();
+    match (bare_v6, addr.rsplit_once(':')) {
+        (true, _) => format!("[{addr}]:{DEFAULT_REMOTE_PORT}"),
+        (false, Some((_, port))) if port.parse::<u16>().is_ok() => addr.to_owned(),
+        _ => format!("{addr}:{DEFAULT_REMOTE_PORT}"),
+    }
+}
+
+/// The key of the agent's files. From here on it changes its wrapping together with the node key, so nothing may
+/// change that one before.
+fn open_worker_key(
+    state_dir: &StateDir,
+    security: &SecurityConfig,
+) -> Result<WorkerKey, NodeError> {
+    let worker_dir = state_dir.worker();
+    create_dir(&worker_dir)?;
+    let path = worker_dir.join("key");
+    let key_file = security.key_file();
+    let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
+    key_file.set_follower(key.follower(&path));
+    Ok(key)
+}
+
+/// What runs the tasks of this node.
+struct Work {
+    worker_key: WorkerKey,
+    executor: Arc<dyn Executor>,
+    /// The same that the executor has.
+    dependencies: Arc<Dependencies>,
+}
+
+impl Work {
+    fn new(
+        make: ExecutorMaker,
+        state_dir: &StateDir,
+        worker_key: WorkerKey,
+        security: &SecurityConfig,
+    ) -> Result<Work, NodeError> {
+        let dependencies = Dependencies::new();
+        let executor = make(ExecutorParts {
+            node_id: security.current().node_id().to_owned(),
+            worker_dir: state_dir.worker(),
+            worker_key: worker_key.clone(),
+            dependencies: dependencies.clone(),
+        });
+        Ok(Work {
+            worker_key,
+            executor: executor.map_err(NodeError::Executor)?,
+            dependencies,
+        })
+    }
+}
+
+/// How the agent is run.
+struct AgentSettings {
+    hostname: String,
+    fail_if_untrusted: bool,
+}
+
+async fn start_agent(
+    settings: AgentSettings,
+    state_dir: &StateDir,
+    work: Work,
+    security: &Arc<SecurityConfig>,
+    broker: Broker,
+    cancel: &CancellationToken,
+) -> Result<AgentHandle, NodeError> {
+    let (tls_info, tls_info_seen) = watch::channel(Some(security.current().tls_info()));
+    let mut credentials = security.subscribe();
+    let cancel = cancel.clone();
+    tokio::spawn(async move {
+        while let Some(Ok(())) = cancel.run_until_cancelled(credentials.changed()).await {
+            tls_info.send_replace(Some(credentials.borrow_and_update().tls_info()));
+        }
+    });
+    Ok(Agent::start(AgentConfig {
+        hostname: settings.hostname,
+        worker_dir: state_dir.worker(),
+        worker_key: work.worker_key,
+        state_file: state_dir.state_json(),
+        broker,
+        executor: work.executor,
+        dependencies: work.dependencies,
+        tls_info: tls_info_seen,
+        fail_if_untrusted: settings.fail_if_untrusted,
+    })
+    .await?)
+}

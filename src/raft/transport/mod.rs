@@ -1,0 +1,288 @@
+//! Carries messages between the members of the group, over mutual TLS.
+//!
+//! Each other member has a bounded queue and a connection of its own over which one message follows another (spec
+//! 03 section 9), so that a slow or dead member delays nobody else. What cannot be delivered is dropped and
+//! reported to the library, which then probes instead of streaming. A member to which nothing was sent
+//! for a moment is asked for a sign of life, so that every member knows whom it could reach, not only the leader.
+//!
+//! A connection that is closed is the first sign of a process that has died. If the member takes no new one, the
+//! raft thread is told, so that nobody waits for the next election timeout (`early`).
+//!
+//! A snapshot goes its own way beside the queue, so that heartbeats are not held up; at most
+//! [`peer::SNAPSHOTS_MAX`] are under way, each read piece by piece from a view of the store.
+//!
+//! The members come from the committed configuration. A member that has just joined has none yet; until it
+//! has read of its own admission it uses what the leader told it, or it could not answer.
+//!
+//! Where the member's messages for other members go.
+
+pub mod handshake;
+mod peer;
+mod resolver;
+mod send_queue;
+pub mod server;
+mod snapshot;
+#[cfg(test)]
+mod testutil;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::handle::Handle;
+use super::membership::Book;
+use crate::api::raftpb::{self, MessageType};
+use crate::api::types::RaftMember;
+use crate::identity::SecurityConfig;
+use crate::storage::Store;
+use handshake::Capabilities;
+use peer::Peer;
+
+/// The transport of one member: an [`Outbox`] for its raft thread.
+pub struct Transport {
+    shared: Arc<Shared>,
+    own: u64,
+    peers: BTreeMap<u64, Peer>,
+}
+
+/// What the peers' tasks share.
+struct Shared {
+    security: Arc<SecurityConfig>,
+    runtime: tokio::runtime::Handle,
+    /// Where snapshots are read from.
+    store: Store,
+    snapshots: Arc<Semaphore>,
+    /// Set right after the member has started.
+    member: OnceLock<Handle>,
+    /// Who answered last time.
+    active: Mutex<BTreeMap<u64, bool>>,
+    /// What members have said of themselves.
+    about: Mutex<BTreeMap<u64, Arc<Capabilities>>>,
+    /// Held while the address of a member is looked for, and the one that was found last.
+    finding: Arc<Semaphore>,
+    found: Mutex<Option<(u64, String)>>,
+}
+
+impl Shared {
+    /// Notes whether a peer can be reached; reports the loss of contact to the library.
+    fn note(&self, raft_id: u64, active: bool) {
+        let before = self.active.lock().insert(raft_id, active);
+        if before != Some(active) {
+            let id = format!("{raft_id:x}");
+            match active {
+                true => tracing::info!(raft_id = id, "the manager can be reached"),
+                false => tracing::warn!(raft_id = id, "the manager cannot be reached"),
+            }
+        }
+        if !active && let Some(member) = self.member.get() {
+            member.report_unreachable(raft_id);
+        }
+    }
+
+    /// A member has told what it is able to do.
+    fn learn(&self, raft_id: u64, about: Capabilities) {
+        self.about.lock().insert(raft_id, Arc::new(about));
+    }
+
+    /// Reports what became of a snapshot.
+    fn snapshot_sent(&self, raft_id: u64, delivered: bool) {
+        if let Some(member) = self.member.get() {
+            member.report_snapshot(raft_id, delivered);
+        }
+    }
+
+    /// A member's process has ended.
+    fn gone(&self, raft_id: u64) {
+        if let Some(member) = self.member.get() {
+            member.report_gone(raft_id);
+        }
+    }
+
+    /// Another member says that this one was removed.
+    fn removed(&self) {
+        if let Some(member) = self.member.get() {
+            member.report_removed();
+        }
+    }
+}
+
+/// Gives the transport the member that it works for.
+pub struct Attach(Arc<Shared>);
+
+impl Attach {
+    pub fn attach(self, member: &Handle) {
+        let _ = self.0.member.set(member.clone());
+    }
+}
+
+impl Transport {
+    /// A transport for the member `own`. `known` are members that it was told of, for as long as it does not
+    /// find itself in the group's configuration. Must be called within the runtime.
+    pub fn new(
+        own: u64,
+        security: Arc<SecurityConfig>,
+        store: Store,
+        known: &[RaftMember],
+    ) -> (Transport, Attach) {
+        let shared = Arc::new(Shared {
+            security,
+            runtime: tokio::runtime::Handle::current(),
+            store,
+            snapshots: Arc::new(Semaphore::new(peer::SNAPSHOTS_MAX)),
+            member: OnceLock::new(),
+            active: Mutex::default(),
+            about: Mutex::default(),
+            finding: Arc::new(Semaphore::new(1)),
+            found: Mutex::default(),
+        });
+        let mut transport = Transport {
+            shared: shared.clone(),
+            own,
+            peers: BTreeMap::new(),
+        };
+        for member in known {
+            transport.keep(member);
+        }
+        (transport, Attach(shared))
+    }
+
+    /// Has a peer for a member, at its present address.
+    fn keep(&mut self, member: &RaftMember) {
+        let (id, addr) = (member.raft_id, member.addr.as_str());
+        if id == self.own || id == 0 || addr.is_empty() {
+            return;
+        }
+        if self.peers.get(&id).is_some_and(|peer| peer.addr() == addr) {
+            return;
+        }
+        self.peers
+            .insert(id, Peer::start(self.shared.clone(), id, addr));
+    }
+}
+
+impl Transport {
+    /// Whether a member waits for an answer where nothing reaches it: the configuration does not name it yet, or
+    /// names an address that it has left.
+    fn is_elsewhere(&self, message: &raftpb::Message) -> bool {
+        let to = message.to.unwrap_or_default();
+        let answers = matches!(
+            message.r#type(),
+            MessageType::MsgAppResp | MessageType::MsgHeartbeatResp
+        );
+        match self.peers.contains_key(&to) {
+            true => answers && self.shared.active.lock().get(&to) == Some(&false),
+            false => true,
+        }
+    }
+
+    /// Looks for the member that this message is for, which gets it there; once it is found it has a peer.
+    fn look_for(&mut self, to: u64, message: &raftpb::Message) {
+        let found = self.shared.found.lock().take_if(|(id, _)| *id == to);
+        if let Some((raft_id, addr)) = found {
+            self.keep(&RaftMember {
+                raft_id,
+                addr,
+                ..RaftMember::default()
+            });
+            // That there was no contact is true of the address before.
+            self.shared.active.lock().remove(&to);
+            return;
+        }
+        if to == 0 || to == self.own {
+            return;
+        }
+        let active = self.shared.active.lock();
+        let others = self.peers.iter();
+        let others = others.filter(|(id, _)| active.get(id) == Some(&true));
+        let others: Vec<String> = others.map(|(_, peer)| peer.addr().to_owned()).collect();
+        drop(active);
+        let left = self.peers.get(&to).map(|peer| peer.addr().to_owned());
+        resolver::find(&self.shared, others, to, left, message.clone());
+    }
+}
+
+impl Outbox for Transport {
+    fn send(&mut self, messages: Vec<raftpb::Message>) {
+        for message in messages {
+            let to = message.to.unwrap_or_default();
+            if self.is_elsewhere(&message) {
+                self.look_for(to, &message);
+            }
+            if let Some(peer) = self.peers.get(&to)
+                && !peer.send(message)
+            {
+                self.shared.note(to, false);
+            }
+        }
+    }
+
+    fn follow(&mut self, book: &Book) {
+        for member in book.members() {
+            self.keep(member);
+        }
+        // A leader that has left the group ends at once, and the others may need its last word to go on without it.
+        let is_out = book.is_removed(self.own);
+        if book.member(self.own).is_none() && !is_out {
+            return;
+        }
+        let gone: Vec<u64> = self
+            .peers
+            .keys()
+            .copied()
+            .filter(|id| is_out || book.member(*id).is_none())
+            .collect();
+        for id in gone {
+            if let Some(peer) = self.peers.remove(&id) {
+                peer.retire();
+            }
+            self.shared.active.lock().remove(&id);
+            self.shared.about.lock().remove(&id);
+        }
+    }
+
+    fn is_active(&self, raft_id: u64) -> Option<bool> {
+        Some(self.shared.active.lock().get(&raft_id) == Some(&true))
+    }
+
+    fn about(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
+        self.shared.about.lock().get(&raft_id).cloned()
+    }
+}
+
+/// Takes messages for other members off the raft thread.
+///
+/// Nothing here blocks: an implementation has a bounded queue per peer and drops what does not fit,
+/// which the protocol repairs by itself. Messages of one call keep their order per receiver.
+pub trait Outbox: Send + 'static {
+    fn send(&mut self, messages: Vec<raftpb::Message>);
+
+    /// The group has these members, at these addresses.
+    fn follow(&mut self, _book: &Book) {}
+
+    /// Whether there is contact with a member, if the implementation knows.
+    fn is_active(&self, _raft_id: u64) -> Option<bool> {
+        None
+    }
+
+    /// What a member has said of itself, if it was heard.
+    fn about(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
+        None
+    }
+}
+
+/// The outbox of a member without a transport: there is nobody to reach.
+pub struct NoPeers;
+
+impl Outbox for NoPeers {
+    fn send(&mut self, messages: Vec<raftpb::Message>) {
+        for message in messages {
+            tracing::debug!(
+                to = message.to.unwrap_or_default(),
+                kind = message.r#type.unwrap_or_default(),
+                "dropping a raft message: this manager has no transport to other managers"
+            );
+        }
+    }
+}

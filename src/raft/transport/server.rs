@@ -1,0 +1,517 @@
+//! The RPCs that members call on each other: `Raft` and `RaftMembership` (spec 03 section 8).
+//!
+//! A message from another member is checked in a fixed order before it reaches the library; most
+//! failures are answered with success and dropped, because the protocol repairs a lost message and a
+//! sender could do nothing about an error. The one answer that a sender acts on is "you were removed".
+//!
+//! Joining and leaving are in `admission`.
+//!
+//! `swarmmanager.v1.Peer`: what only managers of this product say to each other.
+//!
+//! Its main part is a call that carries all raft messages from one member to another. A call for each message
+//! costs more than the message: headers both ways, a task, an answer that says nothing. Here the receiver only
+//! tells now and then how far it is, which also shows that it is there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use raft::eraftpb;
+use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::handshake::{self, Capabilities};
+use super::snapshot::{self, Assembly, ChunkError};
+use crate::api::admin::peer_server::{Peer, PeerServer};
+use crate::api::admin::{CapabilitiesRequest, PeerMessage, PeerReceipt};
+use crate::api::raftpb;
+use crate::api::types::raft_membership_server::RaftMembershipServer;
+use crate::api::types::raft_server::{Raft, RaftServer};
+use crate::api::types::{
+    ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember, ResolveAddressRequest,
+    ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
+};
+use crate::identity::Caller;
+use crate::raft::convert::{self, ConvertError};
+use crate::raft::error::RaftError;
+use crate::raft::handle::Handle;
+use crate::raft::membership::Book;
+use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
+
+pub use crate::raft::membership::service::{DialBack, METADATA_FINAL, SecureDialBack};
+
+/// Largest message or chunk, the peer's limit (spec 03 section 1).
+pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
+/// Messages assembled from several chunks at a time.
+const ASSEMBLIES_MAX: usize = 4;
+/// Candidates asked at a time; there are few, and a dropped request is sent anew.
+const CANDIDATES_MAX: usize = 8;
+
+/// Serves both services for one member.
+#[derive(Clone)]
+pub struct RaftRpc {
+    pub(crate) member: Handle,
+    assemblies: Arc<Semaphore>,
+    candidates: Arc<Semaphore>,
+    pub(crate) dial_back: Arc<dyn DialBack>,
+    incoming: Option<Arc<Incoming>>,
+    /// Held while a snapshot is received.
+    receiving: Arc<Mutex<()>>,
+    /// Held while the group is being changed.
+    pub(crate) membership: Arc<Mutex<()>>,
+    pub(crate) is_known: Arc<KnownNodes>,
+    /// The members that this one was told of when it was let in.
+    told: Arc<Book>,
+}
+
+/// Tells whether the cluster has a node.
+pub type KnownNodes = dyn Fn(&str) -> bool + Send + Sync;
+
+impl RaftRpc {
+    /// Snapshots go to `incoming`; without it they are assembled in memory, and dropped.
+    pub fn new(
+        member: Handle,
+        dial_back: Arc<dyn DialBack>,
+        incoming: Option<Arc<Incoming>>,
+    ) -> RaftRpc {
+        RaftRpc {
+            incoming,
+            receiving: Arc::default(),
+            member,
+            assemblies: Arc::new(Semaphore::new(ASSEMBLIES_MAX)),
+            candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
+            dial_back,
+            membership: Arc::default(),
+            is_known: Arc::new(|_| true),
+            told: Arc::default(),
+        }
+    }
+
+    /// Names the members that this one was told of when it was let in. Until it has the state of the group it votes for
+    /// these: a leader that has lost the second of two members in between could not be elected again without it.
+    pub fn told_of(self, members: &[RaftMember]) -> RaftRpc {
+        RaftRpc {
+            told: Arc::new(Book::new(members.to_vec(), Vec::new())),
+            ..self
+        }
+    }
+
+    /// Lets only nodes into the group that the cluster has. A removed one is not refused by its certificate for ever.
+    pub fn only_for(self, is_known: impl Fn(&str) -> bool + Send + Sync + 'static) -> RaftRpc {
+        RaftRpc {
+            is_known: Arc::new(is_known),
+            ..self
+        }
+    }
+
+    /// The `Raft` service with its size limit. It is always served by the member itself.
+    pub fn raft_server(&self) -> RaftServer<RaftRpc> {
+        RaftServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    /// The `RaftMembership` service, which belongs behind the leader proxy.
+    pub fn membership_server(&self) -> RaftMembershipServer<RaftRpc> {
+        RaftMembershipServer::new(self.clone())
+    }
+
+    /// Receives a snapshot piece by piece onto the disk.
+    async fn receive(
+        &self,
+        incoming: Arc<Incoming>,
+        mut first: raftpb::Message,
+        mut chunks: Streaming<StreamRaftMessageRequest>,
+    ) -> Result<raftpb::Message, Status> {
+        let alone = self.receiving.clone().try_lock_owned().map_err(|_| {
+            Status::resource_exhausted("another snapshot is being received; try again later")
+        })?;
+        let head = without_data(&first);
+        let metadata = head.snapshot.as_ref().and_then(|s| s.metadata.clone());
+        let metadata = metadata.unwrap_or_default();
+        let begun = blocking(move || {
+            Ok(Spooling {
+                spool: incoming.begin(&metadata)?,
+                _alone: alone,
+            })
+        });
+        let mut spooling = spool(begun.await?, &mut first).await?;
+        while let Some(chunk) = chunks.message().await.map_err(size_error)? {
+            let next = snapshot::next_chunk(head.index(), chunk.message);
+            let mut message = next.map_err(chunk_status)?;
+            if !is_snapshot(&message) {
+                return Err(chunk_status(ChunkError::NotSnapshot));
+            }
+            spooling = spool(spooling, &mut message).await?;
+        }
+        // A call that was cancelled looks like one that ended. Whoever runs this future knows better and drops
+        // it here, before half a state could count as received.
+        tokio::task::yield_now().await;
+        blocking(move || {
+            let Spooling { spool, _alone } = spooling;
+            spool.finish()
+        })
+        .await?;
+        Ok(head)
+    }
+
+    /// Checks a message in the order of spec 03 section 8.1 and hands it to the member.
+    pub(crate) fn process(
+        &self,
+        caller: &Caller,
+        message: Option<raftpb::Message>,
+    ) -> Result<(), Status> {
+        let Some(message) = message else {
+            return Ok(());
+        };
+        let book = match self.member.book() {
+            book if book.is_empty() => self.told.clone(),
+            book => book,
+        };
+        let from = message.from();
+        if book.is_removed(from) {
+            return Err(Status::not_found(RaftError::MemberRemoved.to_string()));
+        }
+        if let Some(reason) = self.reason_to_drop(&book, caller, &message) {
+            tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
+            return Ok(());
+        }
+        let vote = is_vote(&message);
+        match convert::message_from_wire(message) {
+            Ok(message) if vote => self.step_vote(&book, message),
+            Ok(message) => self.member.step(message),
+            // The peer answers so as well: there is nothing in it to be wrong.
+            Err(ConvertError::NoSnapshot) => tracing::debug!("empty raft snapshot dropped"),
+            Err(error) => return Err(Status::invalid_argument(error.to_string())),
+        }
+        Ok(())
+    }
+
+    /// Steps a candidate's request once it is known that the candidate can be reached: one that only sends
+    /// would win the election and lead nobody (settled R3). Contact of late is proof enough; else it is
+    /// asked beside this call, so that neither the caller nor the raft thread waits.
+    fn step_vote(&self, book: &Book, message: eraftpb::Message) {
+        if self.member.reaches(message.from) {
+            return self.member.step(message);
+        }
+        let Some(addr) = book.member(message.from).map(|known| known.addr.clone()) else {
+            return;
+        };
+        let Ok(permit) = self.candidates.clone().try_acquire_owned() else {
+            return tracing::debug!(
+                "raft vote request dropped: too many candidates are being asked"
+            );
+        };
+        let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
+        // Half an election timeout (settled R3): a later answer would help nobody.
+        let patience = member.shared.election_timeout / 2;
+        tokio::spawn(async move {
+            let _permit = permit;
+            let from = format!("{:x}", message.from);
+            match tokio::time::timeout(patience, dial_back.ask(addr)).await {
+                Ok(Ok(_)) => member.step(message),
+                Ok(Err(error)) => {
+                    let error = error.message();
+                    tracing::warn!(
+                        from,
+                        error,
+                        "no vote for a candidate that cannot be reached"
+                    );
+                }
+                Err(_) => tracing::warn!(from, "no vote for a candidate that does not answer"),
+            }
+        });
+    }
+
+    fn reason_to_drop(
+        &self,
+        book: &Book,
+        caller: &Caller,
+        message: &raftpb::Message,
+    ) -> Option<&'static str> {
+        match book.member(message.from()) {
+            // One manager must not speak for another, in an election least of all.
+            Some(sender) if sender.node_id != caller.node_id => {
+                return Some("its sender is another node than the caller");
+            }
+            None if is_vote(message) => return Some("the candidate is unknown"),
+            _ => {}
+        }
+        if message.r#type == Some(raftpb::MessageType::MsgProp as i32) {
+            return Some("members do not forward proposals");
+        }
+        if !self.member.is_member() {
+            return Some("this node is not a member");
+        }
+        // A wiped machine that started anew keeps receiving what is meant for its predecessor.
+        if message.to() != self.member.raft_id() {
+            return Some("it is meant for another raft ID");
+        }
+        (message.from() == self.member.raft_id()).then_some("it claims to come from this member")
+    }
+
+    async fn assemble(
+        &self,
+        caller: &Caller,
+        mut chunks: Streaming<StreamRaftMessageRequest>,
+    ) -> Result<raftpb::Message, Status> {
+        let mut assembly = Assembly::default();
+        let mut permit = None;
+        let mut count = 0;
+        while let Some(chunk) = chunks.message().await.map_err(size_error)? {
+            if count == 0
+                && let Some(incoming) = &self.incoming
+                && let Some(first) = chunk.message.as_ref().filter(|m| is_snapshot(m))
+            {
+                let book = self.member.book();
+                if self.reason_to_drop(&book, caller, first).is_some() {
+                    return Ok(without_data(first));
+                }
+                let first = first.clone();
+                return self.receive(incoming.clone(), first, chunks).await;
+            }
+            count += 1;
+            if count == 2 {
+                // Whole messages, which are nearly all, never wait here.
+                let granted = self.assemblies.try_acquire();
+                permit = Some(granted.map_err(|_| {
+                    Status::resource_exhausted("too many Raft messages are being assembled")
+                })?);
+            }
+            assembly.push(chunk.message).map_err(chunk_status)?;
+        }
+        drop(permit);
+        assembly.finish().map_err(chunk_status)
+    }
+}
+
+fn is_vote(message: &raftpb::Message) -> bool {
+    let kind = message.r#type.unwrap_or_default();
+    kind == raftpb::MessageType::MsgVote as i32 || kind == raftpb::MessageType::MsgPreVote as i32
+}
+
+fn is_snapshot(message: &raftpb::Message) -> bool {
+    let metadata = message
+        .snapshot
+        .as_ref()
+        .and_then(|snapshot| snapshot.metadata.as_ref());
+    message.r#type == Some(raftpb::MessageType::MsgSnap as i32)
+        && metadata.is_some_and(|metadata| metadata.index() > 0)
+}
+
+/// The message as the library gets it: it knows of a snapshot, the data lie on the disk.
+fn without_data(message: &raftpb::Message) -> raftpb::Message {
+    let mut message = message.clone();
+    if let Some(snapshot) = &mut message.snapshot {
+        snapshot.data = None;
+    }
+    message
+}
+
+/// A snapshot on its way to the disk. The next one has to wait until the disk is done with it, which may be after its
+/// call has ended.
+struct Spooling {
+    spool: Spool,
+    _alone: OwnedMutexGuard<()>,
+}
+
+/// Takes a piece, beside the network.
+async fn spool(mut spooling: Spooling, message: &mut raftpb::Message) -> Result<Spooling, Status> {
+    let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot);
+    let data = snapshot.map_err(chunk_status)?.data.unwrap_or_default();
+    blocking(move || spooling.spool.push(&data).map(|()| spooling)).await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|_| Status::internal("receiving a snapshot was interrupted"))?
+        .map_err(|error| match error {
+            SnapshotError::Full => Status::resource_exhausted(error.to_string()),
+            SnapshotError::Damaged(_) => Status::invalid_argument(error.to_string()),
+            _ => Status::internal(error.to_string()),
+        })
+}
+
+/// The peer's code and text for a message that is too large; tonic has others.
+pub(crate) fn size_error(status: Status) -> Status {
+    let found = status.message().split_once("found ").map(|(_, rest)| rest);
+    let bytes = found.and_then(|rest| rest.split_once(" bytes")?.0.parse::<u64>().ok());
+    match bytes {
+        Some(bytes) if status.code() == Code::OutOfRange => too_large(bytes),
+        _ => status,
+    }
+}
+
+/// The refusal of a message of so many bytes.
+pub(crate) fn too_large(bytes: u64) -> Status {
+    Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({bytes} vs. {MESSAGE_BYTES_MAX})"
+    ))
+}
+
+fn chunk_status(error: ChunkError) -> Status {
+    match error {
+        ChunkError::TooLarge => Status::resource_exhausted(error.to_string()),
+        _ => Status::invalid_argument(error.to_string()),
+    }
+}
+
+/// A plain error of the group, which carries no code of its own (spec 03 section 2).
+pub(crate) fn plain(error: RaftError) -> Status {
+    Status::unknown(error.to_string())
+}
+
+#[tonic::async_trait]
+impl Raft for RaftRpc {
+    async fn process_raft_message(
+        &self,
+        request: Request<ProcessRaftMessageRequest>,
+    ) -> Result<Response<ProcessRaftMessageResponse>, Status> {
+        let caller = Caller::of(&request)?;
+        self.process(&caller, request.into_inner().message)?;
+        Ok(Response::new(ProcessRaftMessageResponse {}))
+    }
+
+    async fn stream_raft_message(
+        &self,
+        request: Request<Streaming<StreamRaftMessageRequest>>,
+    ) -> Result<Response<StreamRaftMessageResponse>, Status> {
+        let caller = Caller::of(&request)?;
+        let message = self.assemble(&caller, request.into_inner()).await?;
+        self.process(&caller, Some(message))?;
+        Ok(Response::new(StreamRaftMessageResponse {}))
+    }
+
+    async fn resolve_address(
+        &self,
+        request: Request<ResolveAddressRequest>,
+    ) -> Result<Response<ResolveAddressResponse>, Status> {
+        if !self.member.is_member() {
+            return Err(plain(RaftError::NoRaftMember));
+        }
+        let raft_id = request.into_inner().raft_id;
+        match self.member.book().member(raft_id) {
+            Some(member) => Ok(Response::new(ResolveAddressResponse {
+                addr: member.addr.clone(),
+            })),
+            None => Err(Status::not_found(format!("member {raft_id:x} not found"))),
+        }
+    }
+}
+
+/// Shortest time between two receipts of one stream.
+const RECEIPT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Serves `Peer` for one manager.
+#[derive(Clone)]
+pub struct PeerService {
+    about: Arc<dyn Fn() -> Capabilities + Send + Sync>,
+    /// Takes the messages. A node that is not a member yet has none, and drops them.
+    raft: Option<RaftRpc>,
+    /// Ends the streams, which would hold up the end of the server.
+    stop: CancellationToken,
+}
+
+impl PeerService {
+    pub fn new(
+        about: impl Fn() -> Capabilities + Send + Sync + 'static,
+        raft: Option<RaftRpc>,
+        stop: CancellationToken,
+    ) -> PeerService {
+        PeerService {
+            about: Arc::new(about),
+            raft,
+            stop,
+        }
+    }
+
+    pub fn server(self) -> PeerServer<PeerService> {
+        PeerServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    fn take(&self, caller: &Caller, message: PeerMessage) -> Result<(), Status> {
+        match &self.raft {
+            Some(raft) if !raft.member.is_member() => {
+                Err(Status::unavailable(handshake::NOT_SERVING))
+            }
+            Some(raft) => raft.process(caller, message.message),
+            None => Ok(()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    async fn capabilities(
+        &self,
+        _request: Request<CapabilitiesRequest>,
+    ) -> Result<Response<Capabilities>, Status> {
+        Ok(Response::new((self.about)()))
+    }
+
+    type MessagesStream = BoxStream<'static, Result<PeerReceipt, Status>>;
+
+    async fn messages(
+        &self,
+        request: Request<Streaming<PeerMessage>>,
+    ) -> Result<Response<Self::MessagesStream>, Status> {
+        let taking = Taking {
+            caller: Caller::of(&request)?,
+            service: self.clone(),
+            incoming: request.into_inner(),
+            taken: 0,
+            told: 0,
+            next_receipt: Instant::now(),
+        };
+        // The messages are taken while the next receipt is waited for: no task of their own, no queue.
+        let receipts = stream::unfold(taking, |mut taking| async {
+            let receipt = taking.next_receipt().await?;
+            Some((receipt, taking))
+        });
+        Ok(Response::new(receipts.boxed()))
+    }
+}
+
+/// One stream of messages.
+struct Taking {
+    service: PeerService,
+    caller: Caller,
+    incoming: Streaming<PeerMessage>,
+    /// Messages that have arrived, and how many of them the sender was told of.
+    taken: u64,
+    told: u64,
+    /// When it may be told again.
+    next_receipt: Instant,
+}
+
+impl Taking {
+    /// Takes messages until a receipt is due; nothing when there are no more.
+    async fn next_receipt(&mut self) -> Option<Result<PeerReceipt, Status>> {
+        let stop = self.service.stop.clone();
+        loop {
+            let is_due = self.taken > self.told;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return None,
+                () = tokio::time::sleep_until(self.next_receipt), if is_due => {
+                    self.told = self.taken;
+                    self.next_receipt = Instant::now() + RECEIPT_INTERVAL;
+                    return Some(Ok(PeerReceipt { taken: self.taken }));
+                }
+                message = self.incoming.message() => {
+                    let message = match message {
+                        Ok(message) => message?,
+                        Err(status) => return Some(Err(size_error(status))),
+                    };
+                    if let Err(status) = self.service.take(&self.caller, message) {
+                        return Some(Err(status));
+                    }
+                    self.taken += 1;
+                }
+            }
+        }
+    }
+}

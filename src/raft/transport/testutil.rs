@@ -1,0 +1,78 @@
+//! Another member, for tests: it notes what it gets and knows no streams.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::server::MESSAGE_BYTES_MAX;
+use crate::api::raftpb;
+use crate::api::types::raft_server::{Raft, RaftServer};
+use crate::api::types::{
+    ProcessRaftMessageRequest, ProcessRaftMessageResponse, ResolveAddressRequest,
+    ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
+};
+use crate::identity::SecurityConfig;
+use crate::identity::auth::authorize::Authorizer;
+use crate::services::server::health::{HealthService, RAFT};
+use crate::services::server::{self, ServeError, bind_remote};
+
+pub struct Fellow {
+    pub messages: mpsc::UnboundedSender<raftpb::Message>,
+    /// Where it says that any other member is.
+    pub knows: String,
+}
+
+impl Fellow {
+    /// Serves it until `stop`; returns its address.
+    pub async fn serve(
+        self,
+        security: Arc<SecurityConfig>,
+        stop: &CancellationToken,
+    ) -> (String, JoinHandle<Result<(), ServeError>>) {
+        let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let raft = RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let health = HealthService::default();
+        health.set_serving(RAFT, true);
+        let serving = tokio::spawn(server::serve(
+            listener,
+            security.clone(),
+            Arc::new(Authorizer::new(security, |_| false)),
+            None,
+            Routes::new(raft).add_service(health.server()),
+            stop.clone(),
+        ));
+        (addr, serving)
+    }
+}
+
+#[tonic::async_trait]
+impl Raft for Fellow {
+    async fn process_raft_message(
+        &self,
+        request: Request<ProcessRaftMessageRequest>,
+    ) -> Result<Response<ProcessRaftMessageResponse>, Status> {
+        let message = request.into_inner().message.unwrap_or_default();
+        let _ = self.messages.send(message);
+        Ok(Response::new(ProcessRaftMessageResponse {}))
+    }
+
+    async fn stream_raft_message(
+        &self,
+        _request: Request<Streaming<StreamRaftMessageRequest>>,
+    ) -> Result<Response<StreamRaftMessageResponse>, Status> {
+        Err(Status::unimplemented("unknown method StreamRaftMessage"))
+    }
+
+    async fn resolve_address(
+        &self,
+        _request: Request<ResolveAddressRequest>,
+    ) -> Result<Response<ResolveAddressResponse>, Status> {
+        let addr = self.knows.clone();
+        Ok(Response::new(ResolveAddressResponse { addr }))
+    }
+}

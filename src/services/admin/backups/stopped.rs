@@ -1,0 +1,174 @@
+//! The backup of a node that is stopped.
+//!
+//! Only reads in its directory. The tables are copied beside the backup that is to be, and what the log holds
+//! beyond them is applied to the copy: after a power loss that may be writes that were acknowledged.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use time::{Duration, OffsetDateTime};
+
+use super::{BackupFailure, require_outside};
+use crate::identity::pki::cert::Certificate;
+use crate::raft;
+use crate::storage::backup::{
+    self, BackupError, BackupName, Claim, Facts, Observer, Passphrase, Plan, Written,
+};
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::{Db, DbOptions};
+use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
+use crate::storage::state_dir::{StateDir, create_dir};
+use crate::storage::{Store, files};
+
+/// How the backup of a stopped node is made.
+pub struct StoppedPlan<'a> {
+    /// Holds backups.
+    pub directory: &'a Path,
+    pub passphrase: Option<&'a Passphrase>,
+    /// The node key is encrypted.
+    pub locked: bool,
+    /// Do without a log that cannot be read: what only it holds is not in the backup.
+    pub without_log: bool,
+}
+
+/// A backup, and what the log added to it.
+pub struct StoppedBackup {
+    pub written: Written,
+    /// Entries that the tables had not seen.
+    pub applied_entries: u64,
+    /// Of these, the ones whose outcome is not known.
+    pub uncertain_entries: u64,
+}
+
+/// Backs up a directory that no node is using.
+pub fn back_up_stopped(
+    dir: &StateDir,
+    ring: &DekRing,
+    plan: &StoppedPlan<'_>,
+    observe: Observer<'_>,
+) -> Result<StoppedBackup, BackupFailure> {
+    require_outside(dir, plan.directory)?;
+    let engines =
+        ReadOnlyEngines::open(dir, ring, &EngineOptions::default()).map_err(BackupError::Open)?;
+    if let (Err(error), false) = (&engines.verdict, plan.without_log) {
+        return Err(BackupFailure::Unusable(error.to_string()));
+    }
+    let facts = facts(dir, &engines, plan)?;
+    backup::prepare_directory(plan.directory)?;
+    backup::remove_partials(plan.directory, &facts.node_id)?;
+    // The name of an unfinished backup: whatever happens, the next one removes it.
+    let now = OffsetDateTime::now_utc() - Duration::SECOND;
+    let name = BackupName::begin(&facts.node_id, now)?.partial();
+    let staging = plan.directory.join(name.to_string());
+    let _claim = Claim::take(&staging)?;
+    let result = write_from(&staging, dir, &engines, ring, &facts, plan, observe);
+    let removed = files::remove_directory(&staging);
+    let done = result?;
+    removed.map_err(|error| BackupError::Io {
+        attempt: "remove",
+        path: staging,
+        error,
+    })?;
+    Ok(done)
+}
+
+fn write_from(
+    staging: &Path,
+    dir: &StateDir,
+    engines: &ReadOnlyEngines,
+    ring: &DekRing,
+    facts: &Facts,
+    plan: &StoppedPlan<'_>,
+    observe: Observer<'_>,
+) -> Result<StoppedBackup, BackupFailure> {
+    let copy = staging.join("tables");
+    let source = engines.db.as_ref().map_err(unusable)?.path();
+    copy_files(source, &copy)?;
+    let (mut applied_entries, mut uncertain_entries) = (0, 0);
+    if let (Ok(log), Ok(applied)) = (&engines.log, &engines.verdict)
+        && log.last_index() > applied.index
+    {
+        let db = Db::open(&copy, ring, &DbOptions::default()).map_err(BackupError::Db)?;
+        let store = Store::open(Arc::new(db)).map_err(BackupError::Store)?;
+        applied_entries = raft::replay(log, &store).map_err(unusable)?;
+        uncertain_entries = log.last_index() - log.hard_state().commit.max(applied.index);
+        store.close();
+    }
+    let target = Plan {
+        directory: plan.directory,
+        passphrase: plan.passphrase,
+        at_work: None,
+    };
+    let small = backup::read_small_files(dir.path())?;
+    let written = backup::write(&target, facts, &small, &copy, ring, observe)?;
+    Ok(StoppedBackup {
+        written,
+        applied_entries,
+        uncertain_entries,
+    })
+}
+
+fn unusable(error: impl ToString) -> BackupFailure {
+    BackupFailure::Unusable(error.to_string())
+}
+
+fn facts(
+    dir: &StateDir,
+    engines: &ReadOnlyEngines,
+    plan: &StoppedPlan<'_>,
+) -> Result<Facts, BackupFailure> {
+    if let Ok(log) = &engines.log
+        && let Some(identity) = log.identity()
+    {
+        return Ok(Facts {
+            cluster_id: identity.cluster_id.clone(),
+            node_id: identity.node_id.clone(),
+            raft_id: identity.raft_id,
+            address: identity.address.clone(),
+            term: log.hard_state().term,
+            locked: plan.locked,
+            log_left_out: engines.verdict.is_err(),
+        });
+    }
+    // What the log would say stands in the certificate as well, all but the raft ID and the address.
+    let path = dir.certificates().join("swarm-node.crt");
+    let failed = |reason: String| {
+        BackupFailure::Unusable(format!("cannot read {}: {reason}", path.display()))
+    };
+    let text = fs::read(&path).map_err(|error| failed(error.to_string()))?;
+    let bundle = Certificate::parse_bundle(&text).map_err(|error| failed(error.to_string()))?;
+    let leaf = bundle.first().ok_or_else(|| failed("it is empty".into()))?;
+    let subject = leaf
+        .node_subject()
+        .map_err(|error| failed(error.to_string()))?;
+    Ok(Facts {
+        cluster_id: subject.organization,
+        node_id: subject.node_id,
+        raft_id: 0,
+        address: String::new(),
+        term: 0,
+        locked: plan.locked,
+        log_left_out: true,
+    })
+}
+
+/// Copies the files of a database into a new directory.
+fn copy_files(source: &Path, target: &Path) -> Result<(), BackupError> {
+    let failed = |attempt, path: &Path| {
+        let path = path.to_owned();
+        move |error| BackupError::Io {
+            attempt,
+            path,
+            error,
+        }
+    };
+    create_dir(target)?;
+    for entry in fs::read_dir(source).map_err(failed("list", source))? {
+        let from = entry.map_err(failed("list", source))?.path();
+        if let (true, Some(name)) = (from.is_file(), from.file_name()) {
+            fs::copy(&from, target.join(name)).map_err(failed("copy", &from))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,401 @@
+//! `swarmmanager.v1.Admin`: what an operator asks one manager about itself.
+//!
+//! Served on the control socket only. `Status` needs no quorum and does not wait for the raft thread, so
+//! it answers on the bad day too.
+
+pub mod backups;
+pub mod checkpoints;
+pub mod consistency;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use zeroize::Zeroizing;
+
+use super::keys::rekey::Rekey;
+use super::keys::root_key::RootKeyService;
+use super::server::health::{Liveness, Unhealthy};
+use crate::api::admin::admin_server::{Admin, AdminServer};
+use crate::api::admin::create_backup_response::News;
+use crate::api::admin::{
+    BackupInfo, BackupProgress, BackupSchedule, CreateBackupRequest, CreateBackupResponse,
+    DataKeyRotation, ListBackupsRequest, ListBackupsResponse, MemberStatus, RotateDataKeyRequest,
+    RotateDataKeyResponse, StatusRequest, StatusResponse, UnhealthyPart, UnlockRequest,
+    UnlockResponse,
+};
+use crate::identity::Caller;
+use crate::raft::transport::handshake;
+use crate::raft::{Handle, MemberView};
+use crate::storage::backup::{BackupError, Label, Listed, Manifest, Passphrase, Seen};
+use crate::storage::crypto::rotation::RotationProgress;
+use crate::storage::{Store, Table};
+use backups::{BackupFailure, Backups};
+use consistency::ConsistencyCheck;
+
+/// Serves `Admin` for a running manager.
+#[derive(Clone)]
+pub struct AdminService {
+    parts: Arc<AdminParts>,
+}
+
+/// What the service reports on.
+pub struct AdminParts {
+    pub node_id: String,
+    pub cluster_id: String,
+    /// When the process started.
+    pub started: Instant,
+    pub state_dir: PathBuf,
+    pub member: Handle,
+    pub store: Store,
+    pub rekey: Rekey,
+    pub backups: Backups,
+    pub root_key: RootKeyService,
+    pub consistency: ConsistencyCheck,
+    pub liveness: Liveness,
+}
+
+impl AdminService {
+    pub fn new(parts: AdminParts) -> AdminService {
+        AdminService {
+            parts: Arc::new(parts),
+        }
+    }
+
+    pub fn server(&self) -> AdminServer<AdminService> {
+        AdminServer::new(self.clone())
+    }
+}
+
+/// News of a backup that wait for a slow reader; when it is full, progress is left out.
+const NEWS_MAX: usize = 16;
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    type CreateBackupStream = ReceiverStream<Result<CreateBackupResponse, Status>>;
+
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        require_local(&request)?;
+        let parts = self.parts.clone();
+        let answer = tokio::task::spawn_blocking(move || parts.status());
+        answer
+            .await
+            .map(Response::new)
+            .map_err(|error| Status::internal(format!("collecting the status: {error}")))
+    }
+
+    async fn rotate_data_key(
+        &self,
+        request: Request<RotateDataKeyRequest>,
+    ) -> Result<Response<RotateDataKeyResponse>, Status> {
+        require_local(&request)?;
+        let rekey = self.parts.rekey.clone();
+        let failed = |error: &dyn std::fmt::Display| {
+            Status::internal(format!("noting the exchange of the data key: {error}"))
+        };
+        tokio::task::spawn_blocking(move || rekey.request())
+            .await
+            .map_err(|error| failed(&error))?
+            .map_err(|error| failed(&error))?;
+        Ok(Response::new(RotateDataKeyResponse {}))
+    }
+
+    /// A locked node has another service in the place of this one.
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
+        require_local(&request)?;
+        drop(Zeroizing::new(request.into_inner().unlock_key));
+        Err(Status::failed_precondition(
+            "this manager is not locked; it needs no unlock key",
+        ))
+    }
+
+    async fn create_backup(
+        &self,
+        request: Request<CreateBackupRequest>,
+    ) -> Result<Response<Self::CreateBackupStream>, Status> {
+        require_local(&request)?;
+        let request = request.into_inner();
+        let passphrase = match request.passphrase.as_slice() {
+            [] => None,
+            bytes => Some(
+                Passphrase::new(bytes)
+                    .map_err(|error| Status::invalid_argument(format!("passphrase: {error}")))?,
+            ),
+        };
+        let directory = given_directory(request.directory);
+        // What is wrong with the request is told at once.
+        self.parts
+            .backups
+            .directory(directory.clone())
+            .map_err(backup_status)?;
+        let (sender, receiver) = mpsc::channel(NEWS_MAX);
+        let backups = self.parts.backups.clone();
+        tokio::spawn(async move {
+            let progress = sender.clone();
+            let observe = move |now: crate::storage::backup::Progress| {
+                let news = News::Progress(BackupProgress {
+                    step: now.step.name().to_owned(),
+                    bytes_done: now.bytes_done,
+                    bytes_total: now.bytes_total,
+                });
+                let _ = progress.try_send(Ok(CreateBackupResponse { news: Some(news) }));
+            };
+            let result = tokio::select! {
+                // Nobody waits for it any more.
+                () = sender.closed() => return,
+                result = backups.create(directory, passphrase, observe) => result,
+            };
+            let last = match result {
+                Ok(written) => {
+                    let manifest = (!written.sealed).then_some(&written.manifest);
+                    let info = backup_info(&written.path, &written.label, manifest);
+                    Ok(CreateBackupResponse {
+                        news: Some(News::Finished(info)),
+                    })
+                }
+                Err(error) => {
+                    tracing::error!(%error, "the backup that was asked for was not made");
+                    Err(backup_status(error))
+                }
+            };
+            let _ = sender.send(last).await;
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn list_backups(
+        &self,
+        request: Request<ListBackupsRequest>,
+    ) -> Result<Response<ListBackupsResponse>, Status> {
+        require_local(&request)?;
+        let backups = &self.parts.backups;
+        let given = given_directory(request.into_inner().directory);
+        let directory = backups.directory(given).map_err(backup_status)?;
+        let listed = backups
+            .list(directory.clone())
+            .await
+            .map_err(backup_status)?;
+        Ok(Response::new(ListBackupsResponse {
+            directory: directory.display().to_string(),
+            backups: listed.iter().map(listed_info).collect(),
+            schedule: Some(schedule(backups)),
+        }))
+    }
+}
+
+fn given_directory(text: String) -> Option<PathBuf> {
+    (!text.is_empty()).then(|| PathBuf::from(text))
+}
+
+/// How a failed backup is told: what the caller can change, what an operator must, and the rest.
+fn backup_status(error: BackupFailure) -> Status {
+    let text = error.to_string();
+    match &error {
+        BackupFailure::Relative(_) | BackupFailure::InStateDir(_) => Status::invalid_argument(text),
+        BackupFailure::Busy | BackupFailure::NoDirectory | BackupFailure::NoState => {
+            Status::failed_precondition(text)
+        }
+        BackupFailure::Backup(BackupError::Cancelled) => Status::cancelled(text),
+        BackupFailure::Backup(error) if error.is_full() => Status::resource_exhausted(text),
+        BackupFailure::Passphrase { .. }
+        | BackupFailure::Thread(_)
+        | BackupFailure::Unusable(_)
+        | BackupFailure::Backup(_) => Status::internal(text),
+    }
+}
+
+fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> BackupInfo {
+    BackupInfo {
+        path: path.display().to_string(),
+        state: "complete".to_owned(),
+        reason: String::new(),
+        node_id: label.node_id.clone(),
+        created_unix_seconds: label.created_unix_s,
+        cluster_id: label.cluster_id.clone(),
+        applied_index: label.applied,
+        bytes: label.bytes,
+        sealed: manifest.is_none(),
+        locked: manifest.is_some_and(|manifest| manifest.locked),
+        version: label.product_version.clone(),
+        object_counts: manifest
+            .map(|manifest| manifest.objects.clone())
+            .unwrap_or_default(),
+    }
+}
+
+/// A directory that bears a backup's name, for the wire and for whoever lists without a manager.
+pub fn listed_info(listed: &Listed) -> BackupInfo {
+    let (state, reason) = match &listed.seen {
+        Seen::Complete { label, manifest } => {
+            return backup_info(&listed.path, label, manifest.as_deref());
+        }
+        Seen::Partial => ("partial", String::new()),
+        Seen::Unusable(reason) => ("unusable", reason.clone()),
+    };
+    BackupInfo {
+        path: listed.path.display().to_string(),
+        state: state.to_owned(),
+        reason,
+        node_id: listed.name.node_id.clone(),
+        created_unix_seconds: listed.name.begun.unix_timestamp(),
+        ..BackupInfo::default()
+    }
+}
+
+fn schedule(backups: &Backups) -> BackupSchedule {
+    let (options, state) = (backups.options(), backups.state());
+    let directory = options.directory.as_ref();
+    let (error, error_unix_seconds) = state.error.unwrap_or_default();
+    BackupSchedule {
+        directory: directory.map_or_else(String::new, |path| path.display().to_string()),
+        interval_seconds: options.interval.map_or(0, |interval| interval.as_secs()),
+        keep: match options.interval {
+            Some(_) => u32::try_from(options.keep).unwrap_or(u32::MAX),
+            None => 0,
+        },
+        running: state.running,
+        last_unix_seconds: state.newest_unix_s.unwrap_or_default(),
+        last_bytes: state.newest_bytes,
+        error,
+        error_unix_seconds,
+        next_unix_seconds: state.next_unix_s.unwrap_or_default(),
+    }
+}
+
+fn require_local<T>(request: &Request<T>) -> Result<(), Status> {
+    match Caller::of(request)?.local {
+        true => Ok(()),
+        false => Err(Status::permission_denied(
+            "this call is only served on the manager's control socket",
+        )),
+    }
+}
+
+impl AdminParts {
+    fn status(&self) -> StatusResponse {
+        let raft = self.member.status();
+        let leader = raft.members.iter().find(|member| member.leader);
+        let members: Vec<_> = raft
+            .members
+            .iter()
+            .map(|one| self.member_status(one))
+            .collect();
+        StatusResponse {
+            node_id: self.node_id.clone(),
+            cluster_id: self.cluster_id.clone(),
+            version: handshake::release().version,
+            is_leader: raft.is_leader,
+            leader_raft_id: raft.leader.unwrap_or_default(),
+            leader_node_id: leader.map(|m| m.node_id.clone()).unwrap_or_default(),
+            leader_addr: leader.map(|m| m.addr.clone()).unwrap_or_default(),
+            raft_id: raft.raft_id,
+            term: raft.term,
+            first_index: raft.first,
+            last_index: raft.last,
+            commit_index: raft.commit,
+            // The member hears of it a little later than those whose writes it was.
+            applied_index: self.store.applied(),
+            object_counts: Table::ALL
+                .into_iter()
+                .map(|table| (table.name().to_owned(), self.store.len(table)))
+                .collect(),
+            uptime_seconds: self.started.elapsed().as_secs(),
+            locked: false,
+            data_dir_bytes: disk_usage(&self.state_dir),
+            feature_level: feature_level(&members),
+            members,
+            data_key_rotation: Some(data_key_rotation(&self.rekey.progress().borrow())),
+            backups: Some(schedule(&self.backups)),
+            root_key: Some(self.root_key.state()),
+            consistency: self.consistency.report(),
+            unhealthy: self.liveness.unhealthy().into_iter().map(part).collect(),
+        }
+    }
+
+    fn member_status(&self, member: &MemberView) -> MemberStatus {
+        let own = member.raft_id == self.member.raft_id();
+        let own = own.then(|| handshake::own(&self.node_id, 0, 0, self.member.tick()));
+        let about = own.or_else(|| member.about.as_deref().cloned());
+        let about = about.unwrap_or_default();
+        MemberStatus {
+            raft_id: member.raft_id,
+            node_id: member.node_id.clone(),
+            addr: member.addr.clone(),
+            leader: member.leader,
+            reachable: member.reachable,
+            match_index: member.match_index,
+            version: about.version,
+            feature_level: about.feature_level,
+            raft_tick_ms: about.raft_tick_ms,
+        }
+    }
+}
+
+fn part(found: Unhealthy) -> UnhealthyPart {
+    UnhealthyPart {
+        name: found.part.to_owned(),
+        reason: found.reason,
+    }
+}
+
+fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
+    DataKeyRotation {
+        phase: progress.phase.name().to_owned(),
+        key_id: progress.key.map(|key| key.to_string()).unwrap_or_default(),
+        objects: progress.rows_total,
+        rows_seen: progress.rows_seen,
+        rows_resealed: progress.rows_resealed,
+        entries: progress.entries,
+        damaged: progress.damaged,
+        damaged_named: progress.damaged_named.clone(),
+    }
+}
+
+/// What all members understand. One that was not heard since this process began may be the oldest release.
+fn feature_level(members: &[MemberStatus]) -> u32 {
+    let levels = members.iter().map(|member| member.feature_level);
+    levels
+        .min()
+        .unwrap_or_default()
+        .max(handshake::FEATURE_LEVEL_MIN)
+}
+
+/// Bytes of disk taken by the files below `dir`. What vanishes meanwhile, or cannot be read, is left
+/// out: files come and go while the manager works.
+pub fn disk_usage(dir: &Path) -> u64 {
+    use std::os::unix::fs::MetadataExt as _;
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
+    let sizes = entries.flatten().map(|entry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
+        // Blocks are counted in units of 512 bytes, whatever the file system's own size is.
+        Ok(kind) if kind.is_file() => entry.metadata().map_or(0, |m| m.blocks() * 512),
+        _ => 0,
+    });
+    sizes.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_usage_counts_all_levels() {
+        let dir = tempfile::tempdir().unwrap();
+        let deep = dir.path().join("a/b");
+        std::fs::create_dir_all(&deep).unwrap();
+        std::fs::write(deep.join("file"), vec![1; 10_000]).unwrap();
+        assert!(disk_usage(dir.path()) >= 10_000);
+        assert_eq!(disk_usage(&dir.path().join("missing")), 0);
+    }
+}

@@ -1,0 +1,305 @@
+//! Nodes: reading, changing what is desired of one, removing one.
+//!
+//! Nodes come into being by joining, never here. Changing the role only states the wish; the role
+//! manager carries it out. A wish that would cost the group its quorum is refused (spec 05 section 4).
+
+pub(super) mod gc;
+pub(super) mod orphans;
+mod removed;
+
+use std::sync::Arc;
+
+use tonic::{Request, Response};
+
+use super::error::{Answer, ControlError};
+use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
+use super::members::{self, Member};
+use super::{
+    ControlService, METADATA_INSIST, fetch, fetch_mut, known_enum, present, required, set_version,
+};
+use crate::api::time;
+use crate::api::types::*;
+use crate::identity::pki::cert::Certificate;
+use crate::identity::pki::pem;
+use crate::storage::{By, Tx};
+use orphans::Orphaned;
+use removed::Removal;
+
+/// How long a revoked certificate stays listed after it has expired by itself, in seconds: 7 days, to
+/// be safe from clocks that are wrong.
+const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
+/// Revocations that are dropped in one transaction.
+const PURGED_MAX: usize = 50;
+
+impl ControlService {
+    pub(super) async fn get_node(
+        &self,
+        request: GetNodeRequest,
+    ) -> Answer<Response<GetNodeResponse>> {
+        let id = required(&request.node_id)?;
+        let members = self.members.members().unwrap_or_default();
+        self.read(|tx| {
+            let mut node = fetch::<Node>(tx, "node", id)?;
+            members::show(&members, &mut node);
+            Ok(GetNodeResponse { node: Some(node) })
+        })
+        .await
+    }
+
+    pub(super) async fn list_nodes(
+        &self,
+        request: ListNodesRequest,
+    ) -> Answer<Response<ListNodesResponse>> {
+        let filters = request.filters.unwrap_or_default();
+        let members = self.members.members().unwrap_or_default();
+        let mut found = self.collector();
+        self.list(move |tx| {
+            let names =
+                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+            let roles = filters
+                .roles
+                .iter()
+                .filter_map(|role| NodeRole::try_from(*role).ok());
+            let by_role = any_of(roles.map(By::Role));
+            let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
+            let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
+            let by = [
+                by_name,
+                by_name_prefix,
+                by_id_prefix,
+                by_role,
+                by_membership,
+            ];
+            for node in tx.find::<Node>(first_of(by))? {
+                if matches(&names, &filters, &node) {
+                    let mut node = Arc::unwrap_or_clone(node);
+                    members::show(&members, &mut node);
+                    found.push(node)?;
+                }
+            }
+            Ok(ListNodesResponse {
+                nodes: found.objects,
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn update_node(
+        &self,
+        request: Request<UpdateNodeRequest>,
+    ) -> Answer<Response<UpdateNodeResponse>> {
+        let insist = request.metadata().contains_key(METADATA_INSIST);
+        let request = request.into_inner();
+        required(&request.node_id)?;
+        let version = present(request.node_version)?;
+        let spec = present(request.spec)?;
+        let desired_role = check_spec(&spec)?;
+        let members = self.members.members();
+        let store = self.store.clone();
+        // Known to the role manager before it sees the wish.
+        let insisted = (insist && desired_role == NodeRole::Worker)
+            .then(|| members::of_node(members.as_deref()?, &request.node_id))
+            .flatten()
+            .map(|member| member.raft_id);
+        if let Some(raft_id) = insisted {
+            self.members.insist_on_removal(raft_id, true);
+        }
+        let written = self
+            .write(async move {
+                let update = |tx: &mut Tx| -> Answer<Arc<Node>> {
+                    let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
+                    if is_desired_manager(&node) && desired_role == NodeRole::Worker {
+                        check_demotion(tx, &node, members.as_deref(), insist)?;
+                    }
+                    set_version(&mut node, version);
+                    node.spec = Some(spec);
+                    Ok(tx.update(node)?)
+                };
+                store.update(update).await
+            })
+            .await;
+        if let (Some(raft_id), Err(_)) = (insisted, &written) {
+            self.members.insist_on_removal(raft_id, false);
+        }
+        let node = Some(Arc::unwrap_or_clone(written?));
+        Ok(Response::new(UpdateNodeResponse { node }))
+    }
+
+    pub(super) async fn remove_node(
+        &self,
+        request: Request<RemoveNodeRequest>,
+    ) -> Answer<Response<RemoveNodeResponse>> {
+        let removal = Removal::of(&request, self.security.clock());
+        let request = request.into_inner();
+        required(&request.node_id)?;
+        let members = self.members.members();
+        let store = self.store.clone();
+        self.write(async move {
+            let id = request.node_id.as_str();
+            let orphaned = store
+                .update(|tx: &mut Tx| remove(tx, id, request.force, members.as_deref(), &removal))
+                .await?;
+            if orphaned == Orphaned::TooMany {
+                orphans::orphan_all(&store, id).await?;
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Response::new(RemoveNodeResponse {}))
+    }
+}
+
+/// The values of a spec that must be known ones; returns the desired role.
+fn check_spec(spec: &NodeSpec) -> Answer<NodeRole> {
+    known_enum::<node_spec::Membership>("membership", spec.membership)?;
+    known_enum::<node_spec::Availability>("availability", spec.availability)?;
+    known_enum::<NodeRole>("desired role", spec.desired_role)
+}
+
+fn is_desired_manager(node: &Node) -> bool {
+    let desired = node.spec.as_ref().map_or(0, |spec| spec.desired_role);
+    desired == NodeRole::Manager as i32
+}
+
+fn no_raft_access() -> ControlError {
+    ControlError::precondition(
+        "the members of the raft group are not known: this manager is not one of them",
+    )
+}
+
+fn check_demotion(tx: &Tx, node: &Node, members: Option<&[Member]>, insist: bool) -> Answer<()> {
+    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
+    // Others may be managers only until their own demotion is carried out.
+    let stays = |other: &Arc<Node>| other.id != node.id && is_desired_manager(other);
+    if !managers.iter().any(stays) {
+        return Err(ControlError::precondition(
+            "attempting to demote the last manager of the swarm",
+        ));
+    }
+    let members = members.ok_or_else(no_raft_access)?;
+    let member = members::of_node(members, &node.id).ok_or_else(|| ControlError::NotFound {
+        kind: "raft member of node",
+        id: node.id.clone(),
+    })?;
+    if insist {
+        return Ok(());
+    }
+    members::check_removal(members, member.raft_id).map_err(|shortage| {
+        ControlError::FailedPrecondition(format!(
+            "can't remove member from the raft: this would result in a loss of quorum \
+             ({shortage})"
+        ))
+    })
+}
+
+/// Removes a node: revokes its certificate, orphans its tasks, deletes it.
+pub(super) fn remove(
+    tx: &mut Tx,
+    id: &str,
+    force: bool,
+    members: Option<&[Member]>,
+    removal: &Removal,
+) -> Answer<Orphaned> {
+    let node = fetch_mut::<Node>(tx, "node", id)?;
+    if is_desired_manager(&node) {
+        let members = members.ok_or_else(no_raft_access)?;
+        if members::of_node(members, id).is_some() {
+            return Err(ControlError::FailedPrecondition(format!(
+                "node {id} is a cluster manager and is a member of the raft cluster. \
+                 It must be demoted to worker before removal"
+            )));
+        }
+    }
+    // Its demotion may still be waiting for others, and nobody listens to a removed node.
+    let members = members.unwrap_or_default();
+    if let Some(member) = members::of_node(members, id)
+        && let Err(shortage) = members::check_removal(members, member.raft_id)
+    {
+        return Err(ControlError::FailedPrecondition(format!(
+            "node {id} is still a member of the raft cluster, which needs it for its quorum ({shortage})"
+        )));
+    }
+    let state = node.status.as_ref().map_or(0, |status| status.state);
+    if !force && state == node_status::State::Ready as i32 {
+        return Err(ControlError::FailedPrecondition(format!(
+            "node {id} is not down and can't be removed"
+        )));
+    }
+    let mut cluster = default_cluster(tx)?;
+    // First: this node stays listed for as long as there is a record of it, even if its certificate ended long ago.
+    purge_expired_revocations(tx, &mut cluster)?;
+    if !waits_for_first_certificate(&node) {
+        let revoked = BlacklistedCertificate {
+            expiry: certificate_expiry(&node),
+        };
+        cluster
+            .blacklisted_certificates
+            .insert(id.to_owned(), revoked);
+        removed::record(tx, &node, removal)?;
+    }
+    tx.update(cluster)?;
+    let orphaned = orphans::orphan_now(tx, id)?;
+    tx.delete::<Node>(id)?;
+    Ok(orphaned)
+}
+
+pub(super) fn default_cluster(tx: &Tx) -> Answer<Cluster> {
+    let clusters = tx.find::<Cluster>(By::Name(super::cluster::DEFAULT_NAME.into()))?;
+    match <[Arc<Cluster>; 1]>::try_from(clusters) {
+        Ok([only]) => Ok(Arc::unwrap_or_clone(only)),
+        Err(found) => Err(ControlError::Internal(format!(
+            "expected exactly one cluster object named default, found {}",
+            found.len()
+        ))),
+    }
+}
+
+/// Whether a node has never had a certificate. There is none to be refused then, and without the end of one its place
+/// in the list would be kept for ever.
+fn waits_for_first_certificate(node: &Node) -> bool {
+    let certificate = node.certificate.as_ref();
+    let status = certificate.and_then(|certificate| certificate.status.as_ref());
+    status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
+}
+
+/// When a node's certificate expires, if it has one that can be read.
+pub(super) fn certificate_expiry(node: &Node) -> Option<prost_types::Timestamp> {
+    let pem = node.certificate.as_ref()?.certificate.as_slice();
+    let certificate = Certificate::from_der(&pem::first(pem)?.der).ok()?;
+    Some(prost_types::Timestamp {
+        seconds: certificate.not_after,
+        nanos: 0,
+    })
+}
+
+/// Drops revocations of certificates that have been expired for long, and what is recorded of their nodes; those
+/// without a known expiry stay. What is too much for one transaction goes with the next.
+pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> Answer<()> {
+    let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
+    let revoked = cluster.blacklisted_certificates.iter();
+    let ended = revoked.filter(|(_, revoked)| {
+        let expiry = revoked.expiry.as_ref();
+        expiry.is_some_and(|expiry| expiry.seconds <= keep_after)
+    });
+    let ended: Vec<String> = ended.map(|(id, _)| id.clone()).take(PURGED_MAX).collect();
+    for id in ended {
+        cluster.blacklisted_certificates.remove(&id);
+        removed::forget(tx, &id)?;
+    }
+    Ok(())
+}
+
+fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node: &Node) -> bool {
+    let description = node.description.as_ref();
+    let engine = description.and_then(|description| description.engine.as_ref());
+    let spec = node.spec.as_ref();
+    let node_labels = spec.and_then(|s| s.annotations.as_ref()).map(|a| &a.labels);
+    let wants_name = !(names.names.is_empty() && names.name_prefixes.is_empty());
+    let hostname = description.map_or("", |description| &description.hostname);
+    (description.is_some() || !wants_name)
+        && names.all_match(&node.id, hostname)
+        && labels_match(&filters.labels, engine.map(|engine| &engine.labels))
+        && labels_match(&filters.node_labels, node_labels)
+        && enum_matches(&filters.roles, node.role)
+        && enum_matches(&filters.memberships, spec.map_or(0, |spec| spec.membership))
+}

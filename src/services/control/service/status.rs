@@ -1,0 +1,91 @@
+//! How many tasks of a service there should be, run, and are done.
+
+use std::collections::HashMap;
+
+use tonic::Response;
+
+use crate::api::types::list_service_statuses_response::ServiceStatus;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::*;
+use crate::services::control::ControlService;
+use crate::services::control::error::Answer;
+use crate::storage::{By, ReadTx};
+
+impl ControlService {
+    /// One status per requested ID, in the order of the request. Never fails for an ID: a service that
+    /// is gone wants nothing.
+    pub(crate) async fn list_service_statuses(
+        &self,
+        request: ListServiceStatusesRequest,
+    ) -> Answer<Response<ListServiceStatusesResponse>> {
+        self.list(move |tx| {
+            let mut known: HashMap<&str, ServiceStatus> = HashMap::new();
+            let mut statuses = Vec::with_capacity(request.services.len());
+            for id in &request.services {
+                let status = match known.get(id.as_str()) {
+                    Some(status) => status.clone(),
+                    None => {
+                        let status = status_of(tx, id)?;
+                        known.insert(id, status.clone());
+                        status
+                    }
+                };
+                statuses.push(status);
+            }
+            Ok(ListServiceStatusesResponse { statuses })
+        })
+        .await
+    }
+}
+
+/// Counts the tasks of a service. Those of a job are looked over without being opened; for others the
+/// store keeps count. Their number hardly matters in either case.
+fn status_of(tx: &ReadTx, id: &str) -> Answer<ServiceStatus> {
+    let service = tx.get::<Service>(id)?;
+    let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+    let mode = spec.and_then(|spec| spec.mode.as_ref());
+    let mut status = ServiceStatus {
+        service_id: id.to_owned(),
+        ..Default::default()
+    };
+    if matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_))) {
+        let job = service.as_ref().and_then(|service| service.job_status);
+        let iteration = job.unwrap_or_default().job_iteration.unwrap_or_default();
+        count_job(tx, &mut status, mode, iteration.index)?;
+        return Ok(status);
+    }
+    let tasks = tx.tasks_of_service(id);
+    status.running_tasks = tasks.observed(TaskState::Running);
+    status.desired_tasks = match mode {
+        Some(Mode::Replicated(mode)) => mode.replicas,
+        Some(Mode::Global(_)) => tasks.desired(TaskState::Running),
+        _ => 0,
+    };
+    Ok(status)
+}
+
+/// Counts the tasks of a job's current iteration.
+fn count_job(
+    tx: &ReadTx,
+    status: &mut ServiceStatus,
+    mode: Option<&Mode>,
+    iteration: u64,
+) -> Answer<()> {
+    let (running, complete) = (TaskState::Running as i32, TaskState::Complete as i32);
+    let mut unfinished = 0;
+    for (_, task) in tx.task_digests(By::ServiceId(status.service_id.clone()))? {
+        if task.job_iteration != Some(iteration) {
+            continue;
+        }
+        status.running_tasks += u64::from(task.state == running);
+        status.completed_tasks += u64::from(task.state == complete);
+        let is_wanted = task.desired_state == complete && task.state != complete;
+        unfinished += u64::from(task.desired_state == running || is_wanted);
+    }
+    status.desired_tasks = match mode {
+        Some(Mode::ReplicatedJob(mode)) => mode.max_concurrent,
+        Some(Mode::GlobalJob(_)) => unfinished,
+        _ => 0,
+    };
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Changing a service, or going back to what it was before (spec 05 section 6.3).
+//!
+//! Only the object is changed here. The orchestrators see the new spec and replace the tasks.
+
+use std::mem;
+use std::sync::Arc;
+
+use tonic::Response;
+
+use super::ports::PortClaim;
+use super::{check_ingress, check_networks, check_references, claim_ports};
+use crate::api::time;
+use crate::api::types::update_service_request::Rollback;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::*;
+use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::validate::service;
+use crate::services::control::{
+    ControlService, fetch_mut, known_enum, present, required, set_version,
+};
+use crate::storage::Tx;
+
+/// What a caller wants a service to become.
+struct Change {
+    id: String,
+    version: Version,
+    spec: ServiceSpec,
+    rollback: bool,
+}
+
+impl ControlService {
+    pub(crate) async fn update_service(
+        &self,
+        request: UpdateServiceRequest,
+    ) -> Answer<Response<UpdateServiceResponse>> {
+        required(&request.service_id)?;
+        let version = present(request.service_version)?;
+        let spec = present(request.spec)?;
+        service::check(&spec)?;
+        let rollback = known_enum::<Rollback>("rollback", request.rollback)?;
+        let change = Change {
+            id: request.service_id,
+            version,
+            spec,
+            rollback: rollback == Rollback::Previous,
+        };
+        let store = self.store.clone();
+        let ports = self.ports.clone();
+        let service = self
+            .write(async move {
+                let claim = claim_ports(ports, &change.id, change.spec.endpoint.as_ref()).await?;
+                store.update(|tx: &mut Tx| update(tx, change, &claim)).await
+            })
+            .await?;
+        let service = Some(Arc::unwrap_or_clone(service));
+        Ok(Response::new(UpdateServiceResponse { service }))
+    }
+}
+
+fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> Answer<Arc<Service>> {
+    check_networks(tx, &change.spec)?;
+    let mut service = fetch_mut::<Service>(tx, "service", &change.id)?;
+    let old = service.spec.clone().unwrap_or_default();
+    if change.spec.endpoint.is_some() && change.spec.endpoint != old.endpoint {
+        ports.check(tx)?;
+    }
+    check_network_migration(&old, &change.spec)?;
+    check_references(tx, &change.spec)?;
+    check_unchangeable(&old, &change.spec)?;
+    begin_iteration(&mut service);
+    if change.rollback {
+        roll_back(&mut service)?;
+        // What it used before may have been removed since.
+        check_references(tx, &service.spec.clone().unwrap_or_default())?;
+    } else {
+        revise(&mut service, change.spec, change.version);
+    }
+    let new = service.spec.clone().unwrap_or_default();
+    check_ingress(tx, &new)?;
+    set_version(&mut service, change.version);
+    Ok(tx.update(service)?)
+}
+
+/// The deprecated list of networks may only be moved into the task spec.
+fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> Answer<()> {
+    let task_networks = |spec: &ServiceSpec| {
+        spec.task
+            .as_ref()
+            .map(|task| task.networks.clone())
+            .unwrap_or_default()
+    };
+    let in_use = !(old.networks.is_empty() && new.networks.is_empty());
+    if in_use && old.networks != new.networks && task_networks(old) == task_networks(new) {
+        return Err(ControlError::Unimplemented(
+            "networks must be migrated to TaskSpec before being changed".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// What no update can change.
+fn check_unchangeable(old: &ServiceSpec, new: &ServiceSpec) -> Answer<()> {
+    let kind = |spec: &ServiceSpec| spec.mode.as_ref().map(mem::discriminant);
+    if kind(old) != kind(new) {
+        return Err(ControlError::Unimplemented(
+            "service mode change is not allowed".into(),
+        ));
+    }
+    let name = |spec: &ServiceSpec| spec.annotations.clone().unwrap_or_default().name;
+    if name(old) != name(new) {
+        return Err(ControlError::Unimplemented(
+            "renaming services is not supported".into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Any change of a job means that it is done once more.
+pub(in crate::services) fn begin_iteration(service: &mut Service) {
+    if let Some(job) = &mut service.job_status {
+        let iteration = job.job_iteration.unwrap_or_default().index + 1;
+        job.job_iteration = Some(Version { index: iteration });
+        job.last_execution = Some(time::now());
+    }
+}
+
+/// Makes the service something new. Without a status, an update that was paused begins anew.
+pub(in crate::services) fn revise(service: &mut Service, spec: ServiceSpec, version: Version) {
+    service.previous_spec = service.spec.replace(spec);
+    service.previous_spec_version = service.spec_version.replace(version);
+    service.update_status = None;
+}
+
+/// Swaps what the service is with what it was before.
+pub(in crate::services) fn roll_back(service: &mut Service) -> Answer<()> {
+    if service.previous_spec.is_none() {
+        return Err(ControlError::FailedPrecondition(format!(
+            "service {} does not have a previous spec",
+            service.id
+        )));
+    }
+    mem::swap(&mut service.spec, &mut service.previous_spec);
+    mem::swap(
+        &mut service.spec_version,
+        &mut service.previous_spec_version,
+    );
+    // A job is just done once more: no task is replaced, and nobody would ever say that this is complete.
+    service.update_status = service.job_status.is_none().then(|| UpdateStatus {
+        state: UpdateState::RollbackStarted as i32,
+        message: "manually requested rollback".into(),
+        started_at: Some(time::now()),
+        ..Default::default()
+    });
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! Validation of specs.
+
+pub(super) mod cluster;
+mod container;
+pub(super) mod service;

@@ -1,0 +1,266 @@
+//! What a cluster consists of at its beginning: the default cluster object, the first manager's node, the
+//! ingress network and the first network keys.
+//!
+//! Every leader runs [`found`] at the start of its term. It creates what is absent, in one transaction, and
+//! changes nothing that is there; its failure ends the term.
+
+use std::sync::Arc;
+
+use prost_types::Duration;
+
+use crate::api::ids::new_id;
+use crate::api::types::issuance_status::State as IssuanceState;
+use crate::api::types::node_spec::{Availability, Membership};
+use crate::api::types::*;
+use crate::identity::enroll::token::TokenError;
+use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
+use crate::services::keys::{autolock, network};
+use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+
+/// Name of the one cluster object.
+pub const DEFAULT_CLUSTER: &str = "default";
+/// Name of the network that carries published ports.
+pub const INGRESS_NETWORK: &str = "ingress";
+
+/// Finished tasks kept per slot (spec 03 section 1).
+const TASK_HISTORY: i64 = 5;
+/// Heartbeat period of nodes (spec 03 section 1).
+const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
+/// Life of node certificates: 90 days (spec 03 section 1).
+const CERTIFICATE_EXPIRY_SECONDS: i64 = 2160 * 3600;
+/// Log entries between compactions, and entries kept for slow followers (spec 03 section 1).
+const SNAPSHOT_INTERVAL: u64 = 10_000;
+const SLOW_FOLLOWER_ENTRIES: u64 = 500;
+
+/// What the first leader of a cluster writes into it.
+pub struct Founder {
+    /// Of this node, with the CA key if it founds the cluster.
+    pub credentials: Arc<Credentials>,
+    pub availability: Availability,
+    pub heartbeat_ticks: u32,
+    pub election_ticks: u32,
+    /// The CA key enters the store under the current one.
+    pub ca_passphrases: Arc<CaPassphrases>,
+    /// A new cluster locks its managers with this key.
+    pub unlock_key: Option<UnlockKey>,
+}
+
+/// Why a cluster could not be founded.
+#[derive(Debug, thiserror::Error)]
+pub enum FoundingError {
+    #[error("cannot write the first objects of the cluster: {0}")]
+    Store(#[from] StoreError),
+    #[error("cannot make the join tokens of the cluster: {0}")]
+    Token(#[from] TokenError),
+    #[error("cannot protect the key of the root CA: {0}")]
+    CaKey(#[from] CaKeyError),
+}
+
+/// The cluster object, if there is exactly one.
+pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
+    let mut found = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+    let only = found.pop();
+    Ok(only.filter(|_| found.is_empty()))
+}
+
+/// Creates the cluster, this node and, with a new cluster, the ingress network, unless they exist. Says
+/// whether the cluster is new.
+pub async fn found(store: &Store, founder: &Founder) -> Result<bool, FoundingError> {
+    store.update(|tx| founder.found(tx)).await
+}
+
+impl Founder {
+    fn found(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
+        let is_new = self.ensure_cluster(tx)?;
+        if is_new {
+            tx.create(ingress_network())?;
+        }
+        self.ensure_node(tx)?;
+        Ok(is_new)
+    }
+
+    fn ensure_cluster(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
+        let existing = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+        if let Some(cluster) = existing.first() {
+            let mut cluster = Cluster::clone(cluster);
+            if network::ensure_network_keys(&mut cluster) {
+                tx.update(cluster)?;
+            }
+            return Ok(false);
+        }
+        let mut cluster = Cluster {
+            id: self.credentials.cluster_id().to_owned(),
+            spec: Some(self.cluster_spec()),
+            root_ca: Some(self.root_ca()?),
+            unlock_keys: self.unlock_key.iter().map(autolock::entry).collect(),
+            ..Default::default()
+        };
+        network::ensure_network_keys(&mut cluster);
+        tx.create(cluster)?;
+        Ok(true)
+    }
+
+    fn cluster_spec(&self) -> ClusterSpec {
+        ClusterSpec {
+            annotations: Some(Annotations {
+                name: DEFAULT_CLUSTER.to_owned(),
+                ..Default::default()
+            }),
+            orchestration: Some(OrchestrationConfig {
+                task_history_retention_limit: TASK_HISTORY,
+            }),
+            raft: Some(RaftConfig {
+                snapshot_interval: SNAPSHOT_INTERVAL,
+                keep_old_snapshots: 0,
+                log_entries_for_slow_followers: SLOW_FOLLOWER_ENTRIES,
+                heartbeat_tick: self.heartbeat_ticks,
+                election_tick: self.election_ticks,
+            }),
+            dispatcher: Some(DispatcherConfig {
+                heartbeat_period: Some(seconds(HEARTBEAT_PERIOD_SECONDS)),
+            }),
+            ca_config: Some(CaConfig {
+                node_cert_expiry: Some(seconds(CERTIFICATE_EXPIRY_SECONDS)),
+                ..Default::default()
+            }),
+            encryption_config: Some(EncryptionConfig {
+                auto_lock_managers: self.unlock_key.is_some(),
+            }),
+            ..Default::default()
+        }
+    }
+
+    fn root_ca(&self) -> Result<RootCa, FoundingError> {
+        let root = self.credentials.root();
+        let token =
+            || JoinToken::generate(root.digest(), false).map(|token| token.as_str().to_owned());
+        let ca_key = match root.signing_pem() {
+            Some((_, key)) => self.ca_passphrases.protect_new(key)?.to_vec(),
+            None => Vec::new(),
+        };
+        Ok(RootCa {
+            ca_key,
+            ca_cert: root.roots_pem().to_vec(),
+            ca_cert_hash: root.digest_text(),
+            join_tokens: Some(JoinTokens {
+                worker: token()?,
+                manager: token()?,
+            }),
+            ..Default::default()
+        })
+    }
+
+    /// The role is written as *manager* at once: with *worker* the first renewal, before anything
+    /// reconciles roles, would turn this manager into a worker.
+    fn ensure_node(&self, tx: &mut Tx) -> Result<(), FoundingError> {
+        let node_id = self.credentials.node_id();
+        if tx.get::<Node>(node_id)?.is_some() {
+            return Ok(());
+        }
+        tx.create(Node {
+            id: node_id.to_owned(),
+            certificate: Some(Certificate {
+                role: NodeRole::Manager as i32,
+                status: Some(IssuanceStatus {
+                    state: IssuanceState::Issued as i32,
+                    ..Default::default()
+                }),
+                cn: node_id.to_owned(),
+                ..Default::default()
+            }),
+            spec: Some(NodeSpec {
+                desired_role: NodeRole::Manager as i32,
+                membership: Membership::Accepted as i32,
+                availability: self.availability as i32,
+                ..Default::default()
+            }),
+            role: NodeRole::Manager as i32,
+            ..Default::default()
+        })?;
+        Ok(())
+    }
+}
+
+fn ingress_network() -> Network {
+    Network {
+        id: new_id(),
+        spec: Some(NetworkSpec {
+            annotations: Some(Annotations {
+                name: INGRESS_NETWORK.to_owned(),
+                ..Default::default()
+            }),
+            driver_config: Some(Driver::default()),
+            ipam: Some(IpamOptions {
+                driver: Some(Driver::default()),
+                ..Default::default()
+            }),
+            ingress: true,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+fn seconds(seconds: i64) -> Duration {
+    Duration { seconds, nanos: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::identity::testutil::TestCluster;
+    use crate::storage::By;
+    use crate::storage::testutil::TestStore;
+
+    // 03-A26
+    #[tokio::test]
+    async fn a_cluster_is_founded_once() {
+        let cluster = TestCluster::new();
+        let store = TestStore::new();
+        let key = UnlockKey::generate().unwrap();
+        let founder = |node_id: &str| Founder {
+            credentials: cluster.node(node_id, Role::Manager).security.current(),
+            availability: Availability::Active,
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            ca_passphrases: Arc::default(),
+            unlock_key: Some(key.clone()),
+        };
+        assert!(found(&store.store(), &founder("first")).await.unwrap());
+        let applied = store.store().applied();
+        let objects = || {
+            let read = store.store().view(|tx| -> Result<_, StoreError> {
+                let clusters = tx.find::<Cluster>(By::All)?;
+                let networks = tx.find::<Network>(By::All)?;
+                Ok((clusters, networks, tx.find::<Node>(By::All)?))
+            });
+            read.unwrap()
+        };
+        let (clusters, networks, nodes) = objects();
+        assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 1, 1));
+        assert_eq!(nodes[0].role, NodeRole::Manager as i32);
+        // Exactly the key that was given.
+        let [entry] = clusters[0].unlock_keys.as_slice() else {
+            panic!("{:?}", clusters[0].unlock_keys.len());
+        };
+        assert_eq!(entry.subsystem, "swarm-manager");
+        assert_eq!(entry.key, key.as_bytes());
+        assert_eq!(autolock::current(&clusters[0]), Some(key.clone()));
+
+        // Its next term changes nothing; another leader adds itself at most.
+        assert!(!found(&store.store(), &founder("first")).await.unwrap());
+        assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
+        assert_eq!(store.store().applied(), applied);
+        assert!(!found(&store.store(), &founder("second")).await.unwrap());
+        let (clusters_now, networks_now, nodes) = objects();
+        assert_eq!((clusters_now, networks_now), (clusters, networks));
+        assert_eq!(nodes.len(), 2);
+        assert!(
+            nodes
+                .iter()
+                .all(|node| node.role == NodeRole::Manager as i32)
+        );
+    }
+}

@@ -1,0 +1,194 @@
+//! Whether a task is still what its service wants (spec 06 section 1.6).
+//!
+//! Only what makes up the running task counts: its template and its endpoint. Labels of the service,
+//! replicas, policies and defaults of the cluster do not. A pure function over stored objects.
+
+#[cfg(test)]
+mod cases;
+
+use tracing::warn;
+
+use crate::api::constraint;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{EndpointSpec, Node, Service, Task, TaskSpec};
+use crate::services::orchestrator::task::{self, READY, RUNNING};
+
+/// Whether an update has to replace this task. `node` is the task's node, if it has one that is known.
+pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+    if let (Some(wanted), Some(has)) = (&service.spec_version, &task.spec_version)
+        && wanted.index == has.index
+    {
+        return false;
+    }
+    if !same_endpoint(service, task) {
+        return true;
+    }
+    let wanted = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    if wanted == task.spec.as_ref() {
+        return false;
+    }
+    let (Some(wanted), Some(has)) = (wanted, &task.spec) else {
+        return true;
+    };
+    let mut has = has.clone();
+    if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed(task)) {
+        take_pull_options(&mut has, wanted);
+    }
+    has != *wanted && !(only_placement_differs(wanted, &has) && may_stay(wanted, node))
+}
+
+fn same_endpoint(service: &Service, task: &Task) -> bool {
+    let wanted: Option<&EndpointSpec> = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.endpoint.as_ref());
+    task.endpoint
+        .as_ref()
+        .is_none_or(|endpoint| endpoint.spec.as_ref() == wanted)
+}
+
+fn only_placement_differs(wanted: &TaskSpec, has: &TaskSpec) -> bool {
+    let without = |spec: &TaskSpec| TaskSpec {
+        placement: None,
+        ..spec.clone()
+    };
+    wanted.placement != has.placement && without(wanted) == without(has)
+}
+
+/// Whether the new constraints allow the task to stay where it is.
+fn may_stay(wanted: &TaskSpec, node: Option<&Node>) -> bool {
+    let Some(node) = node else {
+        return false;
+    };
+    let placement = wanted.placement.as_ref();
+    let expressions = placement.map_or(&[][..], |placement| &placement.constraints);
+    match constraint::parse_all(expressions) {
+        Ok(constraints) => constraint::matches_all(&constraints, node),
+        Err(failure) => {
+            warn!(%failure, "a stored constraint cannot be read; it does not count");
+            true
+        }
+    }
+}
+
+/// New credentials for a registry are no reason to restart a task that has its image.
+fn take_pull_options(has: &mut TaskSpec, wanted: &TaskSpec) {
+    if let (Some(Runtime::Container(wanted)), Some(Runtime::Container(container))) =
+        (&wanted.runtime, &mut has.runtime)
+    {
+        container.pull_options.clone_from(&wanted.pull_options);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::container_spec::PullOptions;
+    use crate::api::types::{Annotations, ContainerSpec, Version};
+    use crate::services::orchestrator::task::{IdSource, SHUTDOWN, TaskMaker};
+    use crate::services::testutil::objects;
+
+    const PREPARING: i32 = crate::api::types::TaskState::Preparing as i32;
+
+    /// A service, a running task of it, and the node of that task.
+    fn running() -> (Service, Task, Node) {
+        let service = objects::service("web");
+        let maker = TaskMaker {
+            cluster: None,
+            ids: IdSource::default(),
+            now: prost_types::Timestamp::default(),
+        };
+        let mut task = maker.make(&service, 1, "node1");
+        task.status.get_or_insert_default().state = RUNNING;
+        (service, task, objects::node("node1"))
+    }
+
+    fn spec(service: &mut Service) -> &mut TaskSpec {
+        service
+            .spec
+            .get_or_insert_default()
+            .task
+            .get_or_insert_default()
+    }
+
+    fn container(service: &mut Service) -> &mut ContainerSpec {
+        match &mut spec(service).runtime {
+            Some(Runtime::Container(container)) => container,
+            _ => panic!("no container"),
+        }
+    }
+
+    #[test]
+    fn only_the_template_and_the_endpoint_count() {
+        let (service, task, node) = running();
+        assert!(!is_dirty(&service, &task, Some(&node)));
+
+        let mut labelled = service.clone();
+        let spec_of_service = labelled.spec.get_or_insert_default();
+        spec_of_service.annotations = Some(Annotations::default());
+        spec_of_service.update = Some(Default::default());
+        assert!(!is_dirty(&labelled, &task, Some(&node)));
+
+        let mut other_image = service.clone();
+        container(&mut other_image).image = "other".to_owned();
+        assert!(is_dirty(&other_image, &task, Some(&node)));
+        other_image.spec_version = Some(Version { index: 3 });
+        let mut same_version = task.clone();
+        same_version.spec_version = Some(Version { index: 3 });
+        assert!(!is_dirty(&other_image, &same_version, Some(&node)));
+
+        let mut forced = service.clone();
+        spec(&mut forced).force_update += 1;
+        assert!(is_dirty(&forced, &task, Some(&node)));
+
+        let mut published = service.clone();
+        published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
+        assert!(is_dirty(&published, &task, Some(&node)));
+        let bare = Task {
+            endpoint: None,
+            ..task
+        };
+        assert!(!is_dirty(&published, &bare, Some(&node)));
+    }
+
+    // 06-A25
+    #[test]
+    fn a_task_may_stay_where_new_constraints_allow_it() {
+        let (service, task, node) = running();
+        let constrained = |expression: &str| {
+            let mut service = service.clone();
+            let placement = spec(&mut service).placement.get_or_insert_default();
+            placement.constraints = vec![expression.to_owned()];
+            service
+        };
+        assert!(!is_dirty(&constrained("node=node1"), &task, Some(&node)));
+        assert!(is_dirty(&constrained("node!=node1"), &task, Some(&node)));
+        let fits = constrained("node.id==node1");
+        assert!(!is_dirty(&fits, &task, Some(&node)));
+        assert!(is_dirty(&fits, &task, None));
+        assert!(is_dirty(&constrained("node.id==other"), &task, Some(&node)));
+
+        // Another change beside it is a change.
+        let mut published = fits.clone();
+        published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
+        assert!(is_dirty(&published, &task, Some(&node)));
+        let mut forced = fits;
+        spec(&mut forced).force_update += 1;
+        assert!(is_dirty(&forced, &task, Some(&node)));
+    }
+
+    // 06-A24
+    #[test]
+    fn credentials_matter_only_to_tasks_without_their_image() {
+        let (mut service, mut task, node) = running();
+        container(&mut service).pull_options = Some(PullOptions {
+            registry_auth: "secret".to_owned(),
+        });
+        assert!(!is_dirty(&service, &task, Some(&node)));
+        task.status.get_or_insert_default().state = PREPARING;
+        assert!(is_dirty(&service, &task, Some(&node)));
+        task.status.get_or_insert_default().state = RUNNING;
+        task.desired_state = SHUTDOWN;
+        assert!(is_dirty(&service, &task, Some(&node)));
+    }
+}

@@ -1,0 +1,57 @@
+//! The work of an update grows with the number of its tasks, and no faster.
+
+use std::time::Duration;
+
+use crate::api::defaults::update_config;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{ReplicatedService, UpdateConfig};
+use crate::services::orchestrator::task;
+use crate::services::testutil::World;
+use crate::services::testutil::objects::service;
+
+const NODES: usize = 10;
+
+/// Processor time that this thread has used.
+fn cpu_time() -> Duration {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("schedstat");
+    let nanos = text.split_whitespace().next().expect("a number");
+    Duration::from_nanos(nanos.parse().expect("nanoseconds"))
+}
+
+/// What it costs to replace all tasks of a service at once.
+fn cost_of_update(replicas: u64) -> Duration {
+    let nodes: [String; NODES] = std::array::from_fn(|number| format!("n{number}"));
+    let mut world = World::with_nodes(&nodes, 1);
+    let mut web = service("web");
+    let spec = web.spec.get_or_insert_default();
+    spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }));
+    spec.update = Some(UpdateConfig {
+        parallelism: 0,
+        ..update_config()
+    });
+    world.put(web);
+    world.advance(Duration::from_secs(1));
+
+    let before = cpu_time();
+    world.revise("web", |spec| {
+        spec.task.get_or_insert_default().force_update = 1;
+    });
+    world.advance(Duration::from_secs(10));
+    let cost = cpu_time() - before;
+
+    let tasks = world.tasks();
+    let new = tasks.iter().filter(|task| {
+        let spec = task.spec.as_ref();
+        task::observed(task) == task::RUNNING && spec.is_some_and(|spec| spec.force_update == 1)
+    });
+    assert_eq!(new.count() as u64, replicas);
+    cost
+}
+
+#[test]
+fn an_update_of_four_times_the_tasks_costs_about_four_times_as_much() {
+    let small = cost_of_update(300);
+    let large = cost_of_update(1_200);
+    // It would be sixteen times if every task cost a look at all others.
+    assert!(large < small * 8, "{small:?}, {large:?}");
+}

@@ -1,0 +1,199 @@
+//! Orchestrators with a great many tasks: what one costs must not depend on how many there are.
+
+use std::time::{Duration, Instant as Clock};
+
+use crate::api::time;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{
+    ContainerSpec, GlobalService, JobStatus, ReplicatedJob, RestartPolicy, Service, Task, TaskState,
+};
+use crate::services::leader::reconcile::{Now, Reconciler};
+use crate::services::orchestrator::global::Global;
+use crate::services::orchestrator::jobs::ReplicatedJobs;
+use crate::services::orchestrator::task::{self, COMPLETE, NEW};
+use crate::services::testutil::objects::{node, service};
+use crate::services::testutil::{IDS, Machine, Running, World, scaled};
+use crate::storage::testutil::TestStore;
+use crate::storage::{By, StoreError, StoreObject, Tx};
+
+/// An orchestrator alone with a store.
+struct Alone {
+    store: TestStore,
+    runtime: tokio::runtime::Runtime,
+    machine: Box<dyn Machine>,
+}
+
+impl Alone {
+    fn new<R: Reconciler>(machine: R) -> Alone {
+        IDS.set(0);
+        let store = TestStore::new();
+        Alone {
+            machine: Running::start(machine, &store, Now::system()),
+            runtime: tokio::runtime::Builder::new_current_thread()
+                .build()
+                .expect("runtime"),
+            store,
+        }
+    }
+
+    fn put<T: StoreObject>(&mut self, objects: Vec<T>) {
+        self.runtime.block_on(async {
+            let mut batch = self.store.batch();
+            for object in objects {
+                let put = batch.update(|tx: &mut Tx| match tx.get::<T>(object.id())? {
+                    Some(_) => tx.update(object).map(|_| ()),
+                    None => tx.create(object).map(|_| ()),
+                });
+                put.await.expect("put");
+            }
+            batch.commit().await.expect("commit");
+        });
+    }
+
+    /// Lets the orchestrator work until it has nothing to do.
+    fn settle(&mut self) {
+        loop {
+            let now = Now::system();
+            self.machine.hear(now);
+            if self.machine.due().is_none_or(|due| due > now.instant) {
+                return;
+            }
+            self.machine.work(&self.store, &self.runtime, now);
+        }
+    }
+
+    fn tasks(&self, by: By) -> Vec<Task> {
+        let tasks = self.store.view(|view| view.find::<Task>(by));
+        let tasks: Result<_, StoreError> = tasks;
+        tasks
+            .expect("tasks")
+            .into_iter()
+            .map(|task| Task::clone(&task))
+            .collect()
+    }
+}
+
+fn with_mode(id: String, mode: Mode) -> Service {
+    let mut service = service(&id);
+    service.spec.get_or_insert_default().mode = Some(mode);
+    service
+}
+
+/// Processor time of this process; others on the machine do not count.
+fn processor_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/self/stat").expect("stat");
+    let (_, after_name) = stat.rsplit_once(')').expect("stat");
+    // User and system time, in hundredths of a second.
+    let times = after_name.split_whitespace().skip(11).take(2);
+    let ticks: u64 = times.filter_map(|text| text.parse::<u64>().ok()).sum();
+    Duration::from_millis(ticks * 10)
+}
+
+/// A hundred tasks at a time of a hundred thousand. The last ones cost what the first ones did.
+#[test]
+fn a_job_of_very_many_completions() {
+    let total = scaled(100_000).max(1_000);
+    let mut alone = Alone::new(ReplicatedJobs::default());
+    let mut job = with_mode(
+        "job".to_owned(),
+        Mode::ReplicatedJob(ReplicatedJob {
+            max_concurrent: 100,
+            total_completions: total as u64,
+        }),
+    );
+    job.job_status = Some(JobStatus::default());
+    alone.put(vec![job]);
+    let begin = Clock::now();
+    let mut rounds = Vec::new();
+    loop {
+        let before = processor_time();
+        alone.settle();
+        let mut running = alone.tasks(By::TaskState(TaskState::New));
+        if running.is_empty() {
+            break;
+        }
+        assert!(running.len() <= 100, "{} run at a time", running.len());
+        for task in &mut running {
+            task.status.get_or_insert_default().state = COMPLETE;
+        }
+        alone.put(running);
+        rounds.push(processor_time() - before);
+    }
+    let complete = alone
+        .store
+        .view(|view| view.tasks_of_service("job").total());
+    assert_eq!(complete, total as u64);
+    assert_eq!(rounds.len(), total.div_ceil(100));
+    let tenth = (rounds.len() / 10).max(1);
+    let first: Duration = rounds[..tenth].iter().sum();
+    let last: Duration = rounds[rounds.len() - tenth..].iter().sum();
+    println!(
+        "{total} completions in {:?}; first tenth {first:?}, last {last:?}",
+        begin.elapsed()
+    );
+    assert!(
+        last < first * 4,
+        "first tenth {first:?}, last tenth {last:?}"
+    );
+}
+
+/// Few services on many nodes, and many services on few nodes.
+#[test]
+fn global_services_of_both_shapes() {
+    for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
+        let mut alone = Alone::new(Global::default());
+        alone.put(
+            (0..nodes)
+                .map(|number| node(&format!("n{number}")))
+                .collect(),
+        );
+        let begin = Clock::now();
+        let global = |number| with_mode(format!("s{number}"), Mode::Global(GlobalService {}));
+        alone.put((0..services).map(global).collect());
+        alone.settle();
+        println!(
+            "{services} services on {nodes} nodes: {:?}",
+            begin.elapsed()
+        );
+        let begin = Clock::now();
+        alone.put(vec![node("one more")]);
+        alone.settle();
+        println!("one node more: {:?}", begin.elapsed());
+        let tasks = alone.tasks(By::All);
+        assert_eq!(tasks.len(), services * (nodes + 1));
+        assert!(tasks.iter().all(|task| task::observed(task) == NEW));
+    }
+}
+
+/// A container that ends at once, replaced every second for an hour: its history does not pile up. P093
+#[test]
+fn a_crash_loop_leaves_little_behind() {
+    let history = 5;
+    let mut world = World::with_nodes(&["n1"], history);
+    let mut web = service("web");
+    let spec = web
+        .spec
+        .get_or_insert_default()
+        .task
+        .get_or_insert_default();
+    spec.runtime = Some(Runtime::Container(ContainerSpec {
+        image: "crashes".to_owned(),
+        ..ContainerSpec::default()
+    }));
+    spec.restart = Some(RestartPolicy {
+        condition: RestartCondition::Any as i32,
+        delay: Some(time::from_std(Duration::from_secs(1))),
+        ..RestartPolicy::default()
+    });
+    world.put(web);
+    for second in 0..scaled(3_600) {
+        world.advance(Duration::from_secs(1));
+        let count = world.tasks().len();
+        assert!(
+            count <= history as usize + 2,
+            "{count} tasks after {second} s"
+        );
+    }
+}

@@ -1,0 +1,10 @@
+//! Scenarios that run the leader services together in virtual time.
+
+mod large_update;
+mod leader_change;
+mod many_tasks;
+mod node_recovery;
+mod random_events;
+mod rebalance;
+pub(super) mod script;
+pub(super) mod update_leader_change;

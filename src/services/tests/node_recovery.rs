@@ -1,0 +1,603 @@
+//! Nodes that come back, and nodes on which tasks keep ending.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::script::ALL_SERVICES;
+use crate::api::admin::ListUpdatesRequest;
+use crate::api::defaults::update_config;
+use crate::api::time;
+use crate::api::types::assignment::Item;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::node_status::State as NodeState;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::update_config::{FailureAction, UpdateOrder};
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{
+    Config, ContainerSpec, GlobalService, Node, ReplicatedService, ResourceRequirements, Resources,
+    RestartPolicy, Secret, Service, Task, TaskSpec, UpdateConfig, Version,
+};
+use crate::services::dispatcher::assignments::{AssignmentSet, Payloads};
+use crate::services::explain::Explainer;
+use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
+use crate::services::orchestrator::task::{self, DELAY_LABEL, FAILED, READY, RUNNING};
+use crate::services::testutil::objects::{node, service};
+use crate::services::testutil::{World, scaled};
+use crate::storage::store::proposal::MAX_REQUEST_BYTES;
+use crate::storage::{By, StoreError};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn begin(nodes: &[&str], service: Service) -> World {
+    let mut world = World::with_nodes(nodes, 5);
+    world.put(service);
+    world.advance(SECOND);
+    world
+}
+
+fn replicated(replicas: u64) -> Service {
+    let mut service = service("web");
+    let spec = service.spec.get_or_insert_default();
+    spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }));
+    service
+}
+
+fn set_state(world: &mut World, id: &str, state: NodeState) {
+    let mut node = world.get::<Node>(id).expect("node");
+    node.status.get_or_insert_default().state = state as i32;
+    world.put(node);
+}
+
+fn running_on(world: &World, id: &str) -> usize {
+    let tasks = world.tasks();
+    let there = tasks
+        .iter()
+        .filter(|task| task.node_id == id && task::observed(task) == RUNNING);
+    there.count()
+}
+
+/// The node that came back empty gets what the next one loses: tasks that have ended there do not count. P100
+#[test]
+fn a_returned_node_gets_its_share() {
+    let mut world = begin(&["n1", "n2", "n3", "n4"], replicated(16));
+    for (id, state) in [
+        ("n1", NodeState::Down),
+        ("n1", NodeState::Ready),
+        ("n2", NodeState::Down),
+    ] {
+        set_state(&mut world, id, state);
+        world.advance(30 * SECOND);
+    }
+    let counts = ["n1", "n3", "n4"].map(|id| running_on(&world, id));
+    assert_eq!(counts.iter().sum::<usize>(), 16, "{counts:?}");
+    assert!((5..=6).contains(&counts[0]), "{counts:?}");
+}
+
+struct Nothing;
+
+impl Payloads for Nothing {
+    fn secret(&self, _id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
+        Ok(None)
+    }
+
+    fn config(&self, _id: &str) -> Result<Option<Arc<Config>>, StoreError> {
+        Ok(None)
+    }
+}
+
+/// The tasks that a node which registers now is told to run.
+fn told_to_run(world: &World, id: &str) -> BTreeSet<String> {
+    let tasks = world
+        .store
+        .view(|view| view.find::<Task>(By::NodeId(id.to_owned())));
+    let mut set = AssignmentSet::default();
+    let tasks: Result<_, StoreError> = tasks;
+    set.resynchronise(&tasks.expect("tasks"), &Nothing)
+        .expect("assignments");
+    let changes = set.take_message().changes.into_iter();
+    let items = changes.filter_map(|change| change.assignment?.item);
+    let wanted = items.filter_map(|item| match item {
+        Item::Task(task) if task::is_runnable(&task) => Some(task.id),
+        _ => None,
+    });
+    wanted.collect()
+}
+
+/// Each time it is cut off for a minute, its tasks are replaced; when it is back, it is told to run none of them, and
+/// nothing piles up. P090
+#[test]
+fn a_node_that_comes_and_goes_runs_nothing_twice() {
+    let mut world = begin(&["n1", "n2"], replicated(4));
+    for round in 0..5 {
+        let had = told_to_run(&world, "n1");
+        set_state(&mut world, "n1", NodeState::Down);
+        world.advance(60 * SECOND);
+        assert_eq!(running_on(&world, "n1"), had.len(), "nobody stops them");
+        let told = told_to_run(&world, "n1");
+        assert!(told.is_disjoint(&had), "round {round}: {told:?} of {had:?}");
+        set_state(&mut world, "n1", NodeState::Ready);
+        world.advance(SECOND);
+        let running = [running_on(&world, "n1"), running_on(&world, "n2")];
+        assert_eq!(running.iter().sum::<usize>(), 4, "round {round}");
+        // The next round finds tasks there again.
+        set_state(&mut world, "n2", NodeState::Down);
+        world.advance(60 * SECOND);
+        set_state(&mut world, "n2", NodeState::Ready);
+        world.advance(SECOND);
+        assert_eq!(running_on(&world, "n1"), 4, "round {round}");
+        assert!(world.tasks().len() <= 4 * 5, "{}", world.tasks().len());
+    }
+}
+
+/// An update that fails is remembered when the tasks that tell have gone. P111
+#[test]
+fn why_an_update_was_rolled_back() {
+    let mut world = begin(&["n1"], replicated(2));
+    world.put_cluster(0);
+    world.revise("web", |spec| {
+        spec.update = Some(UpdateConfig {
+            failure_action: FailureAction::Rollback as i32,
+            ..update_config()
+        });
+        spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+            image: "v2".to_owned(),
+            ..ContainerSpec::default()
+        }));
+    });
+    world.agents = crate::services::testutil::Agents::Silent;
+    world.settle();
+    let tasks = world.tasks();
+    let of_update = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
+    let stopping = tasks.iter().find(|task| task.desired_state > RUNNING);
+    world.report(&stopping.expect("an old task").id, task::SHUTDOWN, "");
+    world.advance(SECOND);
+    let tasks = world.tasks();
+    let new = tasks.iter().find(of_update).expect("a new task");
+    world.report(&new.id, task::FAILED, "exit code 3: no configuration");
+    world.agents = crate::services::testutil::Agents::Obedient;
+    world.advance(60 * SECOND);
+    assert!(!world.tasks().iter().any(|task| task.id == new.id));
+
+    let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
+    let request = ListUpdatesRequest {
+        service_id: "web".to_owned(),
+    };
+    let told = world.runtime.block_on(explainer.updates(request));
+    let told = told.unwrap_or_else(|error| panic!("{error}")).updates;
+    let outcomes: Vec<&str> = told.iter().map(|update| update.outcome.as_str()).collect();
+    assert_eq!(outcomes, ["rolled back", "rollback completed"]);
+    assert_eq!(
+        (told[0].from_image.as_str(), told[0].to_image.as_str()),
+        ("image", "v2")
+    );
+    assert_eq!(
+        (told[1].from_image.as_str(), told[1].to_image.as_str()),
+        ("v2", "image")
+    );
+    assert_eq!(told[0].error, "exit code 3: no configuration");
+    assert_eq!(
+        (told[0].task.as_str(), told[0].node.as_str()),
+        ("web.1", "n1")
+    );
+}
+
+/// One processor, and a task that needs it and ends at once: it always finds it free again. P218
+#[test]
+fn tasks_that_have_ended_hold_nothing() {
+    const CPU: i64 = 1_000_000_000;
+    let mut service = replicated(1);
+    service.spec.get_or_insert_default().task = Some(TaskSpec {
+        runtime: Some(Runtime::Container(ContainerSpec {
+            image: "crashes".to_owned(),
+            ..ContainerSpec::default()
+        })),
+        resources: Some(ResourceRequirements {
+            reservations: Some(Resources {
+                nano_cpus: CPU,
+                ..Resources::default()
+            }),
+            ..ResourceRequirements::default()
+        }),
+        restart: Some(RestartPolicy {
+            condition: RestartCondition::Any as i32,
+            delay: Some(time::from_std(SECOND)),
+            ..RestartPolicy::default()
+        }),
+        ..TaskSpec::default()
+    });
+    let mut world = begin(&[], service);
+    let mut node = node("n1");
+    let description = node.description.get_or_insert_default();
+    description.resources.get_or_insert_default().nano_cpus = CPU;
+    world.put(node);
+    let cycles = scaled(1_000);
+    let span = SECOND * u32::try_from(cycles).expect("a number of cycles") * 2;
+    world.advance(span);
+    let created = crate::services::testutil::IDS.get();
+    assert!(created > cycles, "{created} tasks in {span:?}");
+    // The next one stays.
+    world.agents = crate::services::testutil::Agents::Silent;
+    world.advance(10 * SECOND);
+    let counts = world.scheduler.counts();
+    assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
+}
+
+/// Where the service wants it, a task that fails again and again waits longer each time, also under another leader; one
+/// that has run for long enough begins anew. P093
+#[test]
+fn a_crash_loop_slows_down() {
+    let mut service = replicated(1);
+    let spec = service.spec.get_or_insert_default();
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert(DELAY_MAX_LABEL.to_owned(), "12s".to_owned());
+    spec.task.get_or_insert_default().restart = Some(RestartPolicy {
+        condition: RestartCondition::Any as i32,
+        delay: Some(time::from_std(2 * SECOND)),
+        ..RestartPolicy::default()
+    });
+    let mut world = begin(&["n1"], service);
+    let wanted = |world: &World, state: i32| {
+        let mut tasks = world.tasks().into_iter();
+        tasks.find(|task| task.desired_state == state)
+    };
+    for (ran_s, waits_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
+        world.advance(ran_s * SECOND);
+        let failing = wanted(&world, RUNNING).expect("a task that runs");
+        world.report(&failing.id, FAILED, "");
+        world.settle();
+        let next = wanted(&world, READY).expect("its successor");
+        let labels = &next.annotations.as_ref().expect("labels").labels;
+        assert_eq!(labels[DELAY_LABEL], format!("{waits_s}s"));
+        world.stop();
+        world.start(&ALL_SERVICES);
+        world.advance(waits_s * SECOND - SECOND / 2);
+        assert!(wanted(&world, RUNNING).is_none(), "before {waits_s} s");
+        world.advance(SECOND);
+    }
+}
+
+/// Nodes that were paused during an update take part in it when they take tasks again, one after the other.
+#[test]
+fn paused_nodes_catch_up_with_an_update() {
+    let mut every = service("every");
+    every.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
+    let mut world = begin(&["n1", "n2", "n3"], every);
+    let set = |world: &mut World, id: &str, availability: Availability| {
+        let mut node = world.get::<Node>(id).expect("node");
+        node.spec.get_or_insert_default().availability = availability as i32;
+        world.put(node);
+        world.advance(SECOND);
+    };
+    for id in ["n2", "n3"] {
+        set(&mut world, id, Availability::Pause);
+    }
+    world.revise("every", |spec| {
+        spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+            image: "v2".to_owned(),
+            ..ContainerSpec::default()
+        }));
+    });
+    world.advance(30 * SECOND);
+    assert_eq!(running_with(&world, Some("v2")), 1);
+    for id in ["n2", "n3"] {
+        set(&mut world, id, Availability::Active);
+    }
+    world.advance(30 * SECOND);
+    assert_eq!(running_with(&world, Some("v2")), 3);
+    assert_eq!(running_with(&world, None), 0);
+}
+
+/// One node has no room for its task. The others are updated all the same, one time after the other, whoever leads; it
+/// follows when it has room.
+#[test]
+fn a_full_node_holds_up_no_update_of_the_others() {
+    const CPU: i64 = 1_000_000_000;
+    let make_room = |world: &World, id: &str| {
+        let mut node = world.get::<Node>(id).expect("node");
+        let description = node.description.get_or_insert_default();
+        description.resources.get_or_insert_default().nano_cpus = CPU;
+        world.put(node);
+    };
+    let mut every = service("every");
+    let spec = every.spec.get_or_insert_default();
+    spec.mode = Some(Mode::Global(GlobalService {}));
+    spec.task.get_or_insert_default().resources = Some(ResourceRequirements {
+        reservations: Some(Resources {
+            nano_cpus: CPU,
+            ..Resources::default()
+        }),
+        ..ResourceRequirements::default()
+    });
+    let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
+    for id in ["n2", "n3"] {
+        make_room(&world, id);
+    }
+    world.put(every);
+    world.advance(SECOND);
+    assert_eq!(running_with(&world, None), 2);
+    for image in ["v2", "v3"] {
+        world.revise("every", |spec| {
+            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+                image: image.to_owned(),
+                ..ContainerSpec::default()
+            }));
+        });
+        world.advance(30 * SECOND);
+        assert_eq!(running_with(&world, Some(image)), 2, "{}", world.story);
+    }
+    world.stop();
+    world.start(&ALL_SERVICES);
+    make_room(&world, "n1");
+    world.advance(30 * SECOND);
+    assert_eq!(running_with(&world, Some("v3")), 3, "{}", world.story);
+    let service = world.get::<Service>("every").expect("service");
+    let state = service.update_status.map(|status| status.state());
+    assert_eq!(state, Some(UpdateState::Completed));
+}
+
+/// A node is removed on which an update has just put a task. That says nothing against the new image.
+#[test]
+fn an_update_outlives_a_node() {
+    for is_down in [false, true] {
+        let mut world = begin(&["n1", "n2", "n3"], replicated(3));
+        world.agents = crate::services::testutil::Agents::Silent;
+        world.revise("web", |spec| {
+            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
+                image: "v2".to_owned(),
+                ..ContainerSpec::default()
+            }));
+        });
+        world.advance(SECOND);
+        let mut tasks = world.tasks();
+        tasks.retain(|task| crate::services::testutil::image(task) == Some("v2"));
+        let lost = tasks[0].node_id.clone();
+        if is_down {
+            set_state(&mut world, &lost, NodeState::Down);
+            world.advance(SECOND);
+        }
+        // The Control API orphans its tasks in the same transaction.
+        world.update(|tx| {
+            for task in tx.find::<Task>(By::NodeId(lost.clone()))? {
+                if task::observed(&task) < task::COMPLETE {
+                    let mut task = Task::clone(&task);
+                    task.status.get_or_insert_default().state = task::ORPHANED;
+                    tx.update(task)?;
+                }
+            }
+            tx.delete::<Node>(&lost)
+        });
+        world.agents = crate::services::testutil::Agents::Obedient;
+        world.advance(60 * SECOND);
+        let service = world.get::<Service>("web").expect("service");
+        let state = service.update_status.map(|status| status.state());
+        assert_eq!(state, Some(UpdateState::Completed), "{}", world.story);
+        assert_eq!(running_with(&world, Some("v2")), 3, "{}", world.story);
+    }
+}
+
+/// An update that starts new tasks first and goes on whatever happens.
+fn update_regardless(world: &World, restart_delay: Duration) {
+    world.revise("web", |spec| {
+        spec.update = Some(UpdateConfig {
+            failure_action: FailureAction::Continue as i32,
+            order: UpdateOrder::StartFirst as i32,
+            ..update_config()
+        });
+        let task = spec.task.get_or_insert_default();
+        task.runtime = Some(Runtime::Container(ContainerSpec {
+            image: "v2".to_owned(),
+            ..ContainerSpec::default()
+        }));
+        task.restart = Some(RestartPolicy {
+            condition: RestartCondition::Any as i32,
+            delay: Some(time::from_std(restart_delay)),
+            ..RestartPolicy::default()
+        });
+    });
+}
+
+/// A new task comes up at the fourth attempt only. The old one, which runs on meanwhile, goes then.
+#[test]
+fn a_new_task_that_comes_up_late_takes_over_all_the_same() {
+    let mut world = begin(&["n1"], replicated(1));
+    update_regardless(&world, 5 * SECOND);
+    world.agents = crate::services::testutil::Agents::Silent;
+    for _ in 0..3 {
+        world.advance(10 * SECOND);
+        let mut tasks = world.tasks();
+        tasks.retain(|task| {
+            task.desired_state == RUNNING && crate::services::testutil::image(task) == Some("v2")
+        });
+        world.report(&tasks[0].id, task::FAILED, "unhealthy");
+    }
+    world.advance(20 * SECOND);
+    assert_eq!(running_with(&world, None), 1, "{}", world.story);
+    world.agents = crate::services::testutil::Agents::Obedient;
+    world.advance(30 * SECOND);
+    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.story);
+    assert_eq!(running_with(&world, None), 0, "{}", world.story);
+}
+
+/// The image is not there yet: the next task is rejected while it is still prepared, and the update has ended before
+/// that one is replaced.
+#[test]
+fn a_new_task_whose_image_comes_late_takes_over_all_the_same() {
+    let mut world = begin(&["n1"], replicated(1));
+    update_regardless(&world, 20 * SECOND);
+    world.agents = crate::services::testutil::Agents::Silent;
+    for desired in [RUNNING, task::READY] {
+        world.advance(SECOND);
+        let mut tasks = world.tasks();
+        tasks.retain(|task| {
+            task.desired_state == desired && crate::services::testutil::image(task) == Some("v2")
+        });
+        world.report(&tasks[0].id, task::REJECTED, "no such image");
+    }
+    world.advance(10 * SECOND);
+    let service = world.get::<Service>("web").expect("service");
+    let state = service.update_status.map(|status| status.state());
+    assert_eq!(state, Some(UpdateState::Completed), "{}", world.story);
+    world.agents = crate::services::testutil::Agents::Obedient;
+    world.advance(60 * SECOND);
+    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.story);
+    assert_eq!(running_with(&world, None), 0, "{}", world.story);
+}
+
+/// No entry of the log holds a task of this service together with its replacement. Other services do not suffer.
+#[test]
+fn a_task_too_large_to_be_replaced_holds_up_no_other() {
+    let mut large = service("large");
+    large.spec.get_or_insert_default().task = Some(TaskSpec {
+        runtime: Some(Runtime::Container(ContainerSpec {
+            image: "fails".to_owned(),
+            env: vec!["x".repeat(MAX_REQUEST_BYTES / 2)],
+            ..ContainerSpec::default()
+        })),
+        ..TaskSpec::default()
+    });
+    let mut world = begin(&["n1"], large);
+    world.put(replicated(3));
+    world.advance(SECOND);
+    assert_eq!(running_on(&world, "n1"), 3);
+}
+
+/// A service moves to another node, one task a minute. Whoever takes over on the way does not stop the rest at once.
+#[test]
+fn a_new_leader_leaves_new_constraints_to_the_update() {
+    let mut world = begin(&["n1", "n2"], replicated(8));
+    world.revise("web", |spec| {
+        spec.update = Some(UpdateConfig {
+            delay: Some(time::from_std(60 * SECOND)),
+            ..update_config()
+        });
+        let task = spec.task.get_or_insert_default();
+        task.placement.get_or_insert_default().constraints = vec!["node.id == n2".to_owned()];
+    });
+    world.advance(SECOND);
+    assert_eq!(running_on(&world, "n1"), 3);
+    world.stop();
+    world.start(&ALL_SERVICES);
+    world.advance(SECOND);
+    let running = ["n1", "n2"].map(|id| running_on(&world, id));
+    assert!(running[0] >= 2, "{running:?}");
+    assert_eq!(running.iter().sum::<usize>(), 8, "{running:?}");
+    world.advance(600 * SECOND);
+    assert_eq!(running_on(&world, "n2"), 8);
+}
+
+/// A service that needed all its attempts to come up outlives its nodes nevertheless, whoever leads.
+#[test]
+fn lost_nodes_use_up_no_attempts() {
+    let mut service = replicated(1);
+    service.spec_version = Some(Version::default());
+    let spec = service.spec.get_or_insert_default();
+    spec.task.get_or_insert_default().restart = Some(RestartPolicy {
+        condition: RestartCondition::OnFailure as i32,
+        delay: Some(time::from_std(SECOND)),
+        max_attempts: 1,
+        window: Some(time::from_std(120 * SECOND)),
+    });
+    let mut world = begin(&["n1", "n2"], service);
+    let running = |world: &World| {
+        let mut tasks = world.tasks();
+        tasks.retain(|task| task::is_runnable(task) && task::observed(task) == RUNNING);
+        tasks.pop().expect("a task that runs")
+    };
+    let first = running(&world).id.clone();
+    world.report(&first, task::FAILED, "");
+    world.advance(10 * SECOND);
+    for _ in 0..4 {
+        let node_id = running(&world).node_id.clone();
+        set_state(&mut world, &node_id, NodeState::Down);
+        world.advance(10 * SECOND);
+        set_state(&mut world, &node_id, NodeState::Ready);
+        world.advance(SECOND);
+        world.stop();
+        world.start(&ALL_SERVICES);
+    }
+    assert_ne!(running(&world).id, first);
+}
+
+/// A node is lost, and its program completes on another one. It is not run once more when the node is back.
+#[test]
+fn what_was_completed_elsewhere_stays_done() {
+    let mut once = replicated(1);
+    let spec = once.spec.get_or_insert_default();
+    spec.task.get_or_insert_default().restart = Some(RestartPolicy {
+        condition: RestartCondition::OnFailure as i32,
+        ..RestartPolicy::default()
+    });
+    let mut world = begin(&["n1", "n2"], once);
+    let lost = world.tasks()[0].node_id.clone();
+    set_state(&mut world, &lost, NodeState::Down);
+    world.advance(10 * SECOND);
+    let mut tasks = world.tasks();
+    tasks.retain(|task| task::is_runnable(task));
+    world.report(&tasks[0].id, task::COMPLETE, "");
+    world.advance(SECOND);
+
+    set_state(&mut world, &lost, NodeState::Ready);
+    world.advance(SECOND);
+    world.stop();
+    world.start(&ALL_SERVICES);
+    world.advance(10 * SECOND);
+    assert_eq!(world.tasks().len(), 2, "{}", world.story);
+}
+
+/// A program takes its time to stop. Whoever follows it waits for that, also if the one that was to follow first has to
+/// make room before it ever ran: its node is drained, or there is another update.
+#[test]
+fn nobody_runs_beside_a_program_that_is_being_stopped() {
+    for (by_update, takes_over) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut world = begin(&["n1", "n2", "n3"], replicated(1));
+        world.agents = crate::services::testutil::Agents::Silent;
+        let live = |world: &World| {
+            let mut tasks = world.tasks();
+            tasks.retain(|task| task::is_runnable(task));
+            assert_eq!(tasks.len(), 1);
+            tasks.remove(0)
+        };
+        let replace = |world: &mut World, task: &Task, image: &str| {
+            if by_update {
+                world.revise("web", |spec| {
+                    spec.task.get_or_insert_default().runtime =
+                        Some(Runtime::Container(ContainerSpec {
+                            image: image.to_owned(),
+                            ..ContainerSpec::default()
+                        }));
+                });
+            } else {
+                let mut node = world.get::<Node>(&task.node_id).expect("node");
+                node.spec.get_or_insert_default().availability = Availability::Drain as i32;
+                world.put(node);
+            }
+            world.advance(SECOND);
+        };
+        let first = live(&world);
+        replace(&mut world, &first, "v2");
+        let second = live(&world);
+        replace(&mut world, &second, "v3");
+        if takes_over {
+            world.stop();
+            world.start(&ALL_SERVICES);
+        }
+        world.report(&second.id, task::SHUTDOWN, "");
+        world.advance(10 * SECOND);
+        assert_eq!(live(&world).desired_state, task::READY, "{by_update}");
+        world.report(&first.id, task::SHUTDOWN, "");
+        world.advance(10 * SECOND);
+        assert_eq!(live(&world).desired_state, RUNNING, "{by_update}");
+    }
+}
+
+/// Running tasks with this image; `None` for the one that all have.
+fn running_with(world: &World, wanted: Option<&str>) -> usize {
+    let tasks = world.tasks();
+    let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
+    running
+        .filter(|task| crate::services::testutil::image(task) == wanted)
+        .count()
+}

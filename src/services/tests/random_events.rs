@@ -1,0 +1,275 @@
+//! Whatever happens, what the leader's services know equals what the store says.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::script::ALL_SERVICES;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::node_status::State as NodeState;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{
+    ContainerSpec, GlobalService, JobStatus, Node, ReplicatedJob, ReplicatedService, Service, Task,
+    TaskState, Version,
+};
+use crate::services::control::service::update::{begin_iteration, revise};
+use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
+use crate::services::scheduler::{Knowledge, Scheduling};
+use crate::services::testutil::objects::{node, service};
+use crate::services::testutil::{Running, World, scaled};
+use crate::storage::{By, StoreError};
+
+const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+const SERVICES: [&str; 5] = ["agent", "import", "api", "db", "web"];
+const CPU: i64 = 1_000_000_000;
+
+/// Random events, the same in each run.
+struct Chance(StdRng);
+
+impl Chance {
+    fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
+        of.choose(&mut self.0)
+    }
+
+    /// Lets something happen. Returns what, for whoever has to understand a failure.
+    fn strike(&mut self, world: &mut World) -> String {
+        match self.0.random_range(0..20) {
+            0..=3 => self.change_node(world),
+            4..=7 => self.change_service(world),
+            8..=13 => self.end_task(world),
+            14 => {
+                world.stop();
+                world.start(&ALL_SERVICES);
+                "another leader".to_owned()
+            }
+            15 => {
+                // A global service does not get back what somebody deleted.
+                let mut tasks = world.tasks();
+                tasks.retain(|task| task.slot != 0);
+                let Some(task) = self.pick(&tasks) else {
+                    return String::new();
+                };
+                world.remove::<Task>(&task.id);
+                format!("task {} is deleted", task.id)
+            }
+            _ => {
+                let span = Duration::from_millis(self.0.random_range(1..5_000));
+                world.advance(span);
+                format!("{span:?} pass")
+            }
+        }
+    }
+
+    fn change_node(&mut self, world: &World) -> String {
+        let id = NODES[self.0.random_range(0..NODES.len())];
+        let known = world.get::<Node>(id);
+        if known.is_some() && self.0.random_bool(0.1) {
+            // The Control API orphans its tasks in the same transaction.
+            world.update(|tx| {
+                for task in tx.find::<Task>(By::NodeId(id.to_owned()))? {
+                    if task::observed(&task) < COMPLETE {
+                        let mut task = Task::clone(&task);
+                        task.status.get_or_insert_default().state = TaskState::Orphaned as i32;
+                        tx.update(task)?;
+                    }
+                }
+                tx.delete::<Node>(id)
+            });
+            return format!("node {id} is removed");
+        }
+        let mut node = known.unwrap_or_else(|| node(id));
+        let state = [
+            NodeState::Ready,
+            NodeState::Ready,
+            NodeState::Down,
+            NodeState::Unknown,
+        ];
+        let state = state[self.0.random_range(0..state.len())];
+        let availability = [
+            Availability::Active,
+            Availability::Active,
+            Availability::Drain,
+        ];
+        let availability = availability[self.0.random_range(0..availability.len())];
+        node.status.get_or_insert_default().state = state as i32;
+        node.spec.get_or_insert_default().availability = availability as i32;
+        let description = node.description.get_or_insert_default();
+        let cpus = self.0.random_range(2..20);
+        description.resources.get_or_insert_default().nano_cpus = cpus * CPU;
+        world.put(node);
+        format!("node {id}: {state:?} {availability:?} {cpus} cpus")
+    }
+
+    fn change_service(&mut self, world: &World) -> String {
+        let id = SERVICES[self.0.random_range(0..SERVICES.len())];
+        let known = world.get::<Service>(id);
+        if known.is_some() && self.0.random_bool(0.15) {
+            world.remove::<Service>(id);
+            return format!("service {id} is removed");
+        }
+        let replicas = self.0.random_range(0..8);
+        let image = ["v1", "v2", "v3"][self.0.random_range(0..3)];
+        let mut spec = service(id).spec.unwrap_or_default();
+        spec.mode = Some(match id {
+            "agent" => Mode::Global(GlobalService {}),
+            "import" => Mode::ReplicatedJob(ReplicatedJob {
+                max_concurrent: 2,
+                total_completions: replicas,
+            }),
+            _ => Mode::Replicated(ReplicatedService { replicas }),
+        });
+        let task = spec.task.get_or_insert_default();
+        task.runtime = Some(Runtime::Container(ContainerSpec {
+            image: image.to_owned(),
+            ..ContainerSpec::default()
+        }));
+        let resources = task.resources.get_or_insert_default();
+        resources.reservations.get_or_insert_default().nano_cpus = CPU;
+        let mut changed = known.unwrap_or_else(|| Service {
+            id: id.to_owned(),
+            spec: Some(spec.clone()),
+            spec_version: Some(Version::default()),
+            job_status: (id == "import").then(JobStatus::default),
+            ..Service::default()
+        });
+        if changed.meta.is_some() {
+            let version = changed.meta.unwrap_or_default().version;
+            begin_iteration(&mut changed);
+            revise(&mut changed, spec, version.unwrap_or_default());
+        }
+        world.put(changed);
+        format!("service {id}: {replicas} of {image}")
+    }
+
+    fn end_task(&mut self, world: &World) -> String {
+        let mut tasks = world.tasks();
+        tasks.retain(|task| (ASSIGNED..=RUNNING).contains(&task::observed(task)));
+        let Some(task) = self.pick(&tasks) else {
+            return String::new();
+        };
+        let ends = if self.0.random_bool(0.5) {
+            FAILED
+        } else {
+            COMPLETE
+        };
+        world.report(&task.id, ends, "");
+        format!("task {} ends: {ends}", task.id)
+    }
+}
+
+/// What an index finds equals what a look at everything finds.
+fn check_indexes(world: &World) {
+    let all = world.tasks();
+    let mut by: BTreeMap<String, (By, BTreeSet<&str>)> = BTreeMap::new();
+    for task in &all {
+        let state = |state| TaskState::try_from(state).expect("a known state");
+        for selector in [
+            By::ServiceId(task.service_id.clone()),
+            By::NodeId(task.node_id.clone()),
+            By::TaskState(state(task::observed(task))),
+            By::DesiredState(state(task.desired_state)),
+            By::Slot {
+                service_id: task.service_id.clone(),
+                slot: task.slot,
+            },
+        ] {
+            if matches!(&selector, By::NodeId(id) if id.is_empty()) {
+                continue;
+            }
+            let entry = by.entry(format!("{selector:?}"));
+            let (_, ids) = entry.or_insert_with(|| (selector, BTreeSet::new()));
+            ids.insert(&task.id);
+        }
+    }
+    for (name, (selector, expected)) in by {
+        let found: Result<_, StoreError> = world.store.view(|view| view.find::<Task>(selector));
+        let found = found.expect("tasks");
+        let found: BTreeSet<&str> = found.iter().map(|task| task.id.as_str()).collect();
+        assert_eq!(found, expected, "{name}");
+    }
+}
+
+/// What the scheduler has counted equals what one counts that has just started.
+fn check_scheduler(world: &World) {
+    let fresh = Knowledge::default();
+    let machine = Scheduling::sharing(fresh.clone());
+    let _running = Running::start(machine, &world.store.store(), world.now());
+    assert_eq!(world.scheduler.counts(), fresh.counts());
+}
+
+/// Once everything has come to rest, every service has what it asks for, and a new leader finds nothing to do.
+fn check_end(world: &mut World) {
+    for id in NODES {
+        world.put(with_room(world.get::<Node>(id).unwrap_or_else(|| node(id))));
+    }
+    world.live_through(&[], |_, _| {});
+    let tasks = world.tasks();
+    for id in SERVICES {
+        let live = tasks
+            .iter()
+            .filter(|task| task.service_id == id && task::observed(task) == RUNNING);
+        let wanted = world.get::<Service>(id).map_or(0, |service| match id {
+            "agent" => NODES.len() as u64,
+            "import" => 0,
+            _ => task::replicas(&service),
+        });
+        let live = live.filter(|task| task::is_runnable(task)).count();
+        if id != "import" {
+            assert_eq!(live as u64, wanted, "{id}");
+        }
+    }
+    world.story();
+    world.stop();
+    world.start(&ALL_SERVICES);
+    world.settle();
+    assert_eq!(world.story(), "");
+}
+
+/// The node, ready to take whatever there is.
+fn with_room(mut node: Node) -> Node {
+    node.status.get_or_insert_default().state = NodeState::Ready as i32;
+    node.spec.get_or_insert_default().availability = Availability::Active as i32;
+    let description = node.description.get_or_insert_default();
+    description.resources.get_or_insert_default().nano_cpus = 100 * CPU;
+    node
+}
+
+/// Ten thousand events at full scale. P100
+#[test]
+fn counts_equal_a_recount() {
+    let mut chance = Chance(StdRng::seed_from_u64(6));
+    let mut world = World::new();
+    world.put_cluster(2);
+    world.start(&ALL_SERVICES);
+    let events = scaled(10_000);
+    let mut last = Told::default();
+    for number in 0..events {
+        last.0.push(chance.strike(&mut world));
+        world.settle();
+        check_scheduler(&world);
+        if number % 50 == 49 {
+            check_indexes(&world);
+        }
+        if number % 250 == 249 {
+            check_end(&mut world);
+            last.0.clear();
+        }
+    }
+}
+
+/// Tells what has happened if a check fails.
+#[derive(Default)]
+struct Told(Vec<String>);
+
+impl Drop for Told {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let from = self.0.len().saturating_sub(30);
+            eprintln!("{}", self.0[from..].join("\n"));
+        }
+    }
+}

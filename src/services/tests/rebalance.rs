@@ -1,0 +1,159 @@
+//! Tasks that move to a new node because somebody asks for it.
+
+use std::time::Duration;
+
+use super::script::ALL_SERVICES;
+use crate::api::admin::{RebalanceRequest, RebalanceResponse};
+use crate::api::defaults::update_config;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::{ReplicatedService, Service, UpdateConfig};
+use crate::services::explain::Explainer;
+use crate::services::orchestrator::stop::reason_of;
+use crate::services::orchestrator::task::{self, RUNNING};
+use crate::services::testutil::objects::{node, service};
+use crate::services::testutil::{Agents, World};
+
+const REPLICAS: usize = 12;
+
+/// Twelve tasks on two nodes, and a third one that is empty.
+fn begin(update: Option<UpdateConfig>) -> World {
+    let mut world = World::with_nodes(&["n1", "n2"], 5);
+    let mut service = service("web");
+    let spec = service.spec.get_or_insert_default();
+    spec.update = update;
+    spec.mode = Some(Mode::Replicated(ReplicatedService {
+        replicas: REPLICAS as u64,
+    }));
+    world.put(service);
+    world.advance(Duration::from_secs(1));
+    world.put(node("n3"));
+    world.advance(Duration::from_secs(1));
+    assert_eq!(per_node(&world), [6, 6, 0]);
+    world
+}
+
+fn per_node(world: &World) -> [usize; 3] {
+    let tasks = world.tasks();
+    ["n1", "n2", "n3"].map(|id| {
+        let there = tasks.iter().filter(|task| task.node_id == id);
+        there.filter(|task| task::observed(task) == RUNNING).count()
+    })
+}
+
+fn ask(world: &World, parallelism_max: u32, dry_run: bool) -> RebalanceResponse {
+    let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
+    let request = RebalanceRequest {
+        service_ids: Vec::new(),
+        parallelism_max,
+        dry_run,
+    };
+    let answer = world.runtime.block_on(explainer.rebalance(request));
+    answer.unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Asks before every turn until nothing is left, with another leader before the turns that are named. Returns the
+/// fewest and the most tasks that ran at a time, and the number of turns.
+fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
+    let (mut fewest, mut most) = (REPLICAS, REPLICAS);
+    for turn in 0..10_000 {
+        if takeovers.contains(&turn) {
+            world.stop();
+            world.start(&ALL_SERVICES);
+        }
+        let answer = ask(world, 2, false);
+        assert!(answer.under_way <= 2, "{answer:?}");
+        let busy = world.turn();
+        let running = per_node(world).iter().sum();
+        (fewest, most) = (fewest.min(running), most.max(running));
+        if busy {
+            continue;
+        }
+        match world.next_due() {
+            Some(due) if due < world.passed + Duration::from_secs(100) => {
+                world.passed = world.passed.max(due);
+            }
+            _ if answer.moves.is_empty() && answer.under_way == 0 => return (fewest, most, turn),
+            _ => {}
+        }
+    }
+    panic!("there is no end to it\n{}", world.story);
+}
+
+/// Four moves are planned and nothing happens; then they are made two at a time, whoever leads meanwhile. P098
+#[test]
+fn a_new_node_gets_its_share() {
+    let stop_first = UpdateConfig {
+        order: UpdateOrder::StopFirst as i32,
+        parallelism: 0,
+        ..update_config()
+    };
+    for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
+        let mut world = begin(update);
+        let plan = ask(&world, 2, true);
+        assert_eq!((plan.moves.len(), plan.begun, plan.under_way), (4, 0, 0));
+        assert!(plan.moves.iter().all(|planned| planned.to_node == "n3"));
+        world.settle();
+        assert_eq!(per_node(&world), [6, 6, 0]);
+
+        let (fewest, most, turns) = rebalance(&mut world, &[]);
+        assert_eq!(per_node(&world), [4, 4, 4], "{}", world.story);
+        assert!(
+            fewest >= fewest_allowed && most <= most_allowed,
+            "{fewest} {most}"
+        );
+        let tasks = world.tasks();
+        let moved = tasks.iter().filter_map(|task| reason_of(task));
+        assert!(moved.filter(|(reason, _)| *reason == "rebalance").count() >= 4);
+        let status = world
+            .get::<Service>("web")
+            .and_then(|service| service.update_status);
+        assert_eq!(status, None, "no update was made");
+
+        // Every other turn is as good as every one, and takes half the time.
+        for first in (0..turns).step_by(2) {
+            let mut world = begin(update);
+            let (fewest, most, _) = rebalance(&mut world, &[first, first + 1]);
+            assert_eq!(per_node(&world), [4, 4, 4], "{first}\n{}", world.story);
+            assert!(
+                fewest >= fewest_allowed && most <= most_allowed,
+                "{fewest} {most}"
+            );
+        }
+    }
+}
+
+/// A constraint that is new and lets all tasks stay replaces none of them. It counts for those that move.
+#[test]
+fn nothing_moves_where_the_service_no_longer_goes() {
+    let mut world = begin(None);
+    world.revise("web", |spec| {
+        let task = spec.task.get_or_insert_default();
+        let placement = task.placement.get_or_insert_default();
+        placement.constraints.push("node.id!=n3".to_owned());
+    });
+    world.advance(Duration::from_secs(1));
+    assert_eq!(per_node(&world), [6, 6, 0]);
+    let plan = ask(&world, 2, true);
+    assert!(plan.moves.is_empty(), "{plan:?}");
+}
+
+/// A new task that does not come to run leaves the old one where it is.
+#[test]
+fn a_move_that_fails_is_given_up() {
+    let mut world = begin(None);
+    world.agents = Agents::Silent;
+    assert_eq!(ask(&world, 1, false).begun, 1);
+    world.advance(Duration::from_secs(1));
+    assert_eq!(ask(&world, 1, false).begun, 0, "one at a time");
+    let new = world
+        .tasks()
+        .into_iter()
+        .find(|task| task.node_id == "n3" && task::is_runnable(task));
+    let new = new.expect("a new task");
+    world.report(&new.id, task::FAILED, "no such image");
+    world.agents = Agents::Obedient;
+    world.advance(Duration::from_secs(30));
+    assert_eq!(per_node(&world), [6, 6, 0]);
+    assert_eq!(ask(&world, 1, true).moves.len(), 4);
+}

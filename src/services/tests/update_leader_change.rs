@@ -1,0 +1,206 @@
+//! Leaders change at every step of an update and of a rollback.
+//!
+//! Whoever takes over goes on from what is stored: the service becomes what was asked for, and on the way
+//! never more tasks are down, or run beyond their number, than its policy allows.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::script::ALL_SERVICES;
+use crate::api::defaults::update_config;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::update_config::{FailureAction, UpdateOrder};
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{
+    ContainerSpec, ReplicatedService, RestartPolicy, Service, TaskSpec, UpdateConfig, Version,
+};
+use crate::services::orchestrator::task::{self, RUNNING};
+use crate::services::testutil::objects::service;
+use crate::services::testutil::{World, image};
+
+const REPLICAS: usize = 3;
+
+/// What may happen on the way.
+#[derive(Debug, Clone, Copy)]
+struct Allowed {
+    down: usize,
+    extra: usize,
+}
+
+/// A service on the way to another image.
+struct Story {
+    order: UpdateOrder,
+    image: &'static str,
+    allowed: Allowed,
+    ends: UpdateState,
+    ends_with: &'static str,
+}
+
+impl Story {
+    fn begin(&self) -> World {
+        let mut world = World::with_nodes(&["n1", "n2"], 5);
+        world.put(self.service("v1"));
+        world.advance(Duration::from_secs(1));
+        world.revise("web", |spec| {
+            *spec = self.service(self.image).spec.unwrap_or_default();
+        });
+        world
+    }
+
+    fn service(&self, image: &str) -> Service {
+        let config = UpdateConfig {
+            failure_action: FailureAction::Rollback as i32,
+            order: self.order as i32,
+            ..update_config()
+        };
+        let mut service = service("web");
+        service.spec_version = Some(Version::default());
+        let spec = service.spec.get_or_insert_default();
+        spec.mode = Some(Mode::Replicated(ReplicatedService {
+            replicas: REPLICAS as u64,
+        }));
+        spec.update = Some(config);
+        spec.rollback = Some(UpdateConfig {
+            failure_action: FailureAction::Pause as i32,
+            ..config
+        });
+        spec.task = Some(TaskSpec {
+            runtime: Some(Runtime::Container(ContainerSpec {
+                image: image.to_owned(),
+                ..ContainerSpec::default()
+            })),
+            restart: Some(RestartPolicy {
+                condition: RestartCondition::Any as i32,
+                ..RestartPolicy::default()
+            }),
+            ..TaskSpec::default()
+        });
+        service
+    }
+
+    /// Tells the story with a new leader before each of these turns. Returns the number of turns.
+    fn tell(&self, takeovers: &[usize]) -> usize {
+        let mut world = self.begin();
+        let turns = world.live_through(takeovers, |world, turn| {
+            self.check(world, takeovers, turn);
+        });
+        self.check_end(&world, takeovers);
+        turns
+    }
+
+    fn check(&self, world: &World, takeovers: &[usize], turn: usize) {
+        let tasks = world.tasks();
+        let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
+        let slots: BTreeSet<u64> = running.clone().map(|task| task.slot).collect();
+        let (up, all) = (slots.len(), running.count());
+        let Allowed { down, extra } = self.allowed;
+        assert!(
+            up + down >= REPLICAS && all <= REPLICAS + extra,
+            "{} {takeovers:?}, turn {turn}: {up} slots up, {all} tasks run\n{}",
+            self.image,
+            world.story
+        );
+    }
+
+    fn check_end(&self, world: &World, takeovers: &[usize]) {
+        let service = world.get::<Service>("web").expect("service");
+        let state = service.update_status.as_ref().map(|status| status.state());
+        assert_eq!(state, Some(self.ends), "{takeovers:?}\n{}", world.story);
+        let tasks = world.tasks();
+        let live = tasks.iter().filter(|task| task::is_runnable(task));
+        let images: Vec<Option<&str>> = live.map(|task| image(task)).collect();
+        assert_eq!(
+            images,
+            [Some(self.ends_with); REPLICAS],
+            "{takeovers:?}\n{}",
+            world.story
+        );
+    }
+
+    fn tell_all(&self) {
+        let turns = self.tell(&[]);
+        assert!(turns > 10, "{turns}");
+        for first in 0..turns {
+            self.tell(&[first]);
+            // A second leader comes right after the first, or when the first has got somewhere.
+            self.tell(&[first, first + 1, first + 7]);
+        }
+    }
+}
+
+#[test]
+fn an_update_that_stops_first() {
+    Story {
+        order: UpdateOrder::StopFirst,
+        image: "v2",
+        allowed: Allowed { down: 1, extra: 0 },
+        ends: UpdateState::Completed,
+        ends_with: "v2",
+    }
+    .tell_all();
+}
+
+#[test]
+fn an_update_that_starts_first() {
+    Story {
+        order: UpdateOrder::StartFirst,
+        image: "v2",
+        allowed: Allowed { down: 0, extra: 1 },
+        ends: UpdateState::Completed,
+        ends_with: "v2",
+    }
+    .tell_all();
+}
+
+#[test]
+fn a_rollback_that_stops_first() {
+    Story {
+        order: UpdateOrder::StopFirst,
+        image: "fails",
+        allowed: Allowed { down: 1, extra: 0 },
+        ends: UpdateState::RollbackCompleted,
+        ends_with: "v1",
+    }
+    .tell_all();
+}
+
+#[test]
+fn a_rollback_that_starts_first() {
+    Story {
+        order: UpdateOrder::StartFirst,
+        image: "fails",
+        allowed: Allowed { down: 0, extra: 1 },
+        ends: UpdateState::RollbackCompleted,
+        ends_with: "v1",
+    }
+    .tell_all();
+}
+
+/// A program that is to run once is not run again by the next leader, however little history the cluster keeps.
+#[test]
+fn what_has_run_once_stays_done() {
+    let mut world = World::with_nodes(&["n1"], 0);
+    let mut once = service("once");
+    once.spec.get_or_insert_default().task = Some(TaskSpec {
+        runtime: Some(Runtime::Container(ContainerSpec {
+            image: "completes".to_owned(),
+            ..ContainerSpec::default()
+        })),
+        restart: Some(RestartPolicy {
+            condition: RestartCondition::None as i32,
+            ..RestartPolicy::default()
+        }),
+        ..TaskSpec::default()
+    });
+    world.put(once);
+    for _ in 0..3 {
+        world.advance(Duration::from_secs(10));
+        let tasks = world.tasks();
+        let ids: Vec<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
+        assert_eq!(ids, ["task000000"]);
+        world.stop();
+        world.start(&ALL_SERVICES);
+    }
+}

@@ -1,0 +1,263 @@
+//! Earlier states of the tables, kept beside the present one.
+//!
+//! The peer keeps some raft snapshots beside its newest one (`KeepOldSnapshots`). Here the database is the
+//! state, so what is kept are copies of it, made of second names for files that never change: they cost the
+//! space of what was replaced since.
+//!
+//! ```text
+//! raft/checkpoints/<index>/      named after the last entry whose effect is in it
+//!   CHECKPOINT                   what it holds; written last
+//!   certificates                 link to those of the node: its key file opens the tables
+//!   raft/FORMAT  raft/db/        as in a state directory
+//! ```
+//!
+//! Whatever reads a state directory reads a checkpoint, also while the manager runs; `swarm-db backup` makes a
+//! backup of it, which can be restored. A checkpoint gets its name only after it was opened and read. It never
+//! outlives the data key that it is sealed with, and it goes before the manager runs out of space.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::BackupError;
+use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
+use crate::storage::store::Store;
+use crate::storage::{backup, files, recovery};
+
+/// Name of the file that makes a directory a checkpoint.
+pub const CHECKPOINT_FILE: &str = "CHECKPOINT";
+/// Checkpoints kept at most, whatever the cluster asks for: each holds on to table files.
+pub const KEPT_MAX: u64 = 100;
+/// Where the next one is made.
+const PARTIAL: &str = ".partial";
+/// Longest text of a `CHECKPOINT`.
+const LABEL_BYTES_MAX: u64 = 64 << 10;
+
+/// What a checkpoint holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    /// The last entry whose effect is in it, and its term.
+    pub index: u64,
+    pub term: u64,
+    /// When it was made, in seconds since 1970.
+    pub created_unix_s: u64,
+    /// Number of objects by table.
+    pub objects: BTreeMap<String, u64>,
+}
+
+/// The checkpoints of one state directory. Only the manager that runs there changes them.
+pub struct Checkpoints {
+    root: PathBuf,
+    /// Indexes of those that are there, in order. Held while one is made or removed.
+    kept: Mutex<Vec<u64>>,
+}
+
+impl Checkpoints {
+    /// Those that an earlier run has left.
+    pub fn open(dir: &StateDir) -> Result<Checkpoints, StateDirError> {
+        let root = dir.raft_checkpoints();
+        let partial = root.join(PARTIAL);
+        files::remove_directory(&partial)
+            .map_err(|error| StateDirError::io("remove", &partial, error))?;
+        Ok(Checkpoints {
+            kept: Mutex::new(indexes(&root)?),
+            root,
+        })
+    }
+
+    /// Index of the newest one, and how many there are.
+    pub fn newest(&self) -> (Option<u64>, usize) {
+        let kept = self.kept.lock();
+        (kept.last().copied(), kept.len())
+    }
+
+    /// Keeps the present state. Returns its index; there may be one of it already. Blocks on the disk.
+    pub fn take(&self, store: &Store) -> Result<u64, BackupError> {
+        let mut kept = self.kept.lock();
+        let partial = self.root.join(PARTIAL);
+        let made = self.fill(&partial, store).and_then(|index| {
+            if !kept.contains(&index) {
+                let path = self.path(index);
+                fs::rename(&partial, &path)
+                    .map_err(|error| StateDirError::io("put in place", &path, error))?;
+                state_dir::sync_dir(&self.root)?;
+                kept.push(index);
+                kept.sort_unstable();
+            }
+            Ok(index)
+        });
+        // What is left of it has no name and is removed by the next one at the latest.
+        let _ = files::remove_directory(&partial);
+        made
+    }
+
+    fn fill(&self, partial: &Path, store: &Store) -> Result<u64, BackupError> {
+        files::remove_directory(partial)
+            .map_err(|error| StateDirError::io("remove", partial, error))?;
+        let tables = partial.join("raft/db");
+        state_dir::create_dir(&tables)?;
+        let database = tables.join(recovery::FIRST_NUMBER.to_string());
+        store.checkpoint(&database)?;
+        let found = backup::look_into(&database, &store.data_keys())?;
+        let write =
+            |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
+        write(
+            "raft/db/ACTIVE",
+            recovery::active_text(recovery::FIRST_NUMBER).as_bytes(),
+        )?;
+        write("raft/FORMAT", recovery::format_text().as_bytes())?;
+        let link = partial.join("certificates");
+        // From `raft/checkpoints/<index>`; right also after the state directory was moved.
+        symlink("../../../certificates", &link)
+            .map_err(|error| StateDirError::io("create", &link, error))?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let label = Label {
+            index: found.applied,
+            term: found.applied_term,
+            created_unix_s: now.map_or(0, |now| now.as_secs()),
+            objects: found.objects,
+        };
+        let text = serde_json::to_vec_pretty(&label).unwrap_or_default();
+        write(CHECKPOINT_FILE, &text)?;
+        Ok(label.index)
+    }
+
+    /// Removes the oldest ones, so that `count` are left. Blocks on the disk.
+    pub fn keep_newest(&self, count: usize) -> Result<(), StateDirError> {
+        let mut kept = self.kept.lock();
+        while kept.len() > count {
+            let path = self.path(kept[0]);
+            let partial = self.root.join(PARTIAL);
+            // A kill halfway leaves nothing that bears a name.
+            let removed = match fs::rename(&path, &partial) {
+                // Somebody has made room by hand.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                renamed => renamed.and_then(|()| files::remove_directory(&partial)),
+            };
+            removed.map_err(|error| StateDirError::io("remove", &path, error))?;
+            kept.remove(0);
+        }
+        Ok(())
+    }
+
+    fn path(&self, index: u64) -> PathBuf {
+        self.root.join(index.to_string())
+    }
+}
+
+/// Whether this directory is a checkpoint. It has no log.
+pub fn is_checkpoint(dir: &Path) -> bool {
+    dir.join(CHECKPOINT_FILE).exists()
+}
+
+/// The checkpoints of a state directory with what they hold, oldest first. One whose label cannot be read is
+/// left out.
+pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, Label)>, StateDirError> {
+    let root = dir.raft_checkpoints();
+    let found = indexes(&root)?.into_iter().filter_map(|index| {
+        let path = root.join(index.to_string());
+        let file = path.join(CHECKPOINT_FILE);
+        let short = fs::metadata(&file).is_ok_and(|file| file.len() <= LABEL_BYTES_MAX);
+        let text = short.then(|| fs::read(&file).ok()).flatten()?;
+        Some((path, serde_json::from_slice(&text).ok()?))
+    });
+    Ok(found.collect())
+}
+
+fn indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
+    let entries = match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        other => other.map_err(|error| StateDirError::read(root, error))?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let name = entry
+            .map_err(|error| StateDirError::read(root, error))?
+            .file_name();
+        found.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::Service;
+    use crate::storage::Table;
+    use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
+    use crate::storage::tests::support::{create, service};
+    use crate::storage::testutil::{TestStore, ring};
+
+    /// A checkpoint is read like a state directory, with what was there when it was made and nothing else.
+    // P159
+    #[tokio::test]
+    async fn a_deleted_object_is_still_in_the_checkpoint() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let checkpoints = Checkpoints::open(&dir).unwrap();
+        let store = TestStore::new();
+        create(&store, service("a", "early")).await;
+        let first = checkpoints.take(&store).unwrap();
+        let created = create(&store, service("b", "wanted")).await;
+        let second = checkpoints.take(&store).unwrap();
+        let again = checkpoints.take(&store).unwrap();
+        assert!(first < second && again == second);
+        store
+            .update::<_, crate::storage::StoreError>(|tx| tx.delete::<Service>(&created.id))
+            .await
+            .unwrap();
+        let third = checkpoints.take(&store).unwrap();
+        assert_eq!(checkpoints.newest(), (Some(third), 3));
+
+        let listed = list(&dir).unwrap();
+        let summary: Vec<_> = listed
+            .iter()
+            .map(|(_, label)| (label.index, label.objects[Table::Service.name()]))
+            .collect();
+        assert_eq!(summary, [(first, 1), (second, 2), (third, 1)]);
+        for (path, label) in &listed {
+            let found = read(path);
+            assert_eq!(found.contains(&"b".to_owned()), label.index == second);
+            assert!(found.contains(&"a".to_owned()));
+        }
+
+        checkpoints.keep_newest(1).unwrap();
+        assert_eq!(list(&dir).unwrap().len(), 1);
+        // What a kill left halfway is gone at the next start; what is whole stays.
+        fs::create_dir_all(dir.raft_checkpoints().join(PARTIAL).join("raft")).unwrap();
+        let reopened = Checkpoints::open(&dir).unwrap();
+        assert_eq!(reopened.newest(), (Some(third), 1));
+        assert_eq!(fs::read_dir(dir.raft_checkpoints()).unwrap().count(), 1);
+    }
+
+    #[tokio::test]
+    async fn one_that_was_removed_by_hand_is_in_nobodys_way() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let checkpoints = Checkpoints::open(&dir).unwrap();
+        let store = TestStore::new();
+        create(&store, service("a", "first")).await;
+        let first = checkpoints.take(&store).unwrap();
+        create(&store, service("b", "second")).await;
+        checkpoints.take(&store).unwrap();
+        fs::remove_dir_all(dir.raft_checkpoints().join(first.to_string())).unwrap();
+        checkpoints.keep_newest(0).unwrap();
+        assert_eq!(checkpoints.newest(), (None, 0));
+        assert!(list(&dir).unwrap().is_empty());
+    }
+
+    /// IDs of the services in a checkpoint.
+    fn read(path: &Path) -> Vec<String> {
+        let dir = StateDir::open_shared(path).unwrap();
+        let engines = ReadOnlyEngines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
+        assert!(engines.verdict.is_ok());
+        let store = Store::open(engines.db.unwrap()).unwrap();
+        crate::storage::tests::support::ids::<Service>(&store, crate::storage::By::All)
+    }
+}

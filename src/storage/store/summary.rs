@@ -1,0 +1,593 @@
+//! What is kept in memory of the whole store: counts, and the ordered names for prefix look-ups.
+//!
+//! Index keys on disk hold only hashes of what people wrote, so a prefix can be looked up in memory
+//! only. The maps are persistent: every published state of the store has its own, at no cost, and a
+//! view therefore finds exactly what it can read. Tasks usually have no name of their own; of them only
+//! explicit names and the names of their services are kept (settled S7), and the reader filters the
+//! candidates by the full name.
+//!
+//! All of it also stands on disk, in small records that are written with the changes they follow from:
+//! one per object that has names or custom entries, one per service that has tasks, one of counts.
+//! Opening a store reads those and no objects, so it does not take longer because there are many tasks.
+//!
+//! Small records about tasks, so that a million of them can be counted and looked over without opening
+//! their rows.
+//!
+//! A [`TaskDigest`] stands in `idx` beside each task (settled S6): IDs and numbers only. The tasks of
+//! one service are summed up in one [`ServiceTasks`] record, which also holds the names that its tasks
+//! are called after; it is sealed for their sake. Both are written with the tasks they describe, in the
+//! same batch, and a check recounts them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use prost_types::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::cache::Known;
+use super::overlay::{TxChange, range};
+use crate::api::naming::lower;
+use crate::api::types::{Task, TaskState};
+use crate::storage::StoreError;
+use crate::storage::codec::Record;
+use crate::storage::db::keys::{self, Id, Index, Key, prefix_range};
+use crate::storage::db::{Changes, Db, View, records};
+use crate::storage::tables::object::{Action, AnyObject, Table};
+use crate::storage::tables::{self, NameRule};
+
+#[derive(Clone, Default)]
+pub(crate) struct Summary {
+    /// Plain keys of the name and custom indexes with the owner; of tasks only explicit names.
+    prefixes: OrdMap<Key, Id>,
+    /// (lower-cased service name, service ID) of all tasks that are called after their service. May hold
+    /// more than is stored.
+    service_names: OrdSet<(Id, Id)>,
+    /// Services whose tasks may have any name.
+    any_name: OrdSet<Id>,
+    service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
+    task_totals: TaskCounts,
+    counts: TableCounts,
+    /// Shared by all states: it only ever grows.
+    known: Arc<Known>,
+}
+
+/// Records that follow from the changes of a run and have to be written with them.
+#[derive(Default)]
+pub(super) struct Dirty {
+    services: BTreeSet<Id>,
+    /// Keys of records of names, with the plain keys of the object's names and custom entries.
+    names: BTreeMap<Vec<u8>, Vec<Key>>,
+    counts: bool,
+}
+
+impl Summary {
+    /// Number of objects of a table.
+    pub fn count(&self, table: Table) -> u64 {
+        self.counts.0[table as usize - 1]
+    }
+
+    /// Whether there may be an object with this row key.
+    pub fn may_hold(&self, table: Table, row: &[u8]) -> bool {
+        tables::names(table) != NameRule::Unique || self.known.may_hold(row)
+    }
+
+    /// All tasks by state.
+    pub fn task_totals(&self) -> &TaskCounts {
+        &self.task_totals
+    }
+
+    /// The tasks of a service by state.
+    pub fn tasks_of(&self, service_id: &str) -> TaskCounts {
+        self.service_tasks
+            .get(service_id)
+            .map(|tasks| tasks.counts.clone())
+            .unwrap_or_default()
+    }
+
+    /// Takes a change of the store in.
+    pub fn apply(&mut self, change: &TxChange, dirty: &mut Dirty) {
+        let count = &mut self.counts.0[change.table() as usize - 1];
+        match change.change.action {
+            Action::Create => *count += 1,
+            Action::Remove => *count = count.saturating_sub(1),
+            Action::Update => {}
+        }
+        dirty.counts |= change.change.action != Action::Update;
+        if change.change.action == Action::Create
+            && tables::names(change.table()) == NameRule::Unique
+        {
+            self.known.add(&change.row);
+        }
+        self.apply_names(change, dirty);
+        if change.table() == Table::Task {
+            self.apply_task(change, dirty);
+        }
+    }
+
+    fn apply_names(&mut self, change: &TxChange, dirty: &mut Dirty) {
+        let object = &change.change.object;
+        let own_name = has_own_name(object);
+        let mut changed = false;
+        for (key, owner) in &change.index {
+            match owner {
+                Some(owner) if is_prefix_key(&key.plain, own_name) => {
+                    self.prefixes.insert(key.plain.clone(), owner.clone());
+                    changed = true;
+                }
+                None if is_prefix_key(&key.plain, true) => {
+                    changed |= self.prefixes.remove(&key.plain).is_some();
+                }
+                _ => {}
+            }
+        }
+        // A changed moment of creation moves the record.
+        let old = change.change.old.as_ref();
+        let moved = old.filter(|old| created_at(old) != created_at(object));
+        if let Some(old) = moved {
+            dirty.names.insert(records::names_key(old), Vec::new());
+        }
+        if changed || moved.is_some() {
+            let keys = match change.change.action {
+                Action::Remove => Vec::new(),
+                // A new object puts all its entries.
+                Action::Create => {
+                    let keys = change.index.iter().map(|(key, _)| &key.plain);
+                    keys.filter(|key| is_prefix_key(key, own_name))
+                        .cloned()
+                        .collect()
+                }
+                Action::Update => prefix_keys(object),
+            };
+            dirty.names.insert(records::names_key(object), keys);
+        }
+    }
+
+    fn apply_task(&mut self, change: &TxChange, dirty: &mut Dirty) {
+        let (old, new) = match change.change.action {
+            Action::Create => (None, as_task(Some(&change.change.object))),
+            Action::Update => (
+                as_task(change.change.old.as_ref()),
+                as_task(Some(&change.change.object)),
+            ),
+            Action::Remove => (as_task(Some(&change.change.object)), None),
+        };
+        if let (Some(old), Some(new)) = (old, new)
+            && same_summary(old, new)
+        {
+            return;
+        }
+        if let Some(old) = old {
+            self.task_totals.remove(old);
+        }
+        if let Some(new) = new {
+            self.task_totals.add(new);
+        }
+        // A task hardly ever changes its service; then one edit does both.
+        match (old, new) {
+            (Some(old), Some(new)) if old.service_id == new.service_id => {
+                self.edit_service(&new.service_id, dirty, |tasks| {
+                    tasks.counts.remove(old);
+                    add_task(tasks, new);
+                });
+            }
+            (old, new) => {
+                if let Some(old) = old {
+                    self.edit_service(&old.service_id, dirty, |tasks| tasks.counts.remove(old));
+                }
+                if let Some(new) = new {
+                    self.edit_service(&new.service_id, dirty, |tasks| add_task(tasks, new));
+                }
+            }
+        }
+    }
+
+    fn edit_service(
+        &mut self,
+        service_id: &str,
+        dirty: &mut Dirty,
+        edit: impl FnOnce(&mut ServiceTasks),
+    ) {
+        let id = Id::from(service_id);
+        let mut tasks = self.service_tasks.remove(&id).unwrap_or_default();
+        let edited = Arc::make_mut(&mut tasks);
+        let names = edited.names.len();
+        edit(edited);
+        if edited.counts.total() == 0 {
+            for name in &edited.names {
+                self.service_names
+                    .remove(&(Id::from(name.as_str()), id.clone()));
+            }
+            self.any_name.remove(&id);
+        } else {
+            if edited.names.len() != names || edited.any_name {
+                self.note_names(&id, edited);
+            }
+            self.service_tasks.insert(id.clone(), tasks);
+        }
+        dirty.services.insert(id);
+    }
+
+    fn note_names(&mut self, id: &Id, tasks: &ServiceTasks) {
+        for name in &tasks.names {
+            self.service_names
+                .insert((Id::from(name.as_str()), id.clone()));
+        }
+        if tasks.any_name {
+            self.any_name.insert(id.clone());
+        }
+    }
+
+    /// The owner of a unique value, given as plain `T I value`.
+    pub fn owner(&self, value: &[u8]) -> Option<&Id> {
+        self.prefixes.get(value)
+    }
+
+    /// Entries of the name or custom index whose plain key begins with `prefix`.
+    pub fn prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
+        self.prefixes.range::<_, [u8]>(range(&prefix_range(prefix)))
+    }
+
+    /// IDs of the services whose tasks may have a derived name that begins with `prefix`, which is in
+    /// lower case.
+    pub fn services_named(&self, prefix: &str) -> Vec<Id> {
+        let mut found: Vec<Id> = self.any_name.iter().cloned().collect();
+        // The service's name is at least as long as the prefix ...
+        let from = |name: &str| Bound::Included((Id::from(name), Id::from("")));
+        let longer = self.service_names.range((from(prefix), Bound::Unbounded));
+        found.extend(
+            longer
+                .take_while(|(name, _)| name.starts_with(prefix))
+                .map(|(_, service)| service.clone()),
+        );
+        // ... or ends at one of its dots.
+        for (dot, _) in prefix.match_indices('.') {
+            let name = &prefix[..dot];
+            let same = self.service_names.range((from(name), Bound::Unbounded));
+            found.extend(
+                same.take_while(|(other, _)| other.as_ref() == name)
+                    .map(|(_, service)| service.clone()),
+            );
+        }
+        found.sort_unstable();
+        found.dedup();
+        found
+    }
+
+    /// Reads the records of a store.
+    pub fn load(view: &View) -> Result<Summary, StoreError> {
+        let mut summary = Summary {
+            counts: records::table_counts(view)?,
+            ..Summary::default()
+        };
+        for table in Table::ALL {
+            records::each_names(view, table, |id, names| {
+                if tables::names(table) == NameRule::Unique {
+                    summary.known.add(&keys::row(table, id));
+                }
+                let owner = Id::from(id);
+                for key in names {
+                    summary.prefixes.insert(key, owner.clone());
+                }
+                Ok(())
+            })?;
+        }
+        records::each_service_tasks(view, |id, tasks| {
+            let id = Id::from(id);
+            summary.task_totals.add_all(&tasks.counts);
+            summary.note_names(&id, &tasks);
+            summary.service_tasks.insert(id, Arc::new(tasks));
+            Ok(())
+        })?;
+        Ok(summary)
+    }
+
+    /// Puts the records that follow from the changes of a run; the digest of a task goes with its row.
+    pub fn write(
+        &self,
+        dirty: &Dirty,
+        db: &Db,
+        changes: &mut Changes<'_>,
+    ) -> Result<(), StoreError> {
+        for (record, keys) in &dirty.names {
+            records::put_names(changes, db, record, keys)?;
+        }
+        for service in &dirty.services {
+            let tasks = self.service_tasks.get(service).map(Arc::as_ref);
+            records::put_service_tasks(changes, db, service, tasks)?;
+        }
+        if dirty.counts {
+            records::put_table_counts(changes, &self.counts)?;
+        }
+        Ok(())
+    }
+}
+
+fn created_at(object: &AnyObject) -> Option<&Timestamp> {
+    object.meta()?.created_at.as_ref()
+}
+
+fn as_task(object: Option<&AnyObject>) -> Option<&Task> {
+    match object {
+        Some(AnyObject::Task(task)) => Some(task),
+        _ => None,
+    }
+}
+
+/// Whether a change of a task leaves everything kept here as it was.
+fn same_summary(old: &Task, new: &Task) -> bool {
+    let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
+    old.desired_state == new.desired_state
+        && state(old) == state(new)
+        && old.service_id == new.service_id
+        && tables::service_name(old) == tables::service_name(new)
+}
+
+/// Takes a task into the summary of its service.
+pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
+    tasks.counts.add(task);
+    let Some(name) = tables::service_name(task).map(lower) else {
+        return;
+    };
+    if tasks.any_name || tasks.names.contains(&name) {
+        return;
+    }
+    if tasks.names.len() < SERVICE_NAMES_MAX && name.len() <= SERVICE_NAME_BYTES_MAX {
+        tasks.names.push(name);
+    } else {
+        tasks.any_name = true;
+    }
+}
+
+/// Whether the object's full name is kept for prefix look-ups.
+fn has_own_name(object: &AnyObject) -> bool {
+    match object {
+        AnyObject::Task(task) => tables::service_name(task).is_none(),
+        _ => true,
+    }
+}
+
+fn is_prefix_key(plain: &[u8], own_name: bool) -> bool {
+    match plain.get(1) {
+        Some(&index) if index == Index::Name as u8 => own_name,
+        Some(&index) => index == Index::Custom as u8,
+        None => false,
+    }
+}
+
+/// The plain keys of an object that prefix look-ups have to find.
+pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
+    let own_name = has_own_name(object);
+    // Objects that cannot be indexed cannot be stored.
+    let keys = object.index_keys().unwrap_or_default();
+    keys.iter()
+        .filter(|key| is_prefix_key(key.plain, own_name))
+        .map(|key| key.plain.into())
+        .collect()
+}
+
+/// Names kept per service; one that was renamed more often while its tasks stayed is simply a candidate
+/// for every name.
+pub const SERVICE_NAMES_MAX: usize = 32;
+/// A longer name is not kept, with the same effect; people may use 63 characters.
+pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
+
+/// What most questions about a task need.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskDigest {
+    pub service_id: String,
+    pub node_id: String,
+    pub slot: u64,
+    /// `TaskState` as number, as the log had it.
+    pub desired_state: i32,
+    /// Observed `TaskState` as number.
+    pub state: i32,
+    /// `meta.version.index`.
+    pub version: u64,
+    /// Of jobs only.
+    pub job_iteration: Option<u64>,
+}
+
+impl Record for TaskDigest {
+    const KIND: &'static str = "task digest";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 1 << 20;
+}
+
+impl TaskDigest {
+    pub fn of(task: &Task) -> TaskDigest {
+        let version = task.meta.as_ref().and_then(|meta| meta.version.as_ref());
+        TaskDigest {
+            service_id: task.service_id.clone(),
+            node_id: task.node_id.clone(),
+            slot: task.slot,
+            desired_state: task.desired_state,
+            state: task.status.as_ref().map_or(0, |status| status.state),
+            version: version.map_or(0, |version| version.index),
+            job_iteration: task.job_iteration.as_ref().map(|version| version.index),
+        }
+    }
+}
+
+/// Numbers of tasks by desired and observed state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskCounts {
+    /// (desired, observed, number), sorted; numbers are not 0.
+    cells: Vec<(i32, i32, u64)>,
+}
+
+impl TaskCounts {
+    /// All tasks.
+    pub fn total(&self) -> u64 {
+        self.cells.iter().map(|(_, _, number)| number).sum()
+    }
+
+    /// Tasks that are observed in a state.
+    pub fn observed(&self, state: TaskState) -> u64 {
+        self.sum(|_, observed| observed == state as i32)
+    }
+
+    /// Tasks that are wanted in a state.
+    pub fn desired(&self, state: TaskState) -> u64 {
+        self.sum(|desired, _| desired == state as i32)
+    }
+
+    /// Tasks whose desired and observed states, as numbers, satisfy a condition.
+    pub fn sum(&self, counts: impl Fn(i32, i32) -> bool) -> u64 {
+        self.cells
+            .iter()
+            .filter(|(desired, observed, _)| counts(*desired, *observed))
+            .map(|(_, _, number)| number)
+            .sum()
+    }
+
+    pub(crate) fn add(&mut self, task: &Task) {
+        let (desired, observed) = states(task);
+        match self.find(desired, observed) {
+            Ok(at) => self.cells[at].2 += 1,
+            Err(at) => self.cells.insert(at, (desired, observed, 1)),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, task: &Task) {
+        let (desired, observed) = states(task);
+        if let Ok(at) = self.find(desired, observed) {
+            self.cells[at].2 -= 1;
+            if self.cells[at].2 == 0 {
+                self.cells.remove(at);
+            }
+        }
+    }
+
+    pub(super) fn add_all(&mut self, other: &TaskCounts) {
+        for &(desired, observed, number) in &other.cells {
+            match self.find(desired, observed) {
+                Ok(at) => self.cells[at].2 += number,
+                Err(at) => self.cells.insert(at, (desired, observed, number)),
+            }
+        }
+    }
+
+    fn find(&self, desired: i32, observed: i32) -> Result<usize, usize> {
+        self.cells
+            .binary_search_by_key(&(desired, observed), |(d, o, _)| (*d, *o))
+    }
+}
+
+fn states(task: &Task) -> (i32, i32) {
+    let observed = task.status.as_ref().map_or(0, |status| status.state);
+    (task.desired_state, observed)
+}
+
+/// The tasks of one service, summed up.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTasks {
+    pub counts: TaskCounts,
+    /// Lower-cased service names that tasks of this service are called after; perhaps more than are
+    /// still in use.
+    pub names: Vec<String>,
+    /// There were more than [`SERVICE_NAMES_MAX`] names, or one of unusual length: any name may occur.
+    pub any_name: bool,
+}
+
+impl Record for ServiceTasks {
+    const KIND: &'static str = "service tasks";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 1 << 20;
+}
+
+/// Number of objects in each table, in table order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableCounts(pub [u64; 10]);
+
+impl Record for TableCounts {
+    const KIND: &'static str = "table counts";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 128;
+}
+
+impl TableCounts {
+    /// Number of objects in a table.
+    pub fn of(&self, table: Table) -> u64 {
+        self.0[table as usize - 1]
+    }
+}
+
+/// Entries that were committed but discarded, by index; the newest few.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discarded(pub Vec<u64>);
+
+impl Record for Discarded {
+    const KIND: &'static str = "discarded entries";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 16 << 10;
+}
+
+impl Discarded {
+    /// More than ever occur; each fits in 9 bytes of the record.
+    const MAX: usize = 1024;
+
+    pub fn note(&mut self, index: u64) {
+        self.0.push(index);
+        let excess = self.0.len().saturating_sub(Discarded::MAX);
+        self.0.drain(..excess);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{TaskStatus, Version};
+    use crate::storage::codec;
+
+    fn task(desired: TaskState, observed: TaskState) -> Task {
+        Task {
+            desired_state: desired as i32,
+            status: Some(TaskStatus {
+                state: observed as i32,
+                ..Default::default()
+            }),
+            job_iteration: Some(Version { index: 4 }),
+            slot: 7,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn counts_add_up_and_come_back_to_nothing() {
+        let running = task(TaskState::Running, TaskState::Running);
+        let failed = task(TaskState::Shutdown, TaskState::Failed);
+        let mut counts = TaskCounts::default();
+        for task in [&running, &running, &failed] {
+            counts.add(task);
+        }
+        assert_eq!(counts.observed(TaskState::Running), 2);
+        assert_eq!(counts.desired(TaskState::Shutdown), 1);
+        let mut twice = counts.clone();
+        twice.add_all(&counts);
+        assert_eq!((counts.total(), twice.total()), (3, 6));
+        for task in [&failed, &running, &running] {
+            counts.remove(task);
+        }
+        assert_eq!(counts, TaskCounts::default());
+        counts.remove(&running);
+        assert_eq!(counts.total(), 0);
+    }
+
+    #[test]
+    fn records_round_trip_and_stay_small() {
+        let digest = TaskDigest::of(&task(TaskState::Running, TaskState::Pending));
+        let bytes = codec::encode(&digest).unwrap();
+        assert_eq!(codec::decode::<TaskDigest>(&bytes).unwrap(), digest);
+        assert_eq!((digest.slot, digest.job_iteration), (7, Some(4)));
+
+        let mut discarded = Discarded::default();
+        for index in 0..5000 {
+            discarded.note(u64::MAX - 5000 + index);
+        }
+        assert_eq!(discarded.0.len(), Discarded::MAX);
+        assert_eq!(discarded.0.last(), Some(&(u64::MAX - 1)));
+        codec::encode(&discarded).unwrap();
+    }
+}

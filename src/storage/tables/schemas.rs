@@ -1,0 +1,314 @@
+//! The cluster object: settings and secrets of the whole cluster. There is one, named `default`.
+//!
+//! Configs: files that services share.
+//!
+//! Extensions: kinds of resources that a user registered. They never change.
+//!
+//! Networks.
+//!
+//! Nodes. Their name is the hostname, which may collide and is absent until the node first connects.
+//!
+//! Resources: objects of the kinds that extensions register. Their names are unique across all kinds.
+//!
+//! Secrets.
+//!
+//! Services, found by what their task template refers to.
+//!
+//! Tasks, two orders of magnitude more than anything else. Most have no name of their own and are called
+//! after their service; names may collide.
+//!
+//! Cluster volumes. One without a driver cannot be stored.
+
+use std::borrow::Cow;
+
+use super::{KeySink, NameRule, Schema};
+use crate::api::naming::task_name;
+use crate::api::types::{
+    Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
+};
+use crate::storage::db::keys::Index;
+use crate::storage::{By, StoreError};
+
+impl Schema for Cluster {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn answers(_by: &By) -> bool {
+        false
+    }
+}
+
+impl Schema for Config {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn answers(_by: &By) -> bool {
+        false
+    }
+}
+
+impl Schema for Extension {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.annotations.as_ref()
+    }
+
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn answers(_by: &By) -> bool {
+        false
+    }
+}
+
+impl Schema for Network {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn answers(_by: &By) -> bool {
+        false
+    }
+}
+
+impl Schema for Node {
+    const NAMES: NameRule = NameRule::Shared;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let description = self.description.as_ref()?;
+        Some(Cow::Borrowed(&description.hostname))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+        // The role the node has, not the one it is to get.
+        keys.number(Index::Role, self.role);
+        let membership = self.spec.as_ref().map_or(0, |spec| spec.membership);
+        keys.number(Index::Membership, membership);
+        Ok(())
+    }
+
+    fn answers(by: &By) -> bool {
+        matches!(by, By::Role(_) | By::Membership(_))
+    }
+}
+
+impl Schema for Resource {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.annotations.as_ref()
+    }
+
+    fn kind(&self) -> Option<&str> {
+        Some(&self.kind)
+    }
+
+    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+        keys.text(Index::Kind, &self.kind);
+        Ok(())
+    }
+
+    fn answers(by: &By) -> bool {
+        matches!(by, By::Kind(_))
+    }
+}
+
+impl Schema for Secret {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn answers(_by: &By) -> bool {
+        false
+    }
+}
+
+impl Schema for Service {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+        let Some(spec) = &self.spec else {
+            return Ok(());
+        };
+        let template = spec.task.as_ref();
+        // The service's own list is the old place of the networks and counts only if the other is empty.
+        let networks = match template.map(|task| &task.networks) {
+            Some(networks) if !networks.is_empty() => networks,
+            _ => &spec.networks,
+        };
+        for network in networks {
+            keys.text(Index::Network, &network.target);
+        }
+        if let Some(template) = template {
+            keys.template(template);
+        }
+        Ok(())
+    }
+
+    fn answers(by: &By) -> bool {
+        matches!(
+            by,
+            By::Runtime(_)
+                | By::ReferencedNetwork(_)
+                | By::ReferencedSecret(_)
+                | By::ReferencedConfig(_)
+        )
+    }
+}
+
+impl Schema for Task {
+    const NAMES: NameRule = NameRule::Shared;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        Some(Cow::Owned(task_name(self)))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.annotations.as_ref()
+    }
+
+    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+        keys.service_slot(&self.service_id, self.slot);
+        keys.text(Index::Node, &self.node_id);
+        keys.number(Index::DesiredState, self.desired_state);
+        let observed = self.status.as_ref().map_or(0, |status| status.state);
+        keys.number(Index::TaskState, observed);
+        if let Some(spec) = &self.spec {
+            for network in &spec.networks {
+                keys.text(Index::Network, &network.target);
+            }
+            keys.template(spec);
+        }
+        for volume in &self.volumes {
+            keys.text(Index::Volume, &volume.id);
+        }
+        Ok(())
+    }
+
+    fn answers(by: &By) -> bool {
+        matches!(
+            by,
+            By::Runtime(_)
+                | By::ReferencedNetwork(_)
+                | By::ReferencedSecret(_)
+                | By::ReferencedConfig(_)
+                | By::ServiceId(_)
+                | By::NodeId(_)
+                | By::Slot { .. }
+                | By::DesiredState(_)
+                | By::TaskState(_)
+                | By::VolumeAttachment(_)
+        )
+    }
+}
+
+/// The name of the service after which a task is called, or `None` if it has a name of its own.
+pub fn service_name(task: &Task) -> Option<&str> {
+    match &task.annotations {
+        Some(own) if !own.name.is_empty() => None,
+        _ => Some(
+            task.service_annotations
+                .as_ref()
+                .map_or("", |service| service.name.as_str()),
+        ),
+    }
+}
+
+impl Schema for Volume {
+    const NAMES: NameRule = NameRule::Unique;
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        let name = self.annotations().map_or("", |a| a.name.as_str());
+        Some(Cow::Borrowed(name))
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.spec.as_ref()?.annotations.as_ref()
+    }
+
+    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+        let spec = self.spec.as_ref();
+        let group = spec.map_or("", |spec| spec.group.as_str());
+        keys.text(Index::VolumeGroup, group);
+        let driver = spec
+            .and_then(|spec| spec.driver.as_ref())
+            .ok_or(StoreError::Rule("a volume needs a driver"))?;
+        keys.text(Index::Driver, &driver.name);
+        Ok(())
+    }
+
+    fn answers(by: &By) -> bool {
+        matches!(by, By::VolumeGroup(_) | By::Driver(_))
+    }
+}

@@ -1,0 +1,49 @@
+//! Whole processes: `swarmd` with its tools, killed, restarted, refused, measured.
+
+#[path = "../harness/mod.rs"]
+mod harness;
+
+mod addresses;
+mod agent;
+mod authorization;
+mod autolock;
+mod backup;
+mod cli;
+mod clocks;
+mod crash;
+mod disk_full;
+mod expired;
+mod explain;
+mod failover;
+#[cfg(feature = "failpoints")]
+mod failpoints;
+mod forced;
+#[cfg(feature = "failpoints")]
+mod forced_failpoints;
+mod handbook;
+#[cfg(feature = "failpoints")]
+mod hangs;
+mod history_checker;
+#[cfg(feature = "failpoints")]
+mod joining;
+mod kills;
+mod leave;
+mod linearizability;
+mod membership;
+mod modes;
+mod nodes;
+mod offline;
+mod orchestrate;
+mod partitions;
+mod process;
+mod promotions;
+mod refusals;
+mod rejoin;
+mod rekey;
+mod roles;
+mod root_rotation;
+mod rotations;
+mod secrecy;
+mod stack;
+#[cfg(feature = "failpoints")]
+mod upgrade;

@@ -1,0 +1,11 @@
+//! A real Docker Engine as worker, and as the reference for behaviour.
+
+#[path = "../harness/mod.rs"]
+mod harness;
+
+mod compare;
+mod failover;
+mod modes;
+mod rotation;
+mod updates;
+mod worker;
