@@ -26,9 +26,9 @@ use swarm_manager::identity::pki::private_key::PrivateKey;
 use swarm_manager::identity::{Kek, KeyFile};
 use swarm_manager::raft::{self, Handle, NoPeers};
 use swarm_manager::storage::backup;
-use swarm_manager::storage::backup::throttle::Courtesy;
+use swarm_manager::storage::backup::throttle::IoThrottle;
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::db::{Db, Family};
+use swarm_manager::storage::db::{ColumnFamily, Db};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{By, EngineOptions, Engines, Store, StoreError};
 
@@ -144,7 +144,7 @@ fn resident_mb() -> f64 {
 
 /// What the memory of a store is used for, as far as its parts count it.
 fn memory_parts(store: &Store, db: &Db) -> String {
-    let buffers = Family::ALL.into_iter().map(|family| {
+    let buffers = ColumnFamily::ALL.into_iter().map(|family| {
         let bytes = db.property(family, "rocksdb.size-all-mem-tables");
         bytes.ok().flatten().unwrap_or(0)
     });
@@ -372,7 +372,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         passphrase: None,
         at_work: Some(dir),
     };
-    let mut courtesy = Courtesy::new(store.clone());
+    let mut courtesy = IoThrottle::new(store.clone());
     let go_on = &mut |_| {
         courtesy.rest();
         ControlFlow::Continue(())

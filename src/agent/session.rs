@@ -253,9 +253,9 @@ async fn assignments(
                 Err(status) => return failed("assignments ended", &status),
             };
             let kind = match sequence.check(&message) {
-                Verdict::Complete => ListKind::Complete,
-                Verdict::Incremental => ListKind::Incremental,
-                Verdict::Gap => {
+                SequenceCheck::Complete => ListKind::Complete,
+                SequenceCheck::Incremental => ListKind::Incremental,
+                SequenceCheck::Gap => {
                     tracing::warn!(
                         applies_to = message.applies_to,
                         results_in = message.results_in,
@@ -333,7 +333,7 @@ async fn description_changes(context: &Context, registered: &NodeDescription) ->
 
 /// What to do with a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum SequenceCheck {
     /// It is everything: what is not in it goes.
     Complete,
     /// It changes what the lists before have built up.
@@ -351,7 +351,7 @@ pub(crate) struct Sequence {
 
 impl Sequence {
     /// Judges the next list of the stream.
-    pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> Verdict {
+    pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
         let follows = match &self.reference {
             None => complete,
@@ -361,13 +361,13 @@ impl Sequence {
         let fresh = complete && message.applies_to.is_empty();
         if !follows && !fresh {
             self.reference = None;
-            return Verdict::Gap;
+            return SequenceCheck::Gap;
         }
         self.reference = Some(message.results_in.clone());
         if complete {
-            Verdict::Complete
+            SequenceCheck::Complete
         } else {
-            Verdict::Incremental
+            SequenceCheck::Incremental
         }
     }
 }
@@ -389,14 +389,14 @@ mod tests {
     fn chained_lists_are_taken() {
         let mut sequence = Sequence::default();
         let complete = list(Type::Complete, "", "1");
-        assert_eq!(sequence.check(&complete), Verdict::Complete);
+        assert_eq!(sequence.check(&complete), SequenceCheck::Complete);
         for n in 1..5 {
             let next = list(Type::Incremental, &n.to_string(), &(n + 1).to_string());
-            assert_eq!(sequence.check(&next), Verdict::Incremental);
+            assert_eq!(sequence.check(&next), SequenceCheck::Incremental);
         }
         assert_eq!(
             sequence.check(&list(Type::Complete, "", "1")),
-            Verdict::Complete
+            SequenceCheck::Complete
         );
     }
 
@@ -405,25 +405,25 @@ mod tests {
         let mut sequence = Sequence::default();
         assert_eq!(
             sequence.check(&list(Type::Incremental, "1", "2")),
-            Verdict::Gap,
+            SequenceCheck::Gap,
             "a stream begins with everything"
         );
         assert_eq!(
             sequence.check(&list(Type::Complete, "", "1")),
-            Verdict::Complete
+            SequenceCheck::Complete
         );
         assert_eq!(
             sequence.check(&list(Type::Incremental, "2", "3")),
-            Verdict::Gap
+            SequenceCheck::Gap
         );
         assert_eq!(
             sequence.check(&list(Type::Incremental, "1", "2")),
-            Verdict::Gap,
+            SequenceCheck::Gap,
             "nothing follows a gap but a complete list"
         );
         assert_eq!(
             sequence.check(&list(Type::Complete, "", "1")),
-            Verdict::Complete
+            SequenceCheck::Complete
         );
     }
 }

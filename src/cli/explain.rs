@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::output;
 use super::units::age;
 use crate::api::admin::{
-    ExplainServiceResponse, NodeShare, Refusal, RefusingNode, SimulateServiceResponse,
+    ExplainServiceResponse, NodeShare, Refusal, RejectedNode, SimulateServiceResponse,
     TaskExplanation,
 };
 use prost_types::Timestamp;
@@ -37,7 +37,7 @@ pub fn task(told: &TaskExplanation, now: &Timestamp) -> String {
 pub fn service(told: &ExplainServiceResponse, now: &Timestamp) -> String {
     let mut lines = vec![
         ("Service", format!("{} ({})", told.name, told.service_id)),
-        ("Running", format!("{} of {}", told.running, told.wanted)),
+        ("Running", format!("{} of {}", told.running, told.desired)),
     ];
     if !told.update_state.is_empty() {
         let update = format!("{}: {}", told.update_state, told.update_message);
@@ -59,11 +59,11 @@ pub fn service(told: &ExplainServiceResponse, now: &Timestamp) -> String {
         };
         text.push_str(&task(example, now));
     }
-    if told.left_out > 0 {
+    if told.omitted > 0 {
         let _ = write!(
             text,
             "\n{} more tasks wait for other things.\n",
-            told.left_out
+            told.omitted
         );
     }
     text
@@ -75,8 +75,8 @@ pub fn simulation(told: &SimulateServiceResponse) -> String {
         "{} of {} tasks would find a node. Nothing was changed.\n",
         told.placed, told.tried
     );
-    if told.tried < told.wanted {
-        let _ = writeln!(text, "Tried were {} of {}.", told.tried, told.wanted);
+    if told.tried < told.desired {
+        let _ = writeln!(text, "Tried were {} of {}.", told.tried, told.desired);
     }
     for note in &told.notes {
         let _ = writeln!(text, "Note: {}.", output::clean(note));
@@ -133,7 +133,7 @@ fn refusals(refusals: &[Refusal]) -> String {
     format!("\n{table}")
 }
 
-fn refusing(node: &RefusingNode) -> String {
+fn refusing(node: &RejectedNode) -> String {
     match node.text.as_str() {
         "" => node.name.clone(),
         text => format!("{} ({text})", node.name),

@@ -29,7 +29,7 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::join::JoinStage;
 use crate::identity::enroll::renewal::RenewNow;
 use crate::raft::transport::handshake;
-use crate::raft::{self, ForceError, Handle, RaftError, Tally, Transport};
+use crate::raft::{self, ForceError, Handle, QuorumStatus, RaftError, Transport};
 use crate::services::admin::backups::{BackupOptions, BackupParts, Backups};
 use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::keys::autolock::Autolock;
@@ -48,16 +48,16 @@ use crate::storage::state_dir::StateDir;
 use crate::storage::{Store, StoreError};
 use join::progress::Arrival;
 use join::rejoin::RejoinError;
-use join::{JoinGroupError, Newcomer};
+use join::{JoinGroupError, Joiner};
 
 /// Longest wait for another leader before an orderly stop.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a manager gets into a raft group when it has no raft data.
 #[derive(Debug, Clone)]
-pub enum Entry {
+pub enum StartMode {
     /// It is the first of a new group.
-    Found,
+    Bootstrap,
     /// It asks these managers, `host:port`.
     Join(Vec<String>),
 }
@@ -80,7 +80,7 @@ pub struct ManagerConfig {
     pub election_ticks: u32,
     /// Of this node, when it founds a cluster.
     pub availability: Availability,
-    pub entry: Entry,
+    pub entry: StartMode,
     /// The manager to join through that somebody has named; a member needs none, and says so.
     pub join_addr: Option<String>,
     /// Make a group of one out of this member: the others are lost for good.
@@ -159,8 +159,8 @@ pub enum ManagerError {
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
     /// The state of the group was received; the next start puts it in place.
-    #[error("{}", RaftError::BeginAnew)]
-    BeginAnew,
+    #[error("{}", RaftError::RestartRequired)]
+    RestartRequired,
     #[error("{0} ended unexpectedly: {1}")]
     Ended(&'static str, String),
 }
@@ -169,7 +169,7 @@ pub enum ManagerError {
 #[derive(Debug, Clone)]
 enum Failure {
     Removed,
-    BeginAnew,
+    RestartRequired,
     Other(String),
 }
 
@@ -393,7 +393,7 @@ impl Manager {
         };
         match failure {
             Some(Failure::Removed) => ManagerError::Removed,
-            Some(Failure::BeginAnew) => ManagerError::BeginAnew,
+            Some(Failure::RestartRequired) => ManagerError::RestartRequired,
             Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
             None => ManagerError::Ended("the manager", "its parts are gone".to_owned()),
         }
@@ -418,7 +418,7 @@ impl Manager {
         let status = self.member.status();
         let others = status.members.iter();
         let others = others.map(|other| other.reachable && other.raft_id != status.raft_id);
-        let rest = Tally::of(others);
+        let rest = QuorumStatus::of(others);
         if rest.members > 1 && !rest.holds() {
             tracing::warn!(
                 "the managers have no quorum while this one is stopped ({rest}): tasks go on running, but nothing can \
@@ -514,14 +514,14 @@ async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerError> {
     let knows_nobody = join::knows_nobody(&log, &store);
     let stored = log.identity().map(|identity| identity.raft_id);
     let joined = match &config.entry {
-        Entry::Join(managers) if rejoined.is_some() => {
+        StartMode::Join(managers) if rejoined.is_some() => {
             if let Some(answer) = &rejoined {
                 admitted(config, managers, &mut log, answer).await?;
             }
             rejoined
         }
-        Entry::Join(managers) if stored.is_none() || knows_nobody => {
-            let newcomer = Newcomer {
+        StartMode::Join(managers) if stored.is_none() || knows_nobody => {
+            let newcomer = Joiner {
                 security: &config.security,
                 remote: &config.remote,
                 advertise: config.advertise,
@@ -699,7 +699,7 @@ fn watch_member(
         if !stopping.is_cancelled() {
             let reason = match end {
                 Err(RaftError::MemberRemoved) => Failure::Removed,
-                Err(RaftError::BeginAnew) => Failure::BeginAnew,
+                Err(RaftError::RestartRequired) => Failure::RestartRequired,
                 Ok(()) => Failure::Other("the raft member ended".to_owned()),
                 Err(error) => Failure::Other(format!("the raft member: {error}")),
             };

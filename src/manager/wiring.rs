@@ -17,12 +17,12 @@ use crate::api::types::logs_server::LogsServer;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, RaftMember, WeightedPeer};
 use crate::identity::SecurityConfig;
-use crate::raft::membership::Book;
+use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
 use crate::raft::{Handle, RaftError};
 use crate::services::admin::backups::Backups;
-use crate::services::admin::consistency::{self, Companions, ConsistencyCheck};
+use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
 use crate::services::allocator::attachments::ResourceService;
@@ -247,7 +247,7 @@ struct RaftCompanions {
     security: Arc<SecurityConfig>,
 }
 
-impl Companions for RaftCompanions {
+impl Peers for RaftCompanions {
     fn raft_id(&self) -> u64 {
         self.member.raft_id()
     }
@@ -338,7 +338,7 @@ pub(super) fn managers(
     member: &Handle,
 ) -> watch::Receiver<Vec<WeightedPeer>> {
     let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
-    let list_of = move |book: &Book| -> Vec<WeightedPeer> {
+    let list_of = move |book: &Members| -> Vec<WeightedPeer> {
         let peers = book.members().map(|member| WeightedPeer {
             peer: Some(Peer {
                 node_id: member.node_id.clone(),

@@ -18,7 +18,7 @@ use crate::agent::remotes::{Remote, SharedRemotes};
 use crate::agent::{Agent, AgentError, AgentHandle, SimAgentConfig};
 use crate::api::types::NodeTlsInfo;
 use crate::api::types::node_spec::Availability;
-use crate::identity::enroll::join::{self, Applicant, JoinError};
+use crate::identity::enroll::join::{self, JoinCredential, JoinError};
 use crate::identity::enroll::token::TokenError;
 use crate::identity::tls::SecurityError;
 use crate::identity::tls::connect::Address;
@@ -158,7 +158,7 @@ impl Joining<'_> {
     }
 
     async fn identity(&self, name: &str) -> Result<Arc<SecurityConfig>, FleetError> {
-        let applicant = Applicant::Token {
+        let applicant = JoinCredential::Token {
             token: self.config.join_token.clone(),
             availability: Availability::Active as i32,
         };

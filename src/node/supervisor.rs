@@ -26,7 +26,7 @@ use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewNow, Renewal};
 use crate::identity::tls::connect::connect_control;
-use crate::manager::{Entry, Manager, ManagerConfig, ManagerError};
+use crate::manager::{Manager, ManagerConfig, ManagerError, StartMode};
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
@@ -121,7 +121,7 @@ pub struct Supervisor {
 }
 
 /// Why a manager is not to run any longer.
-enum Why {
+enum StopReason {
     /// The node stops.
     Stopping,
     /// The node has a worker's certificate.
@@ -225,7 +225,7 @@ impl Supervisor {
 
     /// How a manager without raft data gets into its group. The node that founded the cluster holds the CA
     /// key until the cluster object is stored, and knows no other manager.
-    fn entry(&self, is_first: bool) -> Entry {
+    fn entry(&self, is_first: bool) -> StartMode {
         let credentials = self.security.current();
         let known = self.remotes.watch().borrow().clone();
         let others: Vec<String> = known
@@ -235,8 +235,8 @@ impl Supervisor {
             .collect();
         let may_found = is_first && !self.settings.rejoin;
         match may_found && others.is_empty() && credentials.root().can_sign() {
-            true => Entry::Found,
-            false => Entry::Join(others),
+            true => StartMode::Bootstrap,
+            false => StartMode::Join(others),
         }
     }
 
@@ -265,19 +265,19 @@ impl Supervisor {
             self.running.send_replace(None);
             let stopped = manager.stop().await;
             match why {
-                Why::Stopping => return Ok(stopped?),
-                Why::Failed(error) => {
+                StopReason::Stopping => return Ok(stopped?),
+                StopReason::Failed(error) => {
                     if let Err(error) = stopped {
                         tracing::warn!(%error, "the manager that failed did not stop in order");
                     }
                     return Err(error.into());
                 }
-                Why::Again => {}
-                Why::Demoted => {
+                StopReason::Again => {}
+                StopReason::Demoted => {
                     tracing::info!("this node is a worker now");
                     self.erase().await?;
                 }
-                Why::Removed => {
+                StopReason::Removed => {
                     tracing::warn!(
                         "this manager was taken out of the raft group: it was demoted or removed, or \
                          --force-new-cluster on another manager has struck it off"
@@ -292,18 +292,18 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn watch(&self, manager: &Manager) -> Why {
+    async fn watch(&self, manager: &Manager) -> StopReason {
         tokio::select! {
             biased;
-            () = self.cancel.cancelled() => Why::Stopping,
+            () = self.cancel.cancelled() => StopReason::Stopping,
             is_worker = self.has_role(Role::Worker) => match is_worker {
-                true => Why::Demoted,
-                false => Why::Stopping,
+                true => StopReason::Demoted,
+                false => StopReason::Stopping,
             },
             error = manager.ended() => match error {
-                ManagerError::Removed => Why::Removed,
-                ManagerError::BeginAnew => Why::Again,
-                error => Why::Failed(error),
+                ManagerError::Removed => StopReason::Removed,
+                ManagerError::RestartRequired => StopReason::Again,
+                error => StopReason::Failed(error),
             },
         }
     }

@@ -27,7 +27,7 @@ use raft_engine::env::FileSystem;
 use super::convert::{self, ChangeKind};
 use super::error::Fatal;
 use super::handle::Shared;
-use super::membership::Book;
+use super::membership::Members;
 use super::node::compaction::Retention;
 use super::storage::{DiskError, RETRY_AFTER, entry_cost};
 use crate::storage::log::{LogError, RaftLog};
@@ -428,7 +428,7 @@ fn change(entry: &Entry, membership: &mut Membership) -> Result<(), ReplayError>
         index: entry.index,
         reason: error.to_string(),
     })?;
-    let mut book = Book::new(membership.members.clone(), membership.removed.clone());
+    let mut book = Members::new(membership.members.clone(), membership.removed.clone());
     book.process(kind, &change);
     membership.members = book.members().cloned().collect();
     membership.removed = book.removed().collect();

@@ -33,7 +33,7 @@ pub enum RaftError {
     CannotUnmarshalConfig,
     /// The member ended to start anew on the state that another one has sent.
     #[error("raft: starting anew on a received snapshot")]
-    BeginAnew,
+    RestartRequired,
     /// The member ended; the text says why.
     #[error("the raft member has stopped: {0}")]
     Stopped(String),
@@ -72,8 +72,8 @@ pub enum Fatal {
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
     /// Not a failure: a received snapshot is to become the state at the next start.
-    #[error("{}", RaftError::BeginAnew)]
-    BeginAnew,
+    #[error("{}", RaftError::RestartRequired)]
+    RestartRequired,
     /// The other of the two threads is gone.
     #[error("the {0} thread has ended")]
     ThreadGone(&'static str),

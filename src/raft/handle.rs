@@ -14,9 +14,9 @@ use raft::eraftpb::Message;
 use tokio::sync::watch;
 
 use super::error::RaftError;
-use super::membership::Book;
+use super::membership::Members;
 use super::node::inbox::{Inbox, Request};
-use super::node::watchdog::Pulse;
+use super::node::watchdog::StallDetector;
 use super::transport::handshake::Capabilities;
 use crate::storage::crypto::rotation::{LogKeys, RotationError};
 use crate::storage::crypto::seal::DekRing;
@@ -102,10 +102,10 @@ pub(crate) struct Shared {
     pub commit: AtomicU64,
     pub last: AtomicU64,
     pub status: Mutex<Status>,
-    pub book: ArcSwap<Book>,
+    pub book: ArcSwap<Members>,
     /// Members whose removal need not leave a quorum (`removal`).
     pub insisted: Mutex<BTreeSet<u64>>,
-    pub pulse: Mutex<Pulse>,
+    pub pulse: Mutex<StallDetector>,
     /// `None` while the member runs.
     pub ended: watch::Sender<Option<End>>,
 }
@@ -167,7 +167,7 @@ impl Handle {
     }
 
     /// The members and removed IDs at the newest committed configuration.
-    pub fn book(&self) -> Arc<Book> {
+    pub fn book(&self) -> Arc<Members> {
         self.shared.book.load_full()
     }
 

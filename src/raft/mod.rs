@@ -46,7 +46,7 @@ pub use membership::recovery::{
     ForceError, ForceOptions, ForcePlan, Forced, PlanError, RecoveryPlan, Survivor,
     force_new_cluster, plan_force,
 };
-pub use membership::{Shortage, Tally, check_removal, quorum};
+pub use membership::{QuorumStatus, Shortage, check_removal, quorum};
 pub use node::start::{Config, OnDeath};
 pub use node::watchdog::{HAND_OVER_PAUSE, wedged_after};
 pub use storage::bootstrap;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use swarm_manager::storage::EngineOptions;
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::db::Family;
+use swarm_manager::storage::db::ColumnFamily;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::inspect::verify::{Part, Verification};
 use swarm_manager::storage::state_dir::StateDir;
@@ -189,12 +189,12 @@ fn a_row_that_does_not_belong_is_found() {
         let db = &member.engines.db;
         let mut rows = Vec::new();
         let view = db.view();
-        let mut stored = view.rows_with_prefix(Family::Obj, &[]).expect("rows");
+        let mut stored = view.rows_with_prefix(ColumnFamily::Obj, &[]).expect("rows");
         while let Some((key, value)) = stored.next_row().expect("a row") {
             rows.push((key.to_vec(), value.to_vec()));
         }
         let mut changes = db.changes();
-        changes.put(Family::Obj, &rows[1].0, &rows[2].1);
+        changes.put(ColumnFamily::Obj, &rows[1].0, &rows[2].1);
         changes.commit_synced().expect("a write");
         member.engines.log.mark().expect("a mark");
         ring

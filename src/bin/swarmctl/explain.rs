@@ -15,8 +15,8 @@ use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
 /// What a service is called that is only tried, unless it is given a name.
 const NAMELESS: &str = "simulated";
 
-pub async fn task(context: &mut Context, wanted: &str) -> anyhow::Result<()> {
-    let task = resolve::task(context, wanted).await?;
+pub async fn task(context: &mut Context, desired: &str) -> anyhow::Result<()> {
+    let task = resolve::task(context, desired).await?;
     let request = ExplainTaskRequest { task_id: task.id };
     let answer = context
         .orchestration
@@ -28,8 +28,8 @@ pub async fn task(context: &mut Context, wanted: &str) -> anyhow::Result<()> {
     print(context, "TaskExplanation", &told, text)
 }
 
-pub async fn service(context: &mut Context, wanted: &str) -> anyhow::Result<()> {
-    let service = resolve::service(context, wanted).await?;
+pub async fn service(context: &mut Context, desired: &str) -> anyhow::Result<()> {
+    let service = resolve::service(context, desired).await?;
     let request = ExplainServiceRequest {
         service_id: service.id,
     };

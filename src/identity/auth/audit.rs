@@ -26,14 +26,14 @@ const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Writes the lines.
 pub struct Audit {
     hasher: RandomState,
-    book: Mutex<Book>,
+    book: Mutex<AuditState>,
 }
 
 impl Default for Audit {
     fn default() -> Audit {
         Audit {
             hasher: RandomState::new(),
-            book: Mutex::new(Book::new(Instant::now())),
+            book: Mutex::new(AuditState::new(Instant::now())),
         }
     }
 }
@@ -68,15 +68,15 @@ struct Seen {
 }
 
 /// Decides which refusals are written.
-struct Book {
+struct AuditState {
     callers: LruCache<u64, Seen>,
     began: Instant,
     lines: u32,
 }
 
-impl Book {
-    fn new(now: Instant) -> Book {
-        Book {
+impl AuditState {
+    fn new(now: Instant) -> AuditState {
+        AuditState {
             callers: LruCache::new(CALLERS_MAX),
             began: now,
             lines: 0,
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn one_line_a_minute_with_the_number_of_the_others() {
         let begin = Instant::now();
-        let mut book = Book::new(begin);
+        let mut book = AuditState::new(begin);
         assert_eq!(book.line(1, begin), Some(0));
         for second in 1..60 {
             assert_eq!(book.line(1, begin + Duration::from_secs(second)), None);
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn a_flood_of_callers_is_bounded() {
         let begin = Instant::now();
-        let mut book = Book::new(begin);
+        let mut book = AuditState::new(begin);
         let lines = (0..100_000).filter(|key| book.line(*key, begin).is_some());
         assert_eq!(lines.count(), LINES_MAX as usize);
         assert_eq!(book.callers.len(), CALLERS_MAX.get());

@@ -190,7 +190,7 @@ async fn download_root_once(
 
 /// By what a node proves that it may have a certificate.
 #[derive(Clone)]
-pub enum Applicant {
+pub enum JoinCredential {
     /// A new node.
     Token {
         token: String,
@@ -214,7 +214,7 @@ pub struct Obtained {
 pub async fn obtain_certificate(
     managers: &dyn Managers,
     root: &RootCa,
-    applicant: &Applicant,
+    applicant: &JoinCredential,
     clock: &Clock,
 ) -> Result<Obtained, JoinError> {
     let key = PrivateKey::generate()?;
@@ -277,11 +277,11 @@ async fn ask_for_root(address: &Address, channel: Channel) -> Result<Vec<u8>, Jo
 async fn request_certificate(
     managers: &dyn Managers,
     root: &RootCa,
-    applicant: &Applicant,
+    applicant: &JoinCredential,
     csr: &[u8],
     clock: &Clock,
 ) -> Result<Vec<u8>, JoinError> {
-    let is_new = matches!(applicant, Applicant::Token { .. });
+    let is_new = matches!(applicant, JoinCredential::Token { .. });
     // A token makes another node each time it is shown, and may be good for one only.
     let mut admitted = None;
     let mut attempt = 1;
@@ -300,7 +300,7 @@ async fn request_certificate(
             Err(error) => tracing::warn!(%error, attempt, "obtaining a certificate failed"),
         }
         attempt += 1;
-        if let Applicant::Token { .. } = applicant {
+        if let JoinCredential::Token { .. } = applicant {
             tokio::time::sleep(JOIN_PAUSE).await;
         }
     }
@@ -308,12 +308,12 @@ async fn request_certificate(
 
 fn protection_for(
     root: &RootCa,
-    applicant: &Applicant,
+    applicant: &JoinCredential,
     clock: &Clock,
 ) -> Result<Protection, JoinError> {
     Ok(match applicant {
-        Applicant::Member(security) => Protection::node(security),
-        Applicant::Token { .. } => {
+        JoinCredential::Member(security) => Protection::node(security),
+        JoinCredential::Token { .. } => {
             let config = tls::anonymous_client_config(root, clock)?;
             Protection::Tls(Arc::new(config), PeerName::Ca)
         }
@@ -350,7 +350,7 @@ impl Asked<'_> {
     /// `admitted` has the ID of a new node as soon as it has one; nothing is asked for a second time then.
     async fn once(
         &self,
-        applicant: &Applicant,
+        applicant: &JoinCredential,
         remote_only: bool,
         admitted: &mut Option<String>,
     ) -> Result<Vec<u8>, JoinError> {
@@ -359,11 +359,11 @@ impl Asked<'_> {
             return self.wait_until_issued(node_id, address, channel).await;
         }
         let (token, availability) = match applicant {
-            Applicant::Token {
+            JoinCredential::Token {
                 token,
                 availability,
             } => (token.clone(), *availability),
-            Applicant::Member(_) => (String::new(), 0),
+            JoinCredential::Member(_) => (String::new(), 0),
         };
         let request = IssueNodeCertificateRequest {
             csr: self.csr.to_vec(),
@@ -381,7 +381,7 @@ impl Asked<'_> {
             .into_inner()
             .node_id;
         self.managers.observe(&address, true);
-        if let Applicant::Token { .. } = applicant {
+        if let JoinCredential::Token { .. } = applicant {
             *admitted = Some(node_id.clone());
         }
         self.wait_until_issued(&node_id, address, channel).await

@@ -16,7 +16,7 @@ use rand::Rng;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::join::{self, Applicant, Backoff, JoinError, Managers, Obtained};
+use super::join::{self, Backoff, JoinCredential, JoinError, Managers, Obtained};
 use crate::api::roles::Role;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::{SecurityConfig, SecurityError};
@@ -254,7 +254,7 @@ impl Renewer {
 
     async fn obtain(&self) -> Result<Obtained, JoinError> {
         let root = self.security.current().root().clone();
-        let applicant = Applicant::Member(self.security.clone());
+        let applicant = JoinCredential::Member(self.security.clone());
         let clock = self.security.clock();
         join::obtain_certificate(&*self.managers, &root, &applicant, clock).await
     }

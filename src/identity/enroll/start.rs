@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use super::join::{self, Applicant, JoinError, JoinStage};
+use super::join::{self, JoinCredential, JoinError, JoinStage};
 use super::token::{JoinToken, TokenError};
 use crate::api::ids::new_id;
 use crate::api::roles::Role;
@@ -359,7 +359,7 @@ async fn join_cluster(
             root
         }
     };
-    let applicant = Applicant::Token {
+    let applicant = JoinCredential::Token {
         token: options.join_token.clone().unwrap_or_default(),
         availability: options.availability,
     };

@@ -125,7 +125,7 @@ impl JoinGroupError {
 }
 
 /// Who wants to join.
-pub struct Newcomer<'a> {
+pub struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
     /// Its remote port, and where others reach it.
     pub remote: &'a Listener,
@@ -139,11 +139,11 @@ pub struct Newcomer<'a> {
 /// Asks the managers, one after the other, to let this node into the group; any of them passes the
 /// request on to the leader. All of them are asked up to `rounds` times.
 pub async fn join(
-    newcomer: Newcomer<'_>,
+    newcomer: Joiner<'_>,
     managers: &[String],
     rounds: usize,
 ) -> Result<JoinResponse, JoinGroupError> {
-    let Newcomer {
+    let Joiner {
         security,
         remote,
         advertise,
@@ -471,7 +471,7 @@ mod tests {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let managers = [silent.local_addr().unwrap().to_string()];
         let stop = CancellationToken::new();
-        let newcomer = Newcomer {
+        let newcomer = Joiner {
             security: &node.security,
             remote: &remote,
             advertise: remote.local_addr().unwrap(),

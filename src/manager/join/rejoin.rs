@@ -12,11 +12,11 @@
 
 use std::time::SystemTime;
 
-use super::{JoinGroupError, Newcomer};
+use super::{JoinGroupError, Joiner};
 use crate::api::time;
 use crate::api::types::JoinResponse;
 use crate::identity::enroll::join::JoinStage;
-use crate::manager::{Entry, ManagerConfig, ManagerError, blocking, join};
+use crate::manager::{ManagerConfig, ManagerError, StartMode, blocking, join};
 use crate::raft::transport::handshake;
 use crate::storage::Store;
 use crate::storage::crypto::seal::DekRing;
@@ -78,11 +78,11 @@ pub(crate) async fn rejoin(
         Found::Damaged(error) => tracing::warn!(%error, "giving up raft data"),
     }
     let managers = match &config.entry {
-        Entry::Join(managers) => managers.as_slice(),
-        Entry::Found => &[],
+        StartMode::Join(managers) => managers.as_slice(),
+        StartMode::Bootstrap => &[],
     };
     let node_id = config.security.current().node_id().to_owned();
-    let newcomer = Newcomer {
+    let newcomer = Joiner {
         security: &config.security,
         remote: &config.remote,
         advertise: config.advertise,

@@ -59,7 +59,7 @@ pub(crate) enum ChangeError {
 }
 
 /// A hand-over that waits for what is under way.
-pub(crate) struct Handing {
+pub(crate) struct LeaderTransfer {
     until: Instant,
     /// Everybody who has asked for it.
     replies: Vec<oneshot::Sender<Result<(), RaftError>>>,
@@ -237,7 +237,7 @@ impl<L: LogStore> Node<L> {
         let raft = &self.raw.raft;
         let refusal = match (raft.state, self.furthest_member()) {
             (StateRole::Leader, Some(_)) => {
-                self.handing = Some(Handing {
+                self.handing = Some(LeaderTransfer {
                     until: Instant::now() + QUIET_WAIT_MAX,
                     replies: vec![reply],
                 });

@@ -27,7 +27,7 @@ use crate::api::types::RaftMember;
 
 /// The members and the removed IDs at one point of the log.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Book {
+pub struct Members {
     members: BTreeMap<u64, RaftMember>,
     removed: BTreeSet<u64>,
 }
@@ -42,10 +42,10 @@ pub enum Outcome {
     Unchanged,
 }
 
-impl Book {
-    pub fn new(members: Vec<RaftMember>, removed: Vec<u64>) -> Book {
+impl Members {
+    pub fn new(members: Vec<RaftMember>, removed: Vec<u64>) -> Members {
         let members = members.into_iter().map(|member| (member.raft_id, member));
-        Book {
+        Members {
             members: members.collect(),
             removed: removed.into_iter().collect(),
         }
@@ -155,25 +155,25 @@ pub const fn quorum(members: usize) -> usize {
 
 /// Members of a group, and how many of them can be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tally {
+pub struct QuorumStatus {
     pub members: usize,
     pub reachable: usize,
 }
 
-impl Tally {
+impl QuorumStatus {
     /// Counts members by whether they can be reached; who asks counts as reachable.
-    pub fn of(members: impl IntoIterator<Item = bool>) -> Tally {
-        let none = Tally {
+    pub fn of(members: impl IntoIterator<Item = bool>) -> QuorumStatus {
+        let none = QuorumStatus {
             members: 0,
             reachable: 0,
         };
-        members.into_iter().fold(none, Tally::with)
+        members.into_iter().fold(none, QuorumStatus::with)
     }
 
     /// With one more member.
     #[must_use]
-    pub fn with(self, reachable: bool) -> Tally {
-        Tally {
+    pub fn with(self, reachable: bool) -> QuorumStatus {
+        QuorumStatus {
             members: self.members + 1,
             reachable: self.reachable + usize::from(reachable),
         }
@@ -189,9 +189,9 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for QuorumStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { members, reachable } = self;
+        let QuorumStatus { members, reachable } = self;
         write!(
             f,
             "{members} managers, {reachable} reachable, {} needed",
@@ -217,7 +217,7 @@ pub fn check_removal(
     raft_id: u64,
 ) -> Result<(), Shortage> {
     let rest = members.into_iter().filter(|(id, _)| *id != raft_id);
-    let rest = Tally::of(rest.map(|(_, reachable)| reachable));
+    let rest = QuorumStatus::of(rest.map(|(_, reachable)| reachable));
     match rest.holds() {
         true => Ok(()),
         false => Err(Shortage {
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn changes_are_idempotent() {
-        let mut book = Book::default();
+        let mut book = Members::default();
         let add = change(1, "a:1");
         assert_eq!(
             book.process(ChangeKind::Add, &add),
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_removed_id_never_returns() {
-        let mut book = Book::new(Vec::new(), vec![1]);
+        let mut book = Members::new(Vec::new(), vec![1]);
         assert_eq!(
             book.validate(ChangeKind::Add, &change(1, "a:1")),
             Err(RaftError::IdRemoved)
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn verdicts() {
-        let book = Book::new(vec![member(1, "a:1")], Vec::new());
+        let book = Members::new(vec![member(1, "a:1")], Vec::new());
         let verdict = |kind, change: &raftpb::ConfChange| book.validate(kind, change);
         assert_eq!(
             verdict(ChangeKind::Add, &change(1, "a:1")),
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn an_update_for_another_node_changes_nothing() {
-        let mut book = Book::new(vec![member(1, "a:1")], Vec::new());
+        let mut book = Members::new(vec![member(1, "a:1")], Vec::new());
         let mut foreign = member(1, "b:1");
         foreign.node_id = "other".into();
         let mut update = change(1, "b:1");
@@ -352,7 +352,7 @@ mod tests {
         for count in 1..=7u64 {
             for up in 1..=count {
                 let members = || (1..=count).map(|id| (id, id <= up));
-                let tally = Tally::of(members().map(|(_, reachable)| reachable));
+                let tally = QuorumStatus::of(members().map(|(_, reachable)| reachable));
                 for removed in 1..=count {
                     let (rest, rest_up) = (count - 1, up - u64::from(removed <= up));
                     let majority = rest > 0 && 2 * rest_up > rest;
@@ -372,7 +372,7 @@ mod tests {
                 }
             }
         }
-        let after = Tally::of([true, true, false]).with(true);
+        let after = QuorumStatus::of([true, true, false]).with(true);
         assert_eq!(after.to_string(), "4 managers, 3 reachable, 3 needed");
     }
 }

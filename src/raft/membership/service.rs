@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::Tally;
+use super::QuorumStatus;
 use super::bootstrap::new_raft_id;
 use crate::api::types::raft_membership_server::RaftMembership;
 use crate::api::types::{JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, RaftMember};
@@ -121,7 +121,7 @@ impl RaftRpc {
     }
 
     /// The group as it will be with this node, which can be reached.
-    fn with_newcomer(&self, node_id: &str) -> Tally {
+    fn with_newcomer(&self, node_id: &str) -> QuorumStatus {
         let status = self.member.status();
         let others = self.member.book();
         let others = others.members().filter(|member| member.node_id != node_id);
@@ -130,7 +130,7 @@ impl RaftRpc {
             let mut seen = seen.filter(|seen| seen.raft_id == other.raft_id);
             seen.any(|seen| seen.reachable)
         });
-        Tally::of(reachable).with(true)
+        QuorumStatus::of(reachable).with(true)
     }
 
     /// The members that are this node: one, or none.

@@ -99,7 +99,7 @@ pub struct Progress {
 
 /// What the raft thread took for one turn.
 #[derive(Default)]
-pub struct Intake {
+pub struct InboxBatch {
     pub proposals: Vec<Proposal>,
     pub messages: Vec<Message>,
     pub requests: Vec<Request>,
@@ -110,7 +110,7 @@ pub struct Intake {
 
 /// What ends the raft thread's wait before the deadline.
 #[derive(Debug, Clone, Copy)]
-pub struct Wishes {
+pub struct WakeOn {
     /// Proposals are welcome. False while too much is uncommitted or unapplied.
     pub proposals: bool,
     /// Something waits for the applier.
@@ -119,9 +119,9 @@ pub struct Wishes {
     pub all: bool,
 }
 
-impl Wishes {
+impl WakeOn {
     /// Nothing but requests, and the wish to stop.
-    pub const ONLY_REQUESTS: Wishes = Wishes {
+    pub const ONLY_REQUESTS: WakeOn = WakeOn {
         proposals: false,
         progress: false,
         all: false,
@@ -147,7 +147,7 @@ struct State {
     stopping: bool,
     closed: bool,
     /// What the sleeping raft thread waits for; `None` while it is awake.
-    asleep: Option<Wishes>,
+    asleep: Option<WakeOn>,
 }
 
 /// The queue in front of the raft thread.
@@ -268,7 +268,7 @@ impl Inbox {
     }
 
     /// Waits for something that `wishes` names, until `deadline` at most, and takes it.
-    pub fn wait(&self, wishes: Wishes, deadline: Instant) -> Intake {
+    pub fn wait(&self, wishes: WakeOn, deadline: Instant) -> InboxBatch {
         let mut state = self.state.lock();
         while !state.satisfies(wishes) {
             state.asleep = Some(wishes);
@@ -302,7 +302,7 @@ impl Inbox {
 }
 
 impl State {
-    fn satisfies(&self, wishes: Wishes) -> bool {
+    fn satisfies(&self, wishes: WakeOn) -> bool {
         if self.stop || !self.requests.is_empty() {
             return true;
         }
@@ -314,11 +314,11 @@ impl State {
             || (wishes.progress && self.news)
     }
 
-    fn take(&mut self, wishes: Wishes) -> Intake {
-        let mut intake = Intake {
+    fn take(&mut self, wishes: WakeOn) -> InboxBatch {
+        let mut intake = InboxBatch {
             requests: std::mem::take(&mut self.requests).into(),
             progress: self.progress.clone(),
-            ..Intake::default()
+            ..InboxBatch::default()
         };
         // Whoever waits for the disk cannot stop yet: the wish stays for the next turn.
         if !wishes.all {
@@ -353,7 +353,7 @@ impl State {
 mod tests {
     use super::*;
 
-    const EVERYTHING: Wishes = Wishes {
+    const EVERYTHING: WakeOn = WakeOn {
         proposals: true,
         progress: true,
         all: true,
@@ -440,7 +440,7 @@ mod tests {
     fn unwanted_proposals_stay_in_the_queue() {
         let inbox = accepting(1);
         inbox.propose(proposal(1, 1)).unwrap();
-        let unwanted = Wishes {
+        let unwanted = WakeOn {
             proposals: false,
             ..EVERYTHING
         };
@@ -470,7 +470,7 @@ mod tests {
         let inbox = accepting(1);
         inbox.stop();
         for _ in 0..2 {
-            assert!(!inbox.wait(Wishes::ONLY_REQUESTS, Instant::now()).stop);
+            assert!(!inbox.wait(WakeOn::ONLY_REQUESTS, Instant::now()).stop);
         }
         assert!(inbox.wait(EVERYTHING, Instant::now()).stop);
         assert!(!inbox.wait(EVERYTHING, Instant::now()).stop);

@@ -46,8 +46,8 @@ use super::apply::{Handed, SendError, Task, TaskSender};
 use super::convert::{self, ChangeKind};
 use super::error::Fatal;
 use super::handle::{Leadership, Shared};
-use super::membership::conf_change::{Handing, Pending, Removal};
-use super::membership::{Book, Outcome};
+use super::membership::conf_change::{LeaderTransfer, Pending, Removal};
+use super::membership::{Members, Outcome};
 use super::metrics::{LEADERS, LOG_WRITES};
 use super::storage::{DiskError, LogStore, LogView, RETRY_AFTER, entry_cost};
 use super::transport::Outbox;
@@ -57,7 +57,7 @@ use crate::storage::snapshot::Incoming;
 use crate::storage::{Membership, Proposal, ProposeError};
 use compaction::{LogLife, Upkeep};
 use disk_space::Space;
-use inbox::{Intake, Wishes};
+use inbox::{InboxBatch, WakeOn};
 use leadership::{Effect, Phase};
 use read_index::Reads;
 use watchdog::Wedge;
@@ -78,9 +78,9 @@ const TELL_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Lets the same trouble be told now and then.
 #[derive(Debug, Default)]
-pub(super) struct Seldom(Option<Instant>);
+pub(super) struct LogRateLimiter(Option<Instant>);
 
-impl Seldom {
+impl LogRateLimiter {
     /// Whether it may be told now.
     pub fn may_tell(&mut self, now: Instant) -> bool {
         let told = self.0;
@@ -98,7 +98,7 @@ pub(super) struct Node<L: LogStore> {
     pub outbox: Box<dyn Outbox>,
     pub applier: TaskSender<Task>,
     pub shared: Arc<Shared>,
-    pub book: Book,
+    pub book: Members,
     pub phase: Phase,
     /// The term this member led in last, and the index of the entry that opened it.
     pub opening: (u64, u64),
@@ -125,17 +125,17 @@ pub(super) struct Node<L: LogStore> {
     /// A removal that is not proposed yet.
     pub removal: Option<Removal>,
     /// Leadership is about to be handed over, as soon as everything in the log is applied.
-    pub handing: Option<Handing>,
+    pub handing: Option<LeaderTransfer>,
     /// It was handed over with nothing under way: what waited had not been begun.
     pub handed_over: bool,
     /// This member was removed from the group.
     pub removed: bool,
     /// That this member's data does not fit what its leader knows.
-    pub data_loss: Seldom,
+    pub data_loss: LogRateLimiter,
     /// The last committed entry that this member once had and does not have any more, as its leader knows.
     pub lost: u64,
     /// That the disk is slow.
-    pub slow_disk: Seldom,
+    pub slow_disk: LogRateLimiter,
     /// Where snapshots of other members arrive.
     pub incoming: Option<Arc<Incoming>>,
     pub upkeep: Upkeep,
@@ -189,8 +189,8 @@ impl<L: LogStore> Node<L> {
             && self.applier.len() < APPLY_TASKS_GATE
     }
 
-    fn wishes(&self) -> Wishes {
-        Wishes {
+    fn wishes(&self) -> WakeOn {
+        WakeOn {
             proposals: self.takes_proposals(),
             progress: !self.gate_open()
                 || self.campaign
@@ -210,7 +210,7 @@ impl<L: LogStore> Node<L> {
             && self.handing.is_none()
     }
 
-    fn turn(&mut self, intake: Intake) -> Result<Next, Fatal> {
+    fn turn(&mut self, intake: InboxBatch) -> Result<Next, Fatal> {
         let given_up = self.shared.begin_turn();
         if given_up && self.raw.raft.state == StateRole::Leader {
             // As after a lost quorum: the services here have ended, and whoever leads next does so in another term.
@@ -253,7 +253,7 @@ impl<L: LogStore> Node<L> {
         })
     }
 
-    fn take_progress(&mut self, intake: &Intake) -> Result<(), Fatal> {
+    fn take_progress(&mut self, intake: &InboxBatch) -> Result<(), Fatal> {
         let progress = &intake.progress;
         if progress.applied > self.applied {
             self.applied = progress.applied;
@@ -640,7 +640,7 @@ impl<L: LogStore> Node<L> {
             if self.shared.inbox.is_stopping() {
                 return false;
             }
-            let intake = self.shared.inbox.wait(Wishes::ONLY_REQUESTS, until);
+            let intake = self.shared.inbox.wait(WakeOn::ONLY_REQUESTS, until);
             self.serve(intake.requests);
         }
         true
@@ -801,7 +801,7 @@ impl<L: LogStore> Node<L> {
     fn begin_anew(&mut self, reason: &str) -> Result<bool, Fatal> {
         tracing::warn!(reason, "starting anew without the received state");
         self.end_threads(false)?;
-        Err(Fatal::BeginAnew)
+        Err(Fatal::RestartRequired)
     }
 
     /// `None` if the member is to stop.
@@ -818,7 +818,7 @@ impl<L: LogStore> Node<L> {
             let intake = self
                 .shared
                 .inbox
-                .wait(Wishes::ONLY_REQUESTS, Instant::now());
+                .wait(WakeOn::ONLY_REQUESTS, Instant::now());
             self.tables_are_full(&intake.progress)?;
             self.serve(intake.requests);
         }
@@ -845,7 +845,7 @@ impl<L: LogStore> Node<L> {
 
     /// Everything that this thread counts and knows is as of the installed state.
     fn follow(&mut self, index: u64, membership: Membership) {
-        self.book = Book::new(membership.members, membership.removed);
+        self.book = Members::new(membership.members, membership.removed);
         self.shared.book.store(self.book.clone().into());
         self.outbox.follow(&self.book);
         self.removed |= self.book.is_removed(self.raw.raft.id);
@@ -863,7 +863,7 @@ mod tests {
     #[test]
     fn the_same_is_told_now_and_then() {
         let begin = Instant::now();
-        let mut seldom = Seldom::default();
+        let mut seldom = LogRateLimiter::default();
         let told = |second: &u64| seldom.may_tell(begin + Duration::from_secs(*second));
         let told: Vec<u64> = (0..25).filter(told).collect();
         assert_eq!(told, [0, 10, 20]);

@@ -23,11 +23,11 @@ use super::inbox::{Inbox, Progress};
 use super::leadership::Phase;
 use super::read_index::Reads;
 use super::watchdog::{Wedge, wedged_after};
-use super::{APPLY_TASKS_MAX, Node, Seldom};
+use super::{APPLY_TASKS_MAX, LogRateLimiter, Node};
 use crate::raft::apply::{self, Applier, Machine};
 use crate::raft::error::{Fatal, RaftError};
 use crate::raft::handle::{End, Handle, Leadership, Shared, Status};
-use crate::raft::membership::Book;
+use crate::raft::membership::Members;
 use crate::raft::storage::{LogStore, LogView, ReadFailure};
 use crate::raft::transport::Outbox;
 use crate::raft::{convert, logging};
@@ -123,7 +123,7 @@ pub fn start<L: LogStore, M: Machine>(
     announce: impl FnOnce(&Handle),
 ) -> Result<Handle, RaftError> {
     let failure = ReadFailure::default();
-    let book = Book::new(applied.membership.members, applied.membership.removed);
+    let book = Members::new(applied.membership.members, applied.membership.removed);
     let mut outbox = outbox;
     outbox.follow(&book);
     let shared = Arc::new(shared(
@@ -169,9 +169,9 @@ pub fn start<L: LogStore, M: Machine>(
         space,
         wedge: Wedge::new(config.wedged_after, applied.index, Instant::now()),
         tick: config.tick,
-        data_loss: Seldom::default(),
+        data_loss: LogRateLimiter::default(),
         lost: 0,
-        slow_disk: Seldom::default(),
+        slow_disk: LogRateLimiter::default(),
         next_tick: Instant::now() + config.tick,
     };
     let applier = Applier {
@@ -192,7 +192,7 @@ fn shared<L: LogStore>(
     log: &L,
     applied: u64,
     retention: Retention,
-    book: &Book,
+    book: &Members,
 ) -> Shared {
     let progress = Progress {
         applied,
@@ -273,7 +273,7 @@ fn thread<T: Send + 'static>(
 fn supervise(run: impl FnOnce() -> Result<(), Fatal>, failure: &ReadFailure) -> End {
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Err(Fatal::Removed)) => Err(RaftError::MemberRemoved),
-        Ok(Err(Fatal::BeginAnew)) => Err(RaftError::BeginAnew),
+        Ok(Err(Fatal::RestartRequired)) => Err(RaftError::RestartRequired),
         Ok(result) => result.map_err(|fatal| RaftError::Stopped(fatal.to_string())),
         Err(panic) => {
             let read = failure.lock().take();
@@ -285,7 +285,7 @@ fn supervise(run: impl FnOnce() -> Result<(), Fatal>, failure: &ReadFailure) -> 
 
 fn report(thread: &str, end: &End, on_death: &OnDeath) {
     if let Err(error) = end
-        && !matches!(error, RaftError::MemberRemoved | RaftError::BeginAnew)
+        && !matches!(error, RaftError::MemberRemoved | RaftError::RestartRequired)
     {
         tracing::error!(thread, %error, "a thread of the raft member ended: ending the process");
         on_death(&error.to_string());

@@ -20,7 +20,7 @@ const SAME_TURN_MAX: u32 = 3;
 
 /// Where the raft thread is.
 #[derive(Default)]
-pub(crate) struct Pulse {
+pub(crate) struct StallDetector {
     turn: u64,
     /// The services were told in this turn that leadership is over.
     given_up: bool,

@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::api::raftpb;
 use crate::raft::convert;
-use crate::raft::membership::Book;
+use crate::raft::membership::Members;
 
 /// What the network does to messages.
 #[derive(Default)]
@@ -122,7 +122,7 @@ impl Outbox for Port {
         }
     }
 
-    fn follow(&mut self, _book: &Book) {}
+    fn follow(&mut self, _book: &Members) {}
 
     fn is_active(&self, raft_id: u64) -> Option<bool> {
         let up = self.0.members.lock().contains_key(&raft_id);

@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 use crate::api::raftpb;
-use crate::raft::membership::Book;
+use crate::raft::membership::Members;
 use crate::raft::node::compaction::Retention;
 use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 
@@ -347,7 +347,7 @@ struct Addressed(Arc<Watched<usize>>);
 impl Outbox for Addressed {
     fn send(&mut self, _messages: Vec<raftpb::Message>) {}
 
-    fn follow(&mut self, book: &Book) {
+    fn follow(&mut self, book: &Members) {
         self.0.with(|told| *told = book.len());
     }
 }

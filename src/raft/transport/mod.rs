@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
-use super::membership::Book;
+use super::membership::Members;
 use crate::api::raftpb::{self, MessageType};
 use crate::api::types::RaftMember;
 use crate::identity::SecurityConfig;
@@ -218,7 +218,7 @@ impl Outbox for Transport {
         }
     }
 
-    fn follow(&mut self, book: &Book) {
+    fn follow(&mut self, book: &Members) {
         for member in book.members() {
             self.keep(member);
         }
@@ -259,7 +259,7 @@ pub trait Outbox: Send + 'static {
     fn send(&mut self, messages: Vec<raftpb::Message>);
 
     /// The group has these members, at these addresses.
-    fn follow(&mut self, _book: &Book) {}
+    fn follow(&mut self, _book: &Members) {}
 
     /// Whether there is contact with a member, if the implementation knows.
     fn is_active(&self, _raft_id: u64) -> Option<bool> {

@@ -47,13 +47,13 @@ pub const SNAPSHOTS_MAX: usize = 2;
 
 /// One member. Its task ends when this is dropped.
 pub struct Peer {
-    line: Arc<Line>,
+    line: Arc<PeerLink>,
     cancel: CancellationToken,
     retired: bool,
 }
 
 /// What leads to one member.
-struct Line {
+struct PeerLink {
     shared: Arc<Shared>,
     raft_id: u64,
     addr: String,
@@ -62,7 +62,7 @@ struct Line {
 
 impl Peer {
     pub fn start(shared: Arc<Shared>, raft_id: u64, addr: &str) -> Peer {
-        let line = Arc::new(Line {
+        let line = Arc::new(PeerLink {
             shared,
             raft_id,
             addr: addr.to_owned(),
@@ -118,7 +118,7 @@ impl Drop for Peer {
     }
 }
 
-impl Line {
+impl PeerLink {
     fn send_snapshot(&self, message: raftpb::Message) {
         let (shared, addr) = (self.shared.clone(), self.addr.clone());
         let runtime = shared.runtime.clone();
@@ -127,7 +127,7 @@ impl Line {
 }
 
 struct Worker {
-    line: Arc<Line>,
+    line: Arc<PeerLink>,
     /// Whether the member has answered on this connection.
     heard: bool,
     pause: Duration,
@@ -265,14 +265,14 @@ impl Worker {
         let messages = messages.take_until(stop.cancelled_owned());
         let mut client = PeerClient::new(connected.channel.clone());
         let mut receipts = within(client.messages(messages)).await?.into_inner();
-        let mut debt = Debt::new(Instant::now());
+        let mut debt = Unacked::new(Instant::now());
         let mut looks = tokio::time::interval(LOOK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
                 receipt = receipts.message() => match receipt? {
                     Some(receipt) => {
-                        debt.taken = receipt.taken;
+                        debt.received = receipt.received;
                         self.hear();
                     }
                     None => return Ok(()),
@@ -315,7 +315,7 @@ impl Worker {
 
 /// The messages of one long call.
 struct Outgoing {
-    line: Arc<Line>,
+    line: Arc<PeerLink>,
     /// How many there were.
     sent: Arc<AtomicU64>,
     /// How long there may be none.
@@ -333,16 +333,16 @@ impl Outgoing {
 }
 
 /// What a member has yet to confirm: everything up to `upto`, which was sent before `since`.
-struct Debt {
-    taken: u64,
+struct Unacked {
+    received: u64,
     upto: u64,
     since: Instant,
 }
 
-impl Debt {
-    fn new(now: Instant) -> Debt {
-        Debt {
-            taken: 0,
+impl Unacked {
+    fn new(now: Instant) -> Unacked {
+        Unacked {
+            received: 0,
             upto: 0,
             since: now,
         }
@@ -350,10 +350,10 @@ impl Debt {
 
     /// Whether something is not confirmed that was sent a long time ago.
     fn is_overdue(&mut self, sent: u64, now: Instant) -> bool {
-        if self.taken >= self.upto {
+        if self.received >= self.upto {
             (self.upto, self.since) = (sent, now);
         }
-        self.taken < self.upto && now.duration_since(self.since) >= SEND_TIMEOUT
+        self.received < self.upto && now.duration_since(self.since) >= SEND_TIMEOUT
     }
 }
 
@@ -393,7 +393,7 @@ mod tests {
     use crate::api::roles::Role;
     use crate::api::types::RaftMember;
     use crate::identity::testutil::TestCluster;
-    use crate::raft::membership::Book;
+    use crate::raft::membership::Members;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;
 
@@ -427,9 +427,9 @@ mod tests {
             addr: format!("127.0.0.1:{raft_id}"),
             ..Default::default()
         };
-        transport.follow(&Book::new(vec![member(1), member(2)], Vec::new()));
+        transport.follow(&Members::new(vec![member(1), member(2)], Vec::new()));
         let sending = transport.peers[&2].cancel.clone();
-        transport.follow(&Book::new(vec![member(2)], vec![1]));
+        transport.follow(&Members::new(vec![member(2)], vec![1]));
         drop(transport);
         assert!(!sending.is_cancelled());
     }
@@ -438,20 +438,20 @@ mod tests {
     fn silence_is_noticed_and_slowness_is_not() {
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
-        let mut debt = Debt::new(begin);
+        let mut debt = Unacked::new(begin);
         assert!(!debt.is_overdue(0, at(60_000)), "nothing was sent");
         assert!(!debt.is_overdue(5, at(60_200)));
         assert!(!debt.is_overdue(9, at(62_100)));
         // A little behind all the time.
-        debt.taken = 6;
+        debt.received = 6;
         assert!(!debt.is_overdue(12, at(62_150)));
         assert!(!debt.is_overdue(15, at(64_100)));
-        debt.taken = 13;
+        debt.received = 13;
         assert!(!debt.is_overdue(20, at(64_200)));
         assert!(!debt.is_overdue(20, at(66_100)));
         assert!(debt.is_overdue(20, at(66_200)));
         // All that was sent is there.
-        debt.taken = 20;
+        debt.received = 20;
         assert!(!debt.is_overdue(20, at(90_000)));
     }
 }

@@ -26,7 +26,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::handshake::{self, Capabilities};
 use super::snapshot::{self, Assembly, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
-use crate::api::admin::{CapabilitiesRequest, PeerMessage, PeerReceipt};
+use crate::api::admin::{CapabilitiesRequest, PeerAck, PeerMessage};
 use crate::api::raftpb;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
 use crate::api::types::raft_server::{Raft, RaftServer};
@@ -38,7 +38,7 @@ use crate::identity::Caller;
 use crate::raft::convert::{self, ConvertError};
 use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
-use crate::raft::membership::Book;
+use crate::raft::membership::Members;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub use crate::raft::membership::service::{DialBack, METADATA_FINAL, SecureDialBack};
@@ -64,7 +64,7 @@ pub struct RaftRpc {
     pub(crate) membership: Arc<Mutex<()>>,
     pub(crate) is_known: Arc<KnownNodes>,
     /// The members that this one was told of when it was let in.
-    told: Arc<Book>,
+    told: Arc<Members>,
 }
 
 /// Tells whether the cluster has a node.
@@ -94,7 +94,7 @@ impl RaftRpc {
     /// these: a leader that has lost the second of two members in between could not be elected again without it.
     pub fn told_of(self, members: &[RaftMember]) -> RaftRpc {
         RaftRpc {
-            told: Arc::new(Book::new(members.to_vec(), Vec::new())),
+            told: Arc::new(Members::new(members.to_vec(), Vec::new())),
             ..self
         }
     }
@@ -191,7 +191,7 @@ impl RaftRpc {
     /// Steps a candidate's request once it is known that the candidate can be reached: one that only sends
     /// would win the election and lead nobody (settled R3). Contact of late is proof enough; else it is
     /// asked beside this call, so that neither the caller nor the raft thread waits.
-    fn step_vote(&self, book: &Book, message: eraftpb::Message) {
+    fn step_vote(&self, book: &Members, message: eraftpb::Message) {
         if self.member.reaches(message.from) {
             return self.member.step(message);
         }
@@ -226,7 +226,7 @@ impl RaftRpc {
 
     fn reason_to_drop(
         &self,
-        book: &Book,
+        book: &Members,
         caller: &Caller,
         message: &raftpb::Message,
     ) -> Option<&'static str> {
@@ -452,7 +452,7 @@ impl Peer for PeerService {
         Ok(Response::new((self.about)()))
     }
 
-    type MessagesStream = BoxStream<'static, Result<PeerReceipt, Status>>;
+    type MessagesStream = BoxStream<'static, Result<PeerAck, Status>>;
 
     async fn messages(
         &self,
@@ -462,7 +462,7 @@ impl Peer for PeerService {
             caller: Caller::of(&request)?,
             service: self.clone(),
             incoming: request.into_inner(),
-            taken: 0,
+            received: 0,
             told: 0,
             next_receipt: Instant::now(),
         };
@@ -481,7 +481,7 @@ struct Taking {
     caller: Caller,
     incoming: Streaming<PeerMessage>,
     /// Messages that have arrived, and how many of them the sender was told of.
-    taken: u64,
+    received: u64,
     told: u64,
     /// When it may be told again.
     next_receipt: Instant,
@@ -489,17 +489,17 @@ struct Taking {
 
 impl Taking {
     /// Takes messages until a receipt is due; nothing when there are no more.
-    async fn next_receipt(&mut self) -> Option<Result<PeerReceipt, Status>> {
+    async fn next_receipt(&mut self) -> Option<Result<PeerAck, Status>> {
         let stop = self.service.stop.clone();
         loop {
-            let is_due = self.taken > self.told;
+            let is_due = self.received > self.told;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return None,
                 () = tokio::time::sleep_until(self.next_receipt), if is_due => {
-                    self.told = self.taken;
+                    self.told = self.received;
                     self.next_receipt = Instant::now() + RECEIPT_INTERVAL;
-                    return Some(Ok(PeerReceipt { taken: self.taken }));
+                    return Some(Ok(PeerAck { received: self.received }));
                 }
                 message = self.incoming.message() => {
                     let message = match message {
@@ -509,7 +509,7 @@ impl Taking {
                     if let Err(status) = self.service.take(&self.caller, message) {
                         return Some(Err(status));
                     }
-                    self.taken += 1;
+                    self.received += 1;
                 }
             }
         }

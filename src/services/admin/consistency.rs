@@ -28,7 +28,7 @@ use crate::services::control::Member;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
-use crate::storage::inspect::state_hash::{Fingerprint, Fingerprints};
+use crate::storage::inspect::state_hash::{Fingerprints, StateHash};
 
 /// From the beginning of a term to its first comparison: a new leader has other things to do, but one that took over
 /// from a damaged one should soon say so.
@@ -41,7 +41,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The raft group as this service needs it.
-pub trait Companions: Send + Sync + 'static {
+pub trait Peers: Send + Sync + 'static {
     /// This manager's raft ID.
     fn raft_id(&self) -> u64;
     /// All members; `None` if this node is not (or no longer) one.
@@ -55,7 +55,7 @@ pub trait Companions: Send + Sync + 'static {
 /// What is known of one member's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    Holds(Fingerprint),
+    Holds(StateHash),
     /// Its objects cannot be read.
     Damaged(String),
     /// It did not answer; nothing is known.
@@ -68,7 +68,7 @@ pub enum Verdict {
     /// All that answered hold the same.
     Same,
     /// The majority holds this, and somebody else does not.
-    Different(Fingerprint),
+    Different(StateHash),
     /// They differ, and no majority holds the same.
     NoMajority,
 }
@@ -85,7 +85,7 @@ impl Verdict {
     /// Judges the answers of all members.
     pub fn of<'a>(answers: impl IntoIterator<Item = &'a Answer>) -> Verdict {
         let (mut members, mut damaged) = (0, false);
-        let mut holders = BTreeMap::<Fingerprint, usize>::new();
+        let mut holders = BTreeMap::<StateHash, usize>::new();
         for answer in answers {
             members += 1;
             match answer {
@@ -120,13 +120,13 @@ impl Verdict {
 /// The leader service, and every manager's answer to it. Cheap to clone.
 #[derive(Clone)]
 pub struct ConsistencyCheck {
-    group: Arc<dyn Companions>,
+    group: Arc<dyn Peers>,
     own: Fingerprints,
     report: Arc<watch::Sender<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
-    pub fn new(group: Arc<dyn Companions>, own: Fingerprints) -> ConsistencyCheck {
+    pub fn new(group: Arc<dyn Peers>, own: Fingerprints) -> ConsistencyCheck {
         ConsistencyCheck {
             group,
             own,
@@ -334,7 +334,7 @@ fn answer_of(told: Result<FingerprintResponse, String>) -> Answer {
         Err(error) => return Answer::Silent(error),
     };
     match <[u8; 32]>::try_from(answer.fingerprint) {
-        Ok(fingerprint) => Answer::Holds(Fingerprint(fingerprint)),
+        Ok(fingerprint) => Answer::Holds(StateHash(fingerprint)),
         Err(_) if answer.error.is_empty() => Answer::Silent("its answer says nothing".to_owned()),
         Err(_) => Answer::Damaged(answer.error),
     }
@@ -360,14 +360,14 @@ mod tests {
     use crate::storage::{CommittedEntry, Payload, StoreError};
 
     fn holds(number: u8) -> Answer {
-        Answer::Holds(Fingerprint([number; 32]))
+        Answer::Holds(StateHash([number; 32]))
     }
 
     #[test]
     fn the_majority_of_all_members_is_the_truth() {
         let damaged = || Answer::Damaged("bad row".into());
         let silent = || Answer::Silent("away".into());
-        let truth = Verdict::Different(Fingerprint([1; 32]));
+        let truth = Verdict::Different(StateHash([1; 32]));
         let cases = [
             (vec![holds(1), holds(1), holds(1)], Verdict::Same),
             (vec![holds(1), silent(), silent()], Verdict::Same),
@@ -466,7 +466,7 @@ mod tests {
 
     struct Shared(Arc<Group>);
 
-    impl Companions for Shared {
+    impl Peers for Shared {
         fn raft_id(&self) -> u64 {
             1
         }

@@ -20,7 +20,7 @@ use super::keys::rekey::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
 use crate::api::admin::admin_server::{Admin, AdminServer};
-use crate::api::admin::create_backup_response::News;
+use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
     BackupInfo, BackupProgress, BackupSchedule, CreateBackupRequest, CreateBackupResponse,
     DataKeyRotation, ListBackupsRequest, ListBackupsResponse, MemberStatus, RotateDataKeyRequest,
@@ -142,12 +142,12 @@ impl Admin for AdminService {
         tokio::spawn(async move {
             let progress = sender.clone();
             let observe = move |now: crate::storage::backup::Progress| {
-                let news = News::Progress(BackupProgress {
+                let event = Event::Progress(BackupProgress {
                     step: now.step.name().to_owned(),
                     bytes_done: now.bytes_done,
                     bytes_total: now.bytes_total,
                 });
-                let _ = progress.try_send(Ok(CreateBackupResponse { news: Some(news) }));
+                let _ = progress.try_send(Ok(CreateBackupResponse { event: Some(event) }));
             };
             let result = tokio::select! {
                 // Nobody waits for it any more.
@@ -159,7 +159,7 @@ impl Admin for AdminService {
                     let manifest = (!written.sealed).then_some(&written.manifest);
                     let info = backup_info(&written.path, &written.label, manifest);
                     Ok(CreateBackupResponse {
-                        news: Some(News::Finished(info)),
+                        event: Some(Event::Finished(info)),
                     })
                 }
                 Err(error) => {
@@ -356,7 +356,7 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
         rows_resealed: progress.rows_resealed,
         entries: progress.entries,
         damaged: progress.damaged,
-        damaged_named: progress.damaged_named.clone(),
+        corrupt_objects: progress.corrupt_objects.clone(),
     }
 }
 

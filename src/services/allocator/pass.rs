@@ -62,7 +62,7 @@ fn allocate_service(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
 }
 
 /// What keeps a task from being scheduled.
-enum Hindrance {
+enum BlockReason {
     Unsupported,
     /// Its service does not exist yet, or is not allocated.
     Service,
@@ -85,8 +85,8 @@ fn allocate_task(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<String>
             })?;
             Ok(None)
         }
-        Err(Hindrance::Service) => Ok(waits),
-        Err(Hindrance::Unsupported) => {
+        Err(BlockReason::Service) => Ok(waits),
+        Err(BlockReason::Unsupported) => {
             task::edit(tx, id, |task| explain(task, now))?;
             Ok(waits)
         }
@@ -94,20 +94,20 @@ fn allocate_task(tx: &mut Tx, id: &str, now: Timestamp) -> Result<Option<String>
 }
 
 /// The endpoint that a task takes over from its service, if it has one.
-fn endpoint_for(tx: &Tx, task: &Task) -> Result<Result<Option<Endpoint>, Hindrance>, StoreError> {
+fn endpoint_for(tx: &Tx, task: &Task) -> Result<Result<Option<Endpoint>, BlockReason>, StoreError> {
     if inert::is_attached(task) {
-        return Ok(Err(Hindrance::Unsupported));
+        return Ok(Err(BlockReason::Unsupported));
     }
     if task.service_id.is_empty() {
         return Ok(Ok(None));
     }
     let Some(service) = tx.get::<Service>(&task.service_id)? else {
-        return Ok(Err(Hindrance::Service));
+        return Ok(Err(BlockReason::Service));
     };
     Ok(match inert::service_need(&service) {
         ServiceNeed::Nothing => Ok(service.endpoint.clone()),
-        ServiceNeed::Endpoint(_) => Err(Hindrance::Service),
-        ServiceNeed::Unsupported => Err(Hindrance::Unsupported),
+        ServiceNeed::Endpoint(_) => Err(BlockReason::Service),
+        ServiceNeed::Unsupported => Err(BlockReason::Unsupported),
     })
 }
 

@@ -19,7 +19,7 @@ use crate::storage::{StoreError, Tx};
 const ID_ATTEMPTS: usize = 4;
 
 /// Why a request was not taken.
-pub(super) enum Refusal {
+pub(super) enum AdmissionError {
     Store(StoreError),
     UnknownNode,
     WrongToken,
@@ -28,9 +28,9 @@ pub(super) enum Refusal {
     NoCluster,
 }
 
-impl From<StoreError> for Refusal {
-    fn from(error: StoreError) -> Refusal {
-        Refusal::Store(error)
+impl From<StoreError> for AdmissionError {
+    fn from(error: StoreError) -> AdmissionError {
+        AdmissionError::Store(error)
     }
 }
 
@@ -82,12 +82,12 @@ impl Shared {
             }
             Err(refusal) => {
                 match &refusal {
-                    Refusal::WrongToken => {
+                    AdmissionError::WrongToken => {
                         self.attempts.lock().failed(address, Instant::now());
                         tracing::warn!(from = ?caller.remote_addr, "a wrong join token was refused");
                     }
                     // Whoever knows a secret does not guess.
-                    Refusal::EndedToken(text) => {
+                    AdmissionError::EndedToken(text) => {
                         tracing::info!(from = ?caller.remote_addr, "refused to join: {text}");
                     }
                     _ => {}
@@ -98,22 +98,24 @@ impl Shared {
     }
 }
 
-fn refusal_status(refusal: Refusal, node_id: &str) -> Status {
+fn refusal_status(refusal: AdmissionError, node_id: &str) -> Status {
     match refusal {
-        Refusal::Store(error) => store_status(error),
-        Refusal::UnknownNode => Status::not_found(format!(
+        AdmissionError::Store(error) => store_status(error),
+        AdmissionError::UnknownNode => Status::not_found(format!(
             "node {node_id} not found when attempting to renew certificate"
         )),
-        Refusal::WrongToken => {
+        AdmissionError::WrongToken => {
             Status::invalid_argument("A valid join token is necessary to join this cluster")
         }
-        Refusal::EndedToken(text) => Status::invalid_argument(text),
-        Refusal::NoCluster => Status::unavailable("the cluster is not known yet"),
+        AdmissionError::EndedToken(text) => Status::invalid_argument(text),
+        AdmissionError::NoCluster => Status::unavailable("the cluster is not known yet"),
     }
 }
 
-fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, Refusal> {
-    let stored = tx.get::<Node>(node_id)?.ok_or(Refusal::UnknownNode)?;
+fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
+    let stored = tx
+        .get::<Node>(node_id)?
+        .ok_or(AdmissionError::UnknownNode)?;
     let mut node = Node::clone(&stored);
     node.certificate = Some(Certificate {
         csr,
@@ -133,8 +135,10 @@ fn admit(
     cluster_id: &str,
     request: IssueNodeCertificateRequest,
     now_unix_s: i64,
-) -> Result<(String, Option<String>), Refusal> {
-    let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(Refusal::NoCluster)?;
+) -> Result<(String, Option<String>), AdmissionError> {
+    let cluster = tx
+        .get::<Cluster>(cluster_id)?
+        .ok_or(AdmissionError::NoCluster)?;
     let (role, token) = match role_of_token(&cluster, &request.token) {
         Some(role) => (role, None),
         None => {

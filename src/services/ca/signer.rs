@@ -19,18 +19,18 @@ use crate::identity::pki::root_ca::{RootCa, RootCaError};
 
 /// What a signer is made from: a change of any part asks for another one.
 #[derive(Clone, PartialEq)]
-pub struct Recipe {
+pub struct SignerConfig {
     /// Without join tokens, which have nothing to do with it.
     root: Stored,
     node_lifetime: Duration,
     external: Vec<Listed>,
 }
 
-impl Recipe {
-    pub fn of(cluster: &Cluster) -> Recipe {
+impl SignerConfig {
+    pub fn of(cluster: &Cluster) -> SignerConfig {
         let spec = cluster.spec.as_ref();
         let config = spec.and_then(|spec| spec.ca_config.as_ref());
-        Recipe {
+        SignerConfig {
             root: without_tokens(cluster.root_ca.as_ref()),
             node_lifetime: to_std_or_zero(
                 config.and_then(|config| config.node_cert_expiry.as_ref()),
@@ -95,7 +95,7 @@ pub enum SignError {
 }
 
 impl Signer {
-    pub fn load(recipe: &Recipe, security: &SecurityConfig) -> Result<Signer, RootCaError> {
+    pub fn load(recipe: &SignerConfig, security: &SecurityConfig) -> Result<Signer, RootCaError> {
         let now = security.clock().now();
         let root = signer_of(
             &recipe.root,

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use super::signer::{Recipe, SignError, Signer};
+use super::signer::{SignError, Signer, SignerConfig};
 use super::{Running, Shared, SignerState};
 use crate::api::roles::Role;
 use crate::api::types::issuance_status::State;
@@ -44,10 +44,10 @@ pub(super) struct SigningLoop {
     running: Arc<Running>,
     cluster_id: String,
     /// The cluster object's parts the signer was made from.
-    made_from: Option<Recipe>,
+    made_from: Option<SignerConfig>,
     signer: Option<Arc<Signer>>,
     /// What the cluster object says, if no signer could be made from it. A passphrase or the clock may be set right.
-    unusable: Option<Recipe>,
+    unusable: Option<SignerConfig>,
     /// Nodes that wait for a certificate.
     waiting: BTreeSet<String>,
     /// The node that was taken up last: others come first the next time, so that one which fails again and
@@ -96,7 +96,7 @@ impl SigningLoop {
     /// Makes the signer anew if the cluster object's root, the authorities outside or the life of certificates
     /// have changed.
     fn follow(&mut self, cluster: &Cluster, now: Now) {
-        let recipe = Recipe::of(cluster);
+        let recipe = SignerConfig::of(cluster);
         self.unusable = None;
         if self.made_from.as_ref() != Some(&recipe) {
             self.make_signer(recipe, now);
@@ -104,7 +104,7 @@ impl SigningLoop {
     }
 
     /// A root that cannot be used is reported and tried again with the next tick; the previous one, if any, stays.
-    fn make_signer(&mut self, recipe: Recipe, now: Now) {
+    fn make_signer(&mut self, recipe: SignerConfig, now: Now) {
         match Signer::load(&recipe, &self.shared.security) {
             Ok(signer) => {
                 let state = SignerState::Loaded;

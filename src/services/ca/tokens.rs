@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use prost_types::Any;
 
-use super::issue::Refusal;
+use super::issue::AdmissionError;
 use crate::api::admin::{JoinToken as About, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
@@ -133,7 +133,12 @@ impl Found {
     }
 
     /// Takes one use of it for a node; returns the token's ID.
-    pub fn take(mut self, tx: &mut Tx, node_id: &str, now_unix_s: i64) -> Result<String, Refusal> {
+    pub fn take(
+        mut self,
+        tx: &mut Tx,
+        node_id: &str,
+        now_unix_s: i64,
+    ) -> Result<String, AdmissionError> {
         let about = self.stored.token.get_or_insert_default();
         about.uses = about.uses.saturating_add(1);
         if about.joined.len() >= JOINED_MAX {
@@ -155,21 +160,21 @@ pub(super) fn find(
     cluster: &Cluster,
     text: &str,
     now_unix_s: i64,
-) -> Result<Found, Refusal> {
-    let token = JoinToken::parse(text).map_err(|_| Refusal::WrongToken)?;
+) -> Result<Found, AdmissionError> {
+    let token = JoinToken::parse(text).map_err(|_| AdmissionError::WrongToken)?;
     let digest = token.secret_digest();
     let resource = tx.get::<Resource>(&id_of(&digest))?;
     let found = resource.and_then(|resource| Some((read(&resource)?, resource)));
     let Some((stored, resource)) =
         found.filter(|(stored, _)| same_digest(&digest, &stored.secret_sha256))
     else {
-        return Err(Refusal::WrongToken);
+        return Err(AdmissionError::WrongToken);
     };
     match State::of(&stored, root_of(cluster), now_unix_s) {
         State::Usable => Ok(Found { resource, stored }),
         state => {
             let about = stored.token.unwrap_or_default();
-            Err(Refusal::EndedToken(state.refusal(&about)))
+            Err(AdmissionError::EndedToken(state.refusal(&about)))
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, first_of, labels_match};
 use super::node::purge_expired_revocations;
 use super::validate::cluster::check_spec;
@@ -41,7 +41,7 @@ impl ControlService {
     pub(super) async fn get_cluster(
         &self,
         request: GetClusterRequest,
-    ) -> Answer<Response<GetClusterResponse>> {
+    ) -> ControlResult<Response<GetClusterResponse>> {
         let id = required(&request.cluster_id)?;
         self.read(|tx| {
             let cluster = tx.get::<Cluster>(id)?;
@@ -56,7 +56,7 @@ impl ControlService {
     pub(super) async fn list_clusters(
         &self,
         request: ListClustersRequest,
-    ) -> Answer<Response<ListClustersResponse>> {
+    ) -> ControlResult<Response<ListClustersResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -81,7 +81,7 @@ impl ControlService {
     pub(super) async fn update_cluster(
         &self,
         request: Request<UpdateClusterRequest>,
-    ) -> Answer<Response<UpdateClusterResponse>> {
+    ) -> ControlResult<Response<UpdateClusterResponse>> {
         let aborts = request.metadata().contains_key(METADATA_ABORT_ROTATION);
         let insists = request.metadata().contains_key(METADATA_INSIST);
         let request = request.into_inner();
@@ -102,7 +102,7 @@ impl ControlService {
                     false => None,
                 };
                 let begins = begins_rotation(&seen, new_root.as_ref()) && !insists;
-                let update = |tx: &mut Tx| -> Answer<Arc<Cluster>> {
+                let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
                     if begins {
                         check_engines(tx)?;
                     }
@@ -151,7 +151,7 @@ fn begins_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
 }
 
 /// Refuses a rotation that some nodes could not follow.
-fn check_engines(tx: &Tx) -> Answer<()> {
+fn check_engines(tx: &Tx) -> ControlResult<()> {
     let nodes = tx.find::<Node>(By::All)?;
     let old: Vec<&Arc<Node>> = nodes.iter().filter(|node| cannot_follow(node)).collect();
     if old.is_empty() {
@@ -195,7 +195,7 @@ fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
     stored.last_forced_rotation = force_rotate;
 }
 
-pub(super) fn load_root_ca(cluster: &Cluster) -> Answer<LoadedRootCa> {
+pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<LoadedRootCa> {
     let stored = cluster
         .root_ca
         .as_ref()
@@ -211,7 +211,7 @@ fn rotate_tokens(
     cluster: &mut Cluster,
     root_ca: &LoadedRootCa,
     rotation: &KeyRotation,
-) -> Answer<()> {
+) -> ControlResult<()> {
     let new_token = |is_fips| match JoinToken::generate(root_ca.digest(), is_fips) {
         Ok(token) => Ok(token.as_str().to_owned()),
         Err(error) => Err(ControlError::Internal(error.to_string())),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
 use super::secret::refuse_in_use;
 use super::{ControlService, fetch, fetch_mut, present, required, set_version};
@@ -19,7 +19,7 @@ impl ControlService {
     pub(super) async fn create_config(
         &self,
         request: CreateConfigRequest,
-    ) -> Answer<Response<CreateConfigResponse>> {
+    ) -> ControlResult<Response<CreateConfigResponse>> {
         let spec = present(request.spec)?;
         check_spec(&spec)?;
         let store = self.store.clone();
@@ -46,7 +46,7 @@ impl ControlService {
     pub(super) async fn get_config(
         &self,
         request: GetConfigRequest,
-    ) -> Answer<Response<GetConfigResponse>> {
+    ) -> ControlResult<Response<GetConfigResponse>> {
         let id = required(&request.config_id)?;
         let config = |tx: &ReadTx| fetch::<Config>(tx, "config", id);
         self.read(|tx| {
@@ -60,14 +60,14 @@ impl ControlService {
     pub(super) async fn update_config(
         &self,
         request: UpdateConfigRequest,
-    ) -> Answer<Response<UpdateConfigResponse>> {
+    ) -> ControlResult<Response<UpdateConfigResponse>> {
         required(&request.config_id)?;
         let version = present(request.config_version)?;
         let spec = present(request.spec)?;
         let store = self.store.clone();
         let config = self
             .write(async move {
-                let update = |tx: &mut Tx| -> Answer<Arc<Config>> {
+                let update = |tx: &mut Tx| -> ControlResult<Arc<Config>> {
                     let mut config = fetch_mut::<Config>(tx, "config", &request.config_id)?;
                     let stored = config.spec.get_or_insert_default();
                     let has_changed = name_of(Some(stored)) != name_of(Some(&spec))
@@ -90,7 +90,7 @@ impl ControlService {
     pub(super) async fn list_configs(
         &self,
         request: ListConfigsRequest,
-    ) -> Answer<Response<ListConfigsResponse>> {
+    ) -> ControlResult<Response<ListConfigsResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx: &ReadTx| {
@@ -112,10 +112,10 @@ impl ControlService {
     pub(super) async fn remove_config(
         &self,
         request: RemoveConfigRequest,
-    ) -> Answer<Response<RemoveConfigResponse>> {
+    ) -> ControlResult<Response<RemoveConfigResponse>> {
         required(&request.config_id)?;
         let store = self.store.clone();
-        let remove = move |tx: &mut Tx| -> Answer<()> {
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.config_id.as_str();
             let config = fetch_mut::<Config>(tx, "config", id)?;
             let services = tx.find::<Service>(By::ReferencedConfig(id.to_owned()))?;
@@ -128,7 +128,7 @@ impl ControlService {
     }
 }
 
-fn check_spec(spec: &ConfigSpec) -> Answer<()> {
+fn check_spec(spec: &ConfigSpec) -> ControlResult<()> {
     validate::secret_name(name_of(Some(spec)))?;
     if spec.data.is_empty() || spec.data.len() >= CONFIG_BYTES_LIMIT {
         return Err(ControlError::InvalidArgument(format!(

@@ -45,7 +45,7 @@ pub enum ControlError {
 }
 
 /// What every handler returns before it becomes a status.
-pub type Answer<T> = Result<T, ControlError>;
+pub type ControlResult<T> = Result<T, ControlError>;
 
 impl ControlError {
     pub fn invalid(reason: impl Into<String>) -> ControlError {

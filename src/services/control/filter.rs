@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use crate::storage::By;
 
 /// Most values in one filter; each costs a look-up, and a prefix also a comparison per object.
@@ -20,7 +20,7 @@ pub(super) struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    pub fn new(values: &'a [String]) -> Answer<Values<'a>> {
+    pub fn new(values: &'a [String]) -> ControlResult<Values<'a>> {
         check_count(values.len())?;
         Ok(Values {
             values,
@@ -48,7 +48,7 @@ impl<'a> Values<'a> {
     }
 }
 
-fn check_count(count: usize) -> Answer<()> {
+fn check_count(count: usize) -> ControlResult<()> {
     if count > FILTER_VALUES_MAX {
         return Err(ControlError::invalid(format!(
             "a filter has {count} values; at most {FILTER_VALUES_MAX} are allowed"
@@ -100,7 +100,7 @@ impl<'a> NameFilters<'a> {
         names: &'a [String],
         name_prefixes: &'a [String],
         id_prefixes: &'a [String],
-    ) -> Answer<NameFilters<'a>> {
+    ) -> ControlResult<NameFilters<'a>> {
         Ok(NameFilters {
             names: Values::new(names)?,
             name_prefixes: Values::new(name_prefixes)?,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::cluster::load_root_ca;
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::{ControlService, fetch_mut, required};
 use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;
@@ -95,7 +95,7 @@ impl ControlService {
     }
 }
 
-fn check(wish: &CreateJoinTokenRequest) -> Answer<()> {
+fn check(wish: &CreateJoinTokenRequest) -> ControlResult<()> {
     if !matches!(wish.role.as_str(), "worker" | "manager") {
         return Err(ControlError::invalid(format!(
             "role: {:?} is neither worker nor manager",
@@ -125,7 +125,7 @@ fn create(
     cluster_id: &str,
     wish: CreateJoinTokenRequest,
     now: i64,
-) -> Answer<CreateJoinTokenResponse> {
+) -> ControlResult<CreateJoinTokenResponse> {
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
     let failed = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
     let trusted = load_root_ca(&cluster)?;
@@ -156,7 +156,7 @@ fn create(
 }
 
 /// Removes tokens that ended long ago, and younger ones if there are too many.
-fn make_room(tx: &mut Tx, root: &str, now: i64) -> Answer<()> {
+fn make_room(tx: &mut Tx, root: &str, now: i64) -> ControlResult<()> {
     let all = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
     let mut ended: Vec<(i64, &Arc<Resource>)> = Vec::new();
     for resource in &all {
@@ -197,7 +197,7 @@ fn ended_at(stored: &StoredJoinToken) -> i64 {
     }
 }
 
-fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> Answer<JoinToken> {
+fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
     let unknown = || ControlError::not_found("join token", id);
     let resource = tx.get::<Resource>(id)?.ok_or_else(unknown)?;

@@ -40,7 +40,7 @@ use crate::api::types::{ServiceSpec, Version};
 use crate::identity::SecurityConfig;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
-pub use error::{Answer, ControlError};
+pub use error::{ControlError, ControlResult};
 pub use members::{Member, MembershipView, ReadFrom, check_removal};
 pub use node::gc::{PRUNE_LABEL, UnfinishedJoins};
 pub use node::orphans::OrphanSweep;
@@ -58,7 +58,7 @@ pub const METADATA_INSIST: &str = "swarm-insist";
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
 /// Whether a service of this spec could be created, as far as the spec alone tells.
-pub fn check_service_spec(spec: &ServiceSpec) -> Answer<()> {
+pub fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
     validate::service::check(spec)
 }
 
@@ -117,7 +117,10 @@ impl ControlService {
     }
 
     /// Answers from one view. For a few look-ups; a list belongs into [`ControlService::list`].
-    async fn read<R>(&self, f: impl FnOnce(&ReadTx) -> Answer<R>) -> Answer<Response<R>> {
+    async fn read<R>(
+        &self,
+        f: impl FnOnce(&ReadTx) -> ControlResult<R>,
+    ) -> ControlResult<Response<R>> {
         let from = self.members.read_authority().await?;
         let (applied, answer) = self.store.view(|tx| (tx.applied(), f(tx)));
         Ok(stamped(answer?, applied, from))
@@ -126,8 +129,8 @@ impl ControlService {
     /// Answers from one view on a thread that may block, with a bound on how many do so at a time.
     async fn list<R: Send + 'static>(
         &self,
-        f: impl FnOnce(&ReadTx) -> Answer<R> + Send + 'static,
-    ) -> Answer<Response<R>> {
+        f: impl FnOnce(&ReadTx) -> ControlResult<R> + Send + 'static,
+    ) -> ControlResult<Response<R>> {
         let stopping = |_| ControlError::Internal("the list was interrupted".into());
         // First the quorum, then the turn: a slow network is not to hold up lists that need no memory yet.
         let from = self.members.read_authority().await?;
@@ -149,8 +152,8 @@ impl ControlService {
     /// it was decided. Another one says that nothing was done, so that the leader is asked.
     async fn write<R: Send + 'static>(
         &self,
-        write: impl Future<Output = Answer<R>> + Send + 'static,
-    ) -> Answer<R> {
+        write: impl Future<Output = ControlResult<R>> + Send + 'static,
+    ) -> ControlResult<R> {
         let task = tokio::spawn(write);
         let interrupted =
             |_| ControlError::Internal("the write was interrupted; its outcome is unknown".into());
@@ -191,7 +194,7 @@ struct Collector<T> {
 }
 
 impl<T: prost::Message> Collector<T> {
-    fn push(&mut self, object: T) -> Answer<()> {
+    fn push(&mut self, object: T) -> ControlResult<()> {
         self.bytes += object.encoded_len();
         if self.bytes > self.bytes_max {
             return Err(ControlError::ResourceExhausted(format!(
@@ -205,7 +208,7 @@ impl<T: prost::Message> Collector<T> {
 }
 
 /// A request field that must not be empty.
-pub(in crate::services) fn required(id: &str) -> Answer<&str> {
+pub(in crate::services) fn required(id: &str) -> ControlResult<&str> {
     if id.is_empty() {
         return Err(ControlError::Incomplete);
     }
@@ -213,7 +216,7 @@ pub(in crate::services) fn required(id: &str) -> Answer<&str> {
 }
 
 /// A request part that must be present.
-fn present<T>(part: Option<T>) -> Answer<T> {
+fn present<T>(part: Option<T>) -> ControlResult<T> {
     part.ok_or(ControlError::Incomplete)
 }
 
@@ -222,14 +225,14 @@ pub(in crate::services) fn fetch<T: StoreObject>(
     tx: &ReadTx,
     kind: &'static str,
     id: &str,
-) -> Answer<T> {
+) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
     let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
     Ok(Arc::unwrap_or_clone(object))
 }
 
 /// The object with this ID for a write, or an error that names it.
-fn fetch_mut<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> Answer<T> {
+fn fetch_mut<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
     let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
     Ok(Arc::unwrap_or_clone(object))
@@ -241,7 +244,7 @@ fn set_version<T: StoreObject>(object: &mut T, version: Version) {
 }
 
 /// Checks that a number is one of the enum's values; `field` names it in the message.
-fn known_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Answer<E> {
+fn known_enum<E: TryFrom<i32>>(field: &str, number: i32) -> ControlResult<E> {
     E::try_from(number)
         .map_err(|_| ControlError::InvalidArgument(format!("{field}: unknown value {number}")))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tonic::Response;
 
 use super::filter::{NameFilters, Values, first_of, labels_match};
-use super::{Answer, ControlService, fetch, required};
+use super::{ControlResult, ControlService, fetch, required};
 use crate::api::types::*;
 use crate::services::records;
 use crate::storage::{By, ReadTx};
@@ -15,7 +15,7 @@ impl ControlService {
     pub(super) async fn get_network(
         &self,
         request: GetNetworkRequest,
-    ) -> Answer<Response<GetNetworkResponse>> {
+    ) -> ControlResult<Response<GetNetworkResponse>> {
         let id = required(&request.network_id)?;
         let network = |tx: &ReadTx| fetch::<Network>(tx, "network", id);
         self.read(|tx| {
@@ -29,7 +29,7 @@ impl ControlService {
     pub(super) async fn list_networks(
         &self,
         request: ListNetworksRequest,
-    ) -> Answer<Response<ListNetworksResponse>> {
+    ) -> ControlResult<Response<ListNetworksResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -54,7 +54,7 @@ impl ControlService {
     pub(super) async fn get_extension(
         &self,
         request: GetExtensionRequest,
-    ) -> Answer<Response<GetExtensionResponse>> {
+    ) -> ControlResult<Response<GetExtensionResponse>> {
         let id = required(&request.extension_id)?;
         let extension = |tx: &ReadTx| fetch::<Extension>(tx, "extension", id);
         self.read(|tx| {
@@ -68,7 +68,7 @@ impl ControlService {
     pub(super) async fn get_resource(
         &self,
         request: GetResourceRequest,
-    ) -> Answer<Response<GetResourceResponse>> {
+    ) -> ControlResult<Response<GetResourceResponse>> {
         let id = required(&request.resource_id)?;
         let resource = |tx: &ReadTx| fetch::<Resource>(tx, "resource", id);
         self.read(|tx| {
@@ -82,7 +82,7 @@ impl ControlService {
     pub(super) async fn list_resources(
         &self,
         request: ListResourcesRequest,
-    ) -> Answer<Response<ListResourcesResponse>> {
+    ) -> ControlResult<Response<ListResourcesResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -113,7 +113,7 @@ impl ControlService {
     pub(super) async fn get_volume(
         &self,
         request: GetVolumeRequest,
-    ) -> Answer<Response<GetVolumeResponse>> {
+    ) -> ControlResult<Response<GetVolumeResponse>> {
         let id = required(&request.volume_id)?;
         let volume = |tx: &ReadTx| fetch::<Volume>(tx, "volume", id);
         self.read(|tx| {
@@ -127,7 +127,7 @@ impl ControlService {
     pub(super) async fn list_volumes(
         &self,
         request: ListVolumesRequest,
-    ) -> Answer<Response<ListVolumesResponse>> {
+    ) -> ControlResult<Response<ListVolumesResponse>> {
         let has_filters = request.filters.is_some();
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();

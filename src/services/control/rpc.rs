@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::{Answer, ControlError, ControlService};
+use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
 /// Implements the service: each method calls the function of the same name, those of the second list with the
@@ -18,7 +18,7 @@ macro_rules! control_service {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                let answer: Answer<Response<$response>> =
+                let answer: ControlResult<Response<$response>> =
                     ControlService::$method(self, request.into_inner()).await;
                 answer.map_err(Status::from)
             })+
@@ -26,7 +26,7 @@ macro_rules! control_service {
                 &self,
                 request: Request<$whole_request>,
             ) -> Result<Response<$whole_response>, Status> {
-                let answer: Answer<Response<$whole_response>> =
+                let answer: ControlResult<Response<$whole_response>> =
                     ControlService::$whole(self, request).await;
                 answer.map_err(Status::from)
             })+
@@ -38,7 +38,7 @@ macro_rules! control_service {
 macro_rules! not_available {
     ($($method:ident($request:ty) -> $response:ty: $what:literal;)+) => {
         impl ControlService {
-            $(async fn $method(&self, _request: $request) -> Answer<Response<$response>> {
+            $(async fn $method(&self, _request: $request) -> ControlResult<Response<$response>> {
                 Err(ControlError::not_available($what))
             })+
         }

@@ -7,7 +7,7 @@ use subtle::ConstantTimeEq;
 use tonic::Response;
 use zeroize::Zeroize;
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
 use super::{ControlService, fetch_mut, present, required, set_version};
 use crate::api::types::*;
@@ -21,7 +21,7 @@ impl ControlService {
     pub(super) async fn create_secret(
         &self,
         request: CreateSecretRequest,
-    ) -> Answer<Response<CreateSecretResponse>> {
+    ) -> ControlResult<Response<CreateSecretResponse>> {
         let spec = present(request.spec)?;
         check_spec(&spec)?;
         if spec.driver.is_some() {
@@ -52,7 +52,7 @@ impl ControlService {
     pub(super) async fn get_secret(
         &self,
         request: GetSecretRequest,
-    ) -> Answer<Response<GetSecretResponse>> {
+    ) -> ControlResult<Response<GetSecretResponse>> {
         let id = required(&request.secret_id)?;
         self.read(|tx| {
             let secret = tx.get::<Secret>(id)?;
@@ -67,14 +67,14 @@ impl ControlService {
     pub(super) async fn update_secret(
         &self,
         request: UpdateSecretRequest,
-    ) -> Answer<Response<UpdateSecretResponse>> {
+    ) -> ControlResult<Response<UpdateSecretResponse>> {
         required(&request.secret_id)?;
         let version = present(request.secret_version)?;
         let mut spec = present(request.spec)?;
         let store = self.store.clone();
         let secret = self
             .write(async move {
-                let update = |tx: &mut Tx| -> Answer<Arc<Secret>> {
+                let update = |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
                     let mut secret = fetch_mut::<Secret>(tx, "secret", &request.secret_id)?;
                     let stored = secret.spec.get_or_insert_default();
                     let has_changed = name_of(Some(stored)) != name_of(Some(&spec))
@@ -99,7 +99,7 @@ impl ControlService {
     pub(super) async fn list_secrets(
         &self,
         request: ListSecretsRequest,
-    ) -> Answer<Response<ListSecretsResponse>> {
+    ) -> ControlResult<Response<ListSecretsResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx: &ReadTx| {
@@ -122,10 +122,10 @@ impl ControlService {
     pub(super) async fn remove_secret(
         &self,
         request: RemoveSecretRequest,
-    ) -> Answer<Response<RemoveSecretResponse>> {
+    ) -> ControlResult<Response<RemoveSecretResponse>> {
         required(&request.secret_id)?;
         let store = self.store.clone();
-        let remove = move |tx: &mut Tx| -> Answer<()> {
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.secret_id.as_str();
             let secret = fetch_mut::<Secret>(tx, "secret", id)?;
             let name = name_of(secret.spec.as_ref());
@@ -141,7 +141,11 @@ impl ControlService {
 }
 
 /// Fails if services use a secret or config, and names them.
-pub(super) fn refuse_in_use(kind: &str, name: &str, services: &[Arc<Service>]) -> Answer<()> {
+pub(super) fn refuse_in_use(
+    kind: &str,
+    name: &str,
+    services: &[Arc<Service>],
+) -> ControlResult<()> {
     if services.is_empty() {
         return Ok(());
     }
@@ -158,7 +162,7 @@ pub(super) fn refuse_in_use(kind: &str, name: &str, services: &[Arc<Service>]) -
     )))
 }
 
-fn refuse_used_by_volume(tx: &Tx, id: &str, name: &str) -> Answer<()> {
+fn refuse_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
     for volume in tx.find::<Volume>(By::All)? {
         if let Some(spec) = &volume.spec
             && spec.secrets.iter().any(|secret| secret.secret == id)
@@ -173,7 +177,7 @@ fn refuse_used_by_volume(tx: &Tx, id: &str, name: &str) -> Answer<()> {
     Ok(())
 }
 
-fn check_spec(spec: &SecretSpec) -> Answer<()> {
+fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
     validate::secret_name(name_of(Some(spec)))?;
     if let Some(driver) = &spec.driver {
         if driver.name.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::error::Answer;
+use super::error::ControlResult;
 use super::filter::{NameFilters, Values, any_of, enum_matches, first_of, labels_match};
 use super::{ControlService, fetch, fetch_mut, required};
 use crate::api::naming::task_name;
@@ -17,7 +17,7 @@ impl ControlService {
     pub(super) async fn get_task(
         &self,
         request: GetTaskRequest,
-    ) -> Answer<Response<GetTaskResponse>> {
+    ) -> ControlResult<Response<GetTaskResponse>> {
         let id = required(&request.task_id)?;
         let task = |tx: &ReadTx| fetch::<Task>(tx, "task", id);
         self.read(|tx| {
@@ -31,7 +31,7 @@ impl ControlService {
     pub(super) async fn list_tasks(
         &self,
         request: ListTasksRequest,
-    ) -> Answer<Response<ListTasksResponse>> {
+    ) -> ControlResult<Response<ListTasksResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -61,12 +61,12 @@ impl ControlService {
     pub(super) async fn remove_task(
         &self,
         request: RemoveTaskRequest,
-    ) -> Answer<Response<RemoveTaskResponse>> {
+    ) -> ControlResult<Response<RemoveTaskResponse>> {
         required(&request.task_id)?;
         let store = self.store.clone();
         self.write(async move {
             let id = request.task_id.as_str();
-            let remove = |tx: &mut Tx| -> Answer<(Task, bool)> {
+            let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
                 let task = fetch_mut::<Task>(tx, "task", id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
                 tx.delete::<Task>(id)?;
@@ -107,7 +107,7 @@ struct TaskFilter<'a> {
 }
 
 impl<'a> TaskFilter<'a> {
-    fn new(filters: &'a list_tasks_request::Filters) -> Answer<TaskFilter<'a>> {
+    fn new(filters: &'a list_tasks_request::Filters) -> ControlResult<TaskFilter<'a>> {
         Ok(TaskFilter {
             filters,
             names: NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?,
@@ -159,7 +159,7 @@ fn is_wanted(
     filters: &list_tasks_request::Filters,
     services: &mut HashMap<String, Option<Arc<Service>>>,
     task: &Task,
-) -> Answer<bool> {
+) -> ControlResult<bool> {
     Ok(!filters.up_to_date || is_up_to_date(tx, services, task)?)
 }
 
@@ -168,7 +168,7 @@ fn is_up_to_date(
     tx: &ReadTx,
     services: &mut HashMap<String, Option<Arc<Service>>>,
     task: &Task,
-) -> Answer<bool> {
+) -> ControlResult<bool> {
     let service = match services.get(&task.service_id) {
         Some(known) => known.clone(),
         None => {

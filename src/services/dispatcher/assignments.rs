@@ -28,7 +28,7 @@ use tracing::warn;
 use super::active::ActiveTerm;
 use super::batching::Batching;
 use super::counters::add;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::session::OpenStream;
 use super::writes::observed;
@@ -363,7 +363,7 @@ fn bare(kind: Kind, id: String) -> Item {
 pub fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
-) -> Result<Feed<AssignmentsMessage>, Refusal> {
+) -> Result<Feed<AssignmentsMessage>, DispatcherError> {
     let (set, events) = view_and_watch(&active.store, &session.node_id, |tx, tasks| {
         let mut set = AssignmentSet::default();
         for task in tasks {
@@ -408,7 +408,7 @@ struct AssignmentStream {
 
 impl AssignmentStream {
     /// Sends the complete set and then the changes. Ends when it cannot go on.
-    async fn follow(&mut self, outbox: &Outbox<AssignmentsMessage>) -> Refusal {
+    async fn follow(&mut self, outbox: &Outbox<AssignmentsMessage>) -> DispatcherError {
         self.send(outbox).await;
         loop {
             let handled = tokio::select! {
@@ -429,11 +429,11 @@ impl AssignmentStream {
         &mut self,
         batch: Result<EventBatch, RecvError>,
         outbox: &Outbox<AssignmentsMessage>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), DispatcherError> {
         let batch = match batch {
             Ok(batch) => batch,
             Err(RecvError::Lagged(_)) => return self.catch_up(outbox).await,
-            Err(RecvError::Closed) => return Err(Refusal::Stopped),
+            Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
         for change in &batch.changes {
             if self.note(change)? && self.batching.count(&self.active.pace) {
@@ -444,7 +444,7 @@ impl AssignmentStream {
     }
 
     /// Takes one change into the set. Says whether the agent must hear of it.
-    fn note(&mut self, change: &Change) -> Result<bool, Refusal> {
+    fn note(&mut self, change: &Change) -> Result<bool, DispatcherError> {
         let Some(task) = change.get::<Task>() else {
             return Ok(false);
         };
@@ -458,7 +458,10 @@ impl AssignmentStream {
     }
 
     /// Sends what was missed, as one message.
-    async fn catch_up(&mut self, outbox: &Outbox<AssignmentsMessage>) -> Result<(), Refusal> {
+    async fn catch_up(
+        &mut self,
+        outbox: &Outbox<AssignmentsMessage>,
+    ) -> Result<(), DispatcherError> {
         let set = &mut self.set;
         let (relevant, events) = view_and_watch(&self.active.store, &self.node_id, |tx, tasks| {
             set.resynchronise(&tasks, tx)

@@ -9,7 +9,7 @@ use crate::storage::StoreError;
 
 /// A refused call or the end of a stream. `Display` is the text on the wire.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum Refusal {
+pub enum DispatcherError {
     /// Not the leader, not yet ready, or stopping.
     #[error("dispatcher is stopped")]
     Stopped,
@@ -56,29 +56,29 @@ pub enum Refusal {
     Store(#[from] StoreError),
 }
 
-impl Refusal {
+impl DispatcherError {
     /// The gRPC code of this refusal.
     pub fn code(&self) -> Code {
         match self {
-            Refusal::Stopped | Refusal::MustDisconnect => Code::Aborted,
-            Refusal::NotRegistered | Refusal::NodeNotFound => Code::NotFound,
-            Refusal::SessionInvalid
-            | Refusal::UnknownTaskState { .. }
-            | Refusal::TooLarge { .. } => Code::InvalidArgument,
-            Refusal::TooManyRegistrations(_) | Refusal::Busy(_) | Refusal::NoManagers => {
-                Code::Unavailable
-            }
-            Refusal::ForeignTask | Refusal::Anonymous => Code::PermissionDenied,
-            Refusal::TooManyStreams { .. } => Code::ResourceExhausted,
-            Refusal::NoVolumes => Code::Unimplemented,
-            Refusal::Store(StoreError::Closed) => Code::Aborted,
-            Refusal::Store(_) => Code::Internal,
+            DispatcherError::Stopped | DispatcherError::MustDisconnect => Code::Aborted,
+            DispatcherError::NotRegistered | DispatcherError::NodeNotFound => Code::NotFound,
+            DispatcherError::SessionInvalid
+            | DispatcherError::UnknownTaskState { .. }
+            | DispatcherError::TooLarge { .. } => Code::InvalidArgument,
+            DispatcherError::TooManyRegistrations(_)
+            | DispatcherError::Busy(_)
+            | DispatcherError::NoManagers => Code::Unavailable,
+            DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
+            DispatcherError::TooManyStreams { .. } => Code::ResourceExhausted,
+            DispatcherError::NoVolumes => Code::Unimplemented,
+            DispatcherError::Store(StoreError::Closed) => Code::Aborted,
+            DispatcherError::Store(_) => Code::Internal,
         }
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Status {
+impl From<DispatcherError> for Status {
+    fn from(refusal: DispatcherError) -> Status {
         Status::new(refusal.code(), refusal.to_string())
     }
 }

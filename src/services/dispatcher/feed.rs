@@ -11,7 +11,7 @@ use futures::Stream;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::error::Refusal;
+use super::error::DispatcherError;
 
 /// Messages that wait for a slow reader. After that the sending task waits, and what happens
 /// meanwhile is summed up by the store's own bounded queue.
@@ -20,13 +20,13 @@ const QUEUED_MAX: usize = 2;
 /// The sending end. Dropping it without a reason tells the reader that the dispatcher stopped.
 pub struct Outbox<T> {
     queue: mpsc::Sender<T>,
-    reason: Arc<OnceLock<Refusal>>,
+    reason: Arc<OnceLock<DispatcherError>>,
 }
 
 /// The reading end, which the transport polls.
 pub struct Feed<T> {
     queue: mpsc::Receiver<T>,
-    reason: Arc<OnceLock<Refusal>>,
+    reason: Arc<OnceLock<DispatcherError>>,
     ended: bool,
 }
 
@@ -58,13 +58,13 @@ impl<T> Outbox<T> {
     }
 
     /// Ends the stream for a reason.
-    pub fn end(self, reason: Refusal) {
+    pub fn end(self, reason: DispatcherError) {
         // The outbox is consumed, so there was no reason before.
         let _ = self.reason.set(reason);
     }
 
     /// Ends the stream for a reason, with a last message if there is room for it.
-    pub fn end_with(self, last: T, reason: Refusal) {
+    pub fn end_with(self, last: T, reason: DispatcherError) {
         // Without room the reader is so far behind that the message would not help it.
         let _ = self.queue.try_send(last);
         self.end(reason);
@@ -82,7 +82,11 @@ impl<T> Stream for Feed<T> {
             return Poll::Ready(Some(Ok(message)));
         }
         self.ended = true;
-        let reason = self.reason.get().cloned().unwrap_or(Refusal::Stopped);
+        let reason = self
+            .reason
+            .get()
+            .cloned()
+            .unwrap_or(DispatcherError::Stopped);
         Poll::Ready(Some(Err(reason.into())))
     }
 }
@@ -99,7 +103,7 @@ mod tests {
         for message in 0..QUEUED_MAX {
             assert!(outbox.send(message).await);
         }
-        outbox.end_with(99, Refusal::SessionInvalid);
+        outbox.end_with(99, DispatcherError::SessionInvalid);
         let read: Vec<Result<usize, Status>> = feed.collect().await;
         assert_eq!(read.len(), QUEUED_MAX + 1);
         assert_eq!(

@@ -56,7 +56,7 @@ use super::leader::{LeaderService, Ready, Term};
 use crate::api::types::WeightedPeer;
 use active::ActiveTerm;
 use counters::Counters;
-use error::Refusal;
+use error::DispatcherError;
 
 pub use counters::Totals;
 pub use registry::{NodeReport, SessionRecord};
@@ -115,10 +115,14 @@ impl Dispatcher {
     }
 
     /// The running term, which calls work on.
-    fn active(&self) -> Result<Arc<ActiveTerm>, Refusal> {
-        let active = self.shared.active.load_full().ok_or(Refusal::Stopped)?;
+    fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {
+        let active = self
+            .shared
+            .active
+            .load_full()
+            .ok_or(DispatcherError::Stopped)?;
         if active.cancel.is_cancelled() {
-            return Err(Refusal::Stopped);
+            return Err(DispatcherError::Stopped);
         }
         Ok(active)
     }
@@ -135,7 +139,7 @@ impl Dispatcher {
             Arc::clone(&shared.counters),
         )?;
         // Also closes the door if this future is dropped or panics.
-        let door = Door(self.clone(), Arc::clone(&active));
+        let door = ServingGuard(self.clone(), Arc::clone(&active));
         let open = || {
             shared.active.store(Some(Arc::clone(&active)));
             ready.loaded();
@@ -148,9 +152,9 @@ impl Dispatcher {
 }
 
 /// Lets no more calls in once it is dropped, and wakes those that wait.
-struct Door(Dispatcher, Arc<ActiveTerm>);
+struct ServingGuard(Dispatcher, Arc<ActiveTerm>);
 
-impl Drop for Door {
+impl Drop for ServingGuard {
     fn drop(&mut self) {
         self.0.shared.active.store(None);
         self.1.cancel.cancel();

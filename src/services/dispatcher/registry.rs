@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::duplicate_node;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::session::{End, LiveSession};
 
 /// Sessions of one node that are remembered for whoever has to find out why a node comes and goes.
@@ -141,10 +141,10 @@ impl Registry {
 
     /// Lets an arrival have its session, unless a later one of the same node has got one already: the node has
     /// given up this attempt, and would lose the session that it goes by.
-    pub fn serve(&mut self, node_id: &str, arrival: u64) -> Result<(), Refusal> {
+    pub fn serve(&mut self, node_id: &str, arrival: u64) -> Result<(), DispatcherError> {
         let key = self.entry_key(node_id);
         match self.entries.get_mut(&key) {
-            Some(entry) if entry.served > arrival => Err(Refusal::SessionInvalid),
+            Some(entry) if entry.served > arrival => Err(DispatcherError::SessionInvalid),
             Some(entry) => {
                 entry.served = arrival;
                 Ok(())
@@ -162,7 +162,7 @@ impl Registry {
         now: Instant,
         limit: RateLimit,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), DispatcherError> {
         let key = self.entry_key(node_id);
         if let Some(entry) = self.entries.get_mut(&key)
             && !limit.period.is_zero()
@@ -176,7 +176,7 @@ impl Registry {
                 entry.attempts.saturating_add(1)
             };
             if entry.attempts > limit.count {
-                return Err(Refusal::TooManyRegistrations(node_id.to_owned()));
+                return Err(DispatcherError::TooManyRegistrations(node_id.to_owned()));
             }
             entry.accepted_at = Some(now);
         }
@@ -193,14 +193,20 @@ impl Registry {
     }
 
     /// The current session of a node, if it is the named one.
-    pub fn session(&self, node_id: &str, session_id: &str) -> Result<Arc<LiveSession>, Refusal> {
+    pub fn session(
+        &self,
+        node_id: &str,
+        session_id: &str,
+    ) -> Result<Arc<LiveSession>, DispatcherError> {
         match self.entries.get(node_id).map(|entry| &entry.presence) {
             Some(Presence::Registered(session)) if session.id == session_id => {
                 Ok(Arc::clone(session))
             }
-            Some(Presence::Registered(_) | Presence::Unknown) => Err(Refusal::SessionInvalid),
+            Some(Presence::Registered(_) | Presence::Unknown) => {
+                Err(DispatcherError::SessionInvalid)
+            }
             Some(Presence::Arriving | Presence::Down | Presence::GivenUp) | None => {
-                Err(Refusal::NotRegistered)
+                Err(DispatcherError::NotRegistered)
             }
         }
     }
@@ -212,7 +218,7 @@ impl Registry {
         node_id: &str,
         session_id: &str,
         deadline: Instant,
-    ) -> Result<Option<Arc<str>>, Refusal> {
+    ) -> Result<Option<Arc<str>>, DispatcherError> {
         let session = self.session(node_id, session_id)?;
         self.set_deadline(&session.node_id, Some(deadline));
         let entry = self.entries.get_mut(&session.node_id);
@@ -519,12 +525,12 @@ mod tests {
         node_id: &str,
         now: Instant,
         limit: RateLimit,
-    ) -> Result<Arc<LiveSession>, Refusal> {
+    ) -> Result<Arc<LiveSession>, DispatcherError> {
         registry.admit(node_id, now, limit, now + GRACE)?;
         Ok(registry.register(node_id, None, now + GRACE).0)
     }
 
-    fn text<T>(result: Result<T, Refusal>) -> String {
+    fn text<T>(result: Result<T, DispatcherError>) -> String {
         result.map(|_| ()).unwrap_err().to_string()
     }
 

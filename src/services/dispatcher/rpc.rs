@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::active::ActiveTerm;
 use super::counters::add;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::feed::Feed;
 use super::registry::Registry;
 use super::session::{self, Arrival, OpenStream};
@@ -31,14 +31,14 @@ use crate::identity::Caller;
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = Caller::of(request)?;
     if caller.node_id.is_empty() {
-        return Err(Refusal::Anonymous.into());
+        return Err(DispatcherError::Anonymous.into());
     }
     Ok(caller)
 }
 
 impl ActiveTerm {
     /// A place for one more stream in the caller's session.
-    fn open_stream(&self, node_id: &str, session_id: &str) -> Result<OpenStream, Refusal> {
+    fn open_stream(&self, node_id: &str, session_id: &str) -> Result<OpenStream, DispatcherError> {
         let session = self.registry.lock().session(node_id, session_id)?;
         session.open_stream(self.settings.session_streams_max)
     }
@@ -50,7 +50,7 @@ impl ActiveTerm {
         &self,
         node_id: &Arc<str>,
         updates: Vec<TaskStatusUpdate>,
-    ) -> Result<Vec<TaskReport>, Refusal> {
+    ) -> Result<Vec<TaskReport>, DispatcherError> {
         self.store.view(|tx| {
             let mut reports = Vec::with_capacity(updates.len());
             for TaskStatusUpdate { task_id, status } in updates {
@@ -61,7 +61,7 @@ impl ActiveTerm {
                     continue;
                 };
                 if task.node_id.as_str() != &**node_id {
-                    return Err(Refusal::ForeignTask);
+                    return Err(DispatcherError::ForeignTask);
                 }
                 reports.push(TaskReport {
                     node_id: Arc::clone(node_id),
@@ -77,7 +77,7 @@ impl ActiveTerm {
         &self,
         node_id: &str,
         request: UpdateTaskStatusRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), DispatcherError> {
         let session = self.registry.lock().session(node_id, &request.session_id)?;
         let reports = self.select_reports(&session.node_id, request.updates)?;
         let count = reports.len();
@@ -109,16 +109,16 @@ fn cut_texts(status: &mut TaskStatus) {
     }
 }
 
-fn check_status(task_id: &str, status: &TaskStatus) -> Result<(), Refusal> {
+fn check_status(task_id: &str, status: &TaskStatus) -> Result<(), DispatcherError> {
     if TaskState::try_from(status.state).is_err() {
-        return Err(Refusal::UnknownTaskState {
+        return Err(DispatcherError::UnknownTaskState {
             task_id: task_id.to_owned(),
             state: status.state,
         });
     }
     let bytes = status.encoded_len();
     if bytes > STATUS_BYTES_MAX {
-        return Err(Refusal::TooLarge {
+        return Err(DispatcherError::TooLarge {
             what: format!("status of task {task_id}"),
             bytes,
             bytes_max: STATUS_BYTES_MAX,
@@ -190,7 +190,7 @@ impl DispatcherApi for Dispatcher {
             .registry
             .lock()
             .session(&caller.node_id, session_id)?;
-        Err(Refusal::NoVolumes.into())
+        Err(DispatcherError::NoVolumes.into())
     }
 
     async fn tasks(

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::active::{ActiveTerm, ClusterFacts};
 use super::counters::add;
 use super::duplicate_node::MESSAGE_TWICE;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::RateLimit;
 use super::settings::DESCRIPTION_BYTES_MAX;
@@ -50,11 +50,11 @@ pub enum End {
 
 impl End {
     /// What the node's calls and streams are told.
-    pub fn refusal(self) -> Refusal {
+    pub fn refusal(self) -> DispatcherError {
         match self {
-            End::Replaced => Refusal::SessionInvalid,
-            End::Expired | End::Removed => Refusal::NotRegistered,
-            End::Stopped => Refusal::Stopped,
+            End::Replaced => DispatcherError::SessionInvalid,
+            End::Expired | End::Removed => DispatcherError::NotRegistered,
+            End::Stopped => DispatcherError::Stopped,
         }
     }
 }
@@ -100,11 +100,14 @@ impl LiveSession {
     }
 
     /// Counts one more open stream, unless there are `streams_max` already.
-    pub fn open_stream(self: &Arc<LiveSession>, streams_max: usize) -> Result<OpenStream, Refusal> {
+    pub fn open_stream(
+        self: &Arc<LiveSession>,
+        streams_max: usize,
+    ) -> Result<OpenStream, DispatcherError> {
         let open = self.streams.fetch_add(1, Ordering::Relaxed);
         let stream = OpenStream(Arc::clone(self));
         if open >= streams_max {
-            return Err(Refusal::TooManyStreams {
+            return Err(DispatcherError::TooManyStreams {
                 node_id: self.node_id.to_string(),
                 open,
             });
@@ -134,15 +137,15 @@ impl Drop for OpenStream {
 pub async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
-) -> Result<Feed<SessionMessage>, Refusal> {
+) -> Result<Feed<SessionMessage>, DispatcherError> {
     let mut managers = active.managers.clone();
     tokio::select! {
         biased;
         end = session.ended() => return Err(end.refusal()),
         known = managers.wait_for(|managers| !reachable(managers).is_empty()) => {
-            known.map_err(|_| Refusal::NoManagers)?;
+            known.map_err(|_| DispatcherError::NoManagers)?;
         }
-        () = tokio::time::sleep(active.settings.write_wait_max) => return Err(Refusal::NoManagers),
+        () = tokio::time::sleep(active.settings.write_wait_max) => return Err(DispatcherError::NoManagers),
     }
     let (node, events) = node_and_watch(&active.store, &session.node_id)?;
     let mut content = Content {
@@ -168,12 +171,12 @@ async fn run(session: OpenStream, mut content: Content, outbox: Outbox<SessionMe
         biased;
         () = outbox.closed() => return,
         end = session.ended() => match end {
-            End::Stopped => Refusal::MustDisconnect,
+            End::Stopped => DispatcherError::MustDisconnect,
             End::Replaced | End::Expired | End::Removed => end.refusal(),
         },
         refusal = content.follow(&outbox) => refusal,
     };
-    if matches!(refusal, Refusal::MustDisconnect) {
+    if matches!(refusal, DispatcherError::MustDisconnect) {
         content.take_facts();
         content.take_managers();
         outbox.end_with(content.message, refusal);
@@ -194,10 +197,10 @@ struct Content {
 
 impl Content {
     /// Sends the message, and again whenever it has changed. Ends when it cannot go on.
-    async fn follow(&mut self, outbox: &Outbox<SessionMessage>) -> Refusal {
+    async fn follow(&mut self, outbox: &Outbox<SessionMessage>) -> DispatcherError {
         loop {
             if !outbox.send(self.message.clone()).await {
-                return Refusal::Stopped;
+                return DispatcherError::Stopped;
             }
             let mut changed = false;
             while !changed {
@@ -210,7 +213,7 @@ impl Content {
     }
 
     /// Waits until something happens that the message may depend on, and says whether it does.
-    async fn next_change(&mut self) -> Result<bool, Refusal> {
+    async fn next_change(&mut self) -> Result<bool, DispatcherError> {
         tokio::select! {
             // Neither sender outlives its use; the branch of a lost one is left out.
             Ok(()) = self.facts.changed() => Ok(self.take_facts()),
@@ -243,7 +246,7 @@ impl Content {
         true
     }
 
-    fn take_node(&mut self, batch: Result<EventBatch, RecvError>) -> Result<bool, Refusal> {
+    fn take_node(&mut self, batch: Result<EventBatch, RecvError>) -> Result<bool, DispatcherError> {
         let node = match batch {
             Ok(batch) => {
                 let mut changes = batch.changes.iter().rev();
@@ -260,7 +263,7 @@ impl Content {
                 self.events = events;
                 Some(node)
             }
-            Err(RecvError::Closed) => return Err(Refusal::Stopped),
+            Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
         // The end of a removed node's session comes from the registry.
         let Some(node) = node else {
@@ -272,10 +275,13 @@ impl Content {
     }
 }
 
-fn node_and_watch(store: &Store, node_id: &str) -> Result<(Arc<Node>, Subscription), Refusal> {
+fn node_and_watch(
+    store: &Store,
+    node_id: &str,
+) -> Result<(Arc<Node>, Subscription), DispatcherError> {
     let interests = [Interest::Object(Table::Node, node_id.to_owned())];
     let (node, events) = store.view_and_watch(&interests, |tx| tx.get::<Node>(node_id));
-    Ok((node?.ok_or(Refusal::NodeNotFound)?, events))
+    Ok((node?.ok_or(DispatcherError::NodeNotFound)?, events))
 }
 
 /// The managers that a node could dial.
@@ -309,12 +315,12 @@ impl Arrival {
         session_id: String,
         description: Option<NodeDescription>,
         managers: &[WeightedPeer],
-    ) -> Result<Arrival, Refusal> {
+    ) -> Result<Arrival, DispatcherError> {
         let bytes = description
             .as_ref()
             .map_or(0, |description| description.encoded_len());
         if bytes > DESCRIPTION_BYTES_MAX {
-            return Err(Refusal::TooLarge {
+            return Err(DispatcherError::TooLarge {
                 what: format!("description of node {}", caller.node_id),
                 bytes,
                 bytes_max: DESCRIPTION_BYTES_MAX,
@@ -352,22 +358,25 @@ impl ActiveTerm {
     pub async fn open_session(
         self: &Arc<ActiveTerm>,
         arrival: Arrival,
-    ) -> Result<Arc<LiveSession>, Refusal> {
+    ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = arrival.node_id.clone();
         let active = Arc::clone(self);
         let admitted = async move {
             let places = Arc::clone(&active.registrations);
-            let place = places.acquire_owned().await.map_err(|_| Refusal::Stopped)?;
+            let place = places
+                .acquire_owned()
+                .await
+                .map_err(|_| DispatcherError::Stopped)?;
             let registering = active.tracker.clone();
             let work = registering.spawn(active.register(arrival, place));
-            work.await.map_err(|_| Refusal::Stopped)?
+            work.await.map_err(|_| DispatcherError::Stopped)?
         };
         tokio::select! {
             biased;
-            () = self.cancel.cancelled() => Err(Refusal::Stopped),
+            () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
             result = admitted => result,
             () = tokio::time::sleep(self.settings.write_wait_max) => {
-                Err(Refusal::Busy(format!("registration of node {node_id}")))
+                Err(DispatcherError::Busy(format!("registration of node {node_id}")))
             }
         }
     }
@@ -376,10 +385,10 @@ impl ActiveTerm {
         self: Arc<ActiveTerm>,
         arrival: Arrival,
         _place: OwnedSemaphorePermit,
-    ) -> Result<Arc<LiveSession>, Refusal> {
+    ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = arrival.node_id.as_str();
         if self.store.view(|tx| tx.get::<Node>(node_id))?.is_none() {
-            return Err(Refusal::NodeNotFound);
+            return Err(DispatcherError::NodeNotFound);
         }
         let (number, resumes) = self.admit(&arrival)?;
         let update = match self.rival_of(&arrival).filter(|_| !resumes) {
@@ -402,11 +411,11 @@ impl ActiveTerm {
         let written = self.writer.update_node_and_tell(Arc::from(node_id), update);
         let written = tokio::select! {
             biased;
-            () = self.cancel.cancelled() => return Err(Refusal::Stopped),
-            written = written => written.map_err(|_| Refusal::Stopped)?,
+            () = self.cancel.cancelled() => return Err(DispatcherError::Stopped),
+            written = written => written.map_err(|_| DispatcherError::Stopped)?,
         };
         if let Err(refusal) = written {
-            if matches!(refusal, Refusal::NodeNotFound) {
+            if matches!(refusal, DispatcherError::NodeNotFound) {
                 self.registry.lock().remove(node_id);
             }
             return Err(refusal);
@@ -424,7 +433,7 @@ impl ActiveTerm {
 
     /// Lets a node in, which keeps it from expiring until its registration is through. Returns the number of
     /// the arrival, and whether the node takes up its current session again; that is not counted as a registration.
-    fn admit(&self, arrival: &Arrival) -> Result<(u64, bool), Refusal> {
+    fn admit(&self, arrival: &Arrival) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.expiry(self.choose_period());
         let limit = RateLimit {
             count: self.settings.rate_limit_count,
@@ -453,18 +462,18 @@ impl ActiveTerm {
         arrival: &Arrival,
         number: u64,
         resumes: bool,
-    ) -> Result<Arc<LiveSession>, Refusal> {
+    ) -> Result<Arc<LiveSession>, DispatcherError> {
         let deadline = self.expiry(self.choose_period());
         let node_id = arrival.node_id.as_str();
         let (session, was_absent) = self.with_registry(|registry| {
             // After the end of the term there is no registry to enter.
             if self.cancel.is_cancelled() {
-                return Err(Refusal::Stopped);
+                return Err(DispatcherError::Stopped);
             }
             if resumes {
                 match registry.session(node_id, &arrival.session_id) {
                     Ok(session) => return Ok((session, false)),
-                    Err(Refusal::NotRegistered) => {}
+                    Err(DispatcherError::NotRegistered) => {}
                     Err(refusal) => return Err(refusal),
                 }
             }
@@ -559,6 +568,6 @@ mod tests {
             ..Default::default()
         };
         let refused = Arrival::new(&caller(None), String::new(), Some(description), &[]);
-        assert!(matches!(refused, Err(Refusal::TooLarge { .. })));
+        assert!(matches!(refused, Err(DispatcherError::TooLarge { .. })));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::active::ActiveTerm;
 use super::assignments::{Fingerprint, fingerprint};
 use super::batching::Batching;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::session::OpenStream;
 use super::writes::observed;
@@ -16,7 +16,10 @@ use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
 /// Starts the stream of tasks of a session.
-pub fn start(active: &Arc<ActiveTerm>, session: OpenStream) -> Result<Feed<TasksMessage>, Refusal> {
+pub fn start(
+    active: &Arc<ActiveTerm>,
+    session: OpenStream,
+) -> Result<Feed<TasksMessage>, DispatcherError> {
     let mut stream = TaskStream::watch(active, &session.node_id);
     let first = stream.read()?;
     let (outbox, feed) = feed();
@@ -64,7 +67,7 @@ impl TaskStream {
     }
 
     /// All tasks of the node as they are now.
-    fn read(&mut self) -> Result<TasksMessage, Refusal> {
+    fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
         tasks.retain(|task| observed(task) >= TaskState::Assigned as i32);
@@ -77,7 +80,11 @@ impl TaskStream {
         })
     }
 
-    async fn follow(&mut self, first: TasksMessage, outbox: &Outbox<TasksMessage>) -> Refusal {
+    async fn follow(
+        &mut self,
+        first: TasksMessage,
+        outbox: &Outbox<TasksMessage>,
+    ) -> DispatcherError {
         // A reader that left ends the stream elsewhere.
         outbox.send(first).await;
         loop {
@@ -95,7 +102,7 @@ impl TaskStream {
                         self.events = TaskStream::watch(&self.active, &self.node_id).events;
                         true
                     }
-                    Err(RecvError::Closed) => return Refusal::Stopped,
+                    Err(RecvError::Closed) => return DispatcherError::Stopped,
                 },
             };
             if due {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::counters::Counters;
-use super::error::Refusal;
+use super::error::DispatcherError;
 use super::registry::Registry;
 use super::settings::Settings;
 use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext, observed};
@@ -132,7 +132,7 @@ impl Writer {
         &self,
         node_id: Arc<str>,
         mut update: NodeUpdate,
-    ) -> oneshot::Receiver<Result<(), Refusal>> {
+    ) -> oneshot::Receiver<Result<(), DispatcherError>> {
         let (sender, receiver) = oneshot::channel();
         update.waiters.push(sender);
         self.update_node(node_id, update);
@@ -148,7 +148,7 @@ impl Writer {
 
     /// Queues reported statuses, all or none, once there is room for them. Gives up after
     /// [`Settings::write_wait_max`].
-    pub async fn report_tasks(&self, reports: Vec<TaskReport>) -> Result<(), Refusal> {
+    pub async fn report_tasks(&self, reports: Vec<TaskReport>) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + self.settings.write_wait_max;
         let mut waiting = Some(reports);
         loop {
@@ -159,7 +159,7 @@ impl Writer {
             }
             tokio::time::timeout_at(deadline, emptied)
                 .await
-                .map_err(|_| Refusal::Busy("task statuses".to_owned()))?;
+                .map_err(|_| DispatcherError::Busy("task statuses".to_owned()))?;
         }
     }
 
@@ -370,7 +370,7 @@ fn tell_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
         };
         for waiter in update.waiters {
             let result = match outcome {
-                Outcome::Gone => Err(Refusal::NodeNotFound),
+                Outcome::Gone => Err(DispatcherError::NodeNotFound),
                 Outcome::Changed | Outcome::Unchanged => Ok(()),
             };
             // Who no longer waits does not want to know.

@@ -10,7 +10,7 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::oneshot;
 
-use super::error::Refusal;
+use super::error::DispatcherError;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::storage::{StoreError, Tx};
@@ -44,7 +44,7 @@ pub struct NodeUpdate {
 }
 
 /// Learns the outcome of a node's write.
-pub type Waiter = oneshot::Sender<Result<(), Refusal>>;
+pub type Waiter = oneshot::Sender<Result<(), DispatcherError>>;
 
 impl NodeUpdate {
     /// The node is heard again.

@@ -24,12 +24,12 @@ use prost_types::Timestamp;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::control::{self, Answer, ControlError, fetch, required};
+use super::control::{self, ControlError, ControlResult, fetch, required};
 use super::leader::bootstrap::default_cluster;
 use super::leader::reconcile::Now;
 use super::orchestrator::task::{IdSource, TaskMaker};
 use super::orchestrator::updater::records;
-use super::scheduler::Knowledge;
+use super::scheduler::SchedulerView;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
     ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
@@ -48,20 +48,20 @@ const AT_ONCE: usize = 2;
 #[derive(Clone)]
 pub struct Explainer {
     store: Store,
-    scheduler: Knowledge,
+    scheduler: SchedulerView,
     turns: Arc<Semaphore>,
 }
 
 /// What an explanation rests on.
-struct Ground<'a> {
+struct ExplainContext<'a> {
     view: &'a ReadTx,
-    scheduler: &'a Knowledge,
+    scheduler: &'a SchedulerView,
     now: Timestamp,
 }
 
-impl Ground<'_> {
+impl ExplainContext<'_> {
     /// Makes tasks as the orchestrators would now.
-    fn maker(&self) -> Answer<TaskMaker> {
+    fn maker(&self) -> ControlResult<TaskMaker> {
         Ok(TaskMaker {
             cluster: default_cluster(self.view)?,
             ids: IdSource::default(),
@@ -71,7 +71,7 @@ impl Ground<'_> {
 }
 
 impl Explainer {
-    pub fn new(store: Store, scheduler: Knowledge) -> Explainer {
+    pub fn new(store: Store, scheduler: SchedulerView) -> Explainer {
         Explainer {
             store,
             scheduler,
@@ -83,7 +83,7 @@ impl Explainer {
         OrchestrationServer::new(self.clone())
     }
 
-    pub async fn task(&self, request: ExplainTaskRequest) -> Answer<ExplainTaskResponse> {
+    pub async fn task(&self, request: ExplainTaskRequest) -> ControlResult<ExplainTaskResponse> {
         self.explain(move |ground| {
             let id = required(&request.task_id)?;
             let task = fetch::<Task>(ground.view, "task", id)?;
@@ -94,7 +94,10 @@ impl Explainer {
         .await
     }
 
-    pub async fn service(&self, request: ExplainServiceRequest) -> Answer<ExplainServiceResponse> {
+    pub async fn service(
+        &self,
+        request: ExplainServiceRequest,
+    ) -> ControlResult<ExplainServiceResponse> {
         self.explain(move |ground| {
             let id = required(&request.service_id)?;
             let service = fetch::<Service>(ground.view, "service", id)?;
@@ -106,7 +109,7 @@ impl Explainer {
     pub async fn simulate(
         &self,
         request: SimulateServiceRequest,
-    ) -> Answer<SimulateServiceResponse> {
+    ) -> ControlResult<SimulateServiceResponse> {
         let spec = ServiceSpec::decode(request.spec.as_slice());
         let spec = spec.map_err(|error| {
             ControlError::invalid(format!("the spec is not that of a service: {error}"))
@@ -116,7 +119,7 @@ impl Explainer {
             .await
     }
 
-    pub async fn updates(&self, request: ListUpdatesRequest) -> Answer<ListUpdatesResponse> {
+    pub async fn updates(&self, request: ListUpdatesRequest) -> ControlResult<ListUpdatesResponse> {
         self.explain(move |ground| {
             let id = required(&request.service_id)?;
             fetch::<Service>(ground.view, "service", id)?;
@@ -129,21 +132,21 @@ impl Explainer {
         .await
     }
 
-    pub async fn rebalance(&self, request: RebalanceRequest) -> Answer<RebalanceResponse> {
+    pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
         let planned = self.explain(move |ground| rebalance::plan(ground, &request));
         let (mut answer, beginnings) = planned.await?;
-        let begun = rebalance::begin(&self.store, beginnings).await?;
-        answer.under_way += begun.len() as u64;
-        answer.begun = u32::try_from(begun.len()).unwrap_or(u32::MAX);
-        answer.moves.retain(|one| !begun.contains(&one.task_id));
+        let started = rebalance::begin(&self.store, beginnings).await?;
+        answer.in_progress += started.len() as u64;
+        answer.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
+        answer.moves.retain(|one| !started.contains(&one.task_id));
         Ok(answer)
     }
 
     /// Works on a thread that may block, when it is this call's turn.
     async fn explain<R: Send + 'static>(
         &self,
-        f: impl FnOnce(&Ground<'_>) -> Answer<R> + Send + 'static,
-    ) -> Answer<R> {
+        f: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
+    ) -> ControlResult<R> {
         let interrupted = || ControlError::Internal("the explanation was interrupted".to_owned());
         let turn = self.turns.clone().acquire_owned().await;
         let turn = turn.map_err(|_| interrupted())?;
@@ -151,7 +154,7 @@ impl Explainer {
         let work = move || {
             let _turn = turn;
             store.view(|view| {
-                f(&Ground {
+                f(&ExplainContext {
                     view,
                     scheduler: &scheduler,
                     now: Now::system().wall,

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use super::{Ground, not_leading, text};
+use super::{ExplainContext, not_leading, text};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::short_task_name;
 use crate::api::time;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
-use crate::services::control::{Answer, ControlError};
+use crate::services::control::{ControlError, ControlResult};
 use crate::services::leader::reconcile::each_in_batches;
 use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::task::{self, RUNNING, TaskMaker};
@@ -74,9 +74,9 @@ impl Candidate {
 
 /// Plans, and picks what may be begun now.
 pub(super) fn plan(
-    ground: &Ground<'_>,
+    ground: &ExplainContext<'_>,
     request: &RebalanceRequest,
-) -> Answer<(RebalanceResponse, Beginnings)> {
+) -> ControlResult<(RebalanceResponse, Beginnings)> {
     let mut answer = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, Candidate> = BTreeMap::new();
     let mut movable = Vec::new();
@@ -89,7 +89,7 @@ pub(super) fn plan(
             continue;
         }
         let (candidate, tasks) = survey(ground, service)?;
-        answer.under_way += candidate.moving;
+        answer.in_progress += candidate.moving;
         movable.extend(tasks);
         candidates.insert(candidate.service.id.clone(), candidate);
     }
@@ -97,8 +97,8 @@ pub(super) fn plan(
     let moves = moves.ok_or_else(not_leading)?;
 
     let parallelism = u64::from(request.parallelism_max.max(1));
-    let mut room = parallelism.saturating_sub(answer.under_way);
-    let mut begun: BTreeMap<String, u64> = BTreeMap::new();
+    let mut room = parallelism.saturating_sub(answer.in_progress);
+    let mut started: BTreeMap<String, u64> = BTreeMap::new();
     let mut steps = Vec::new();
     for one in moves {
         let Some(task) = ground.view.get::<Task>(&one.task_id)? else {
@@ -111,7 +111,7 @@ pub(super) fn plan(
         let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
         let delay = u64::try_from(delay).unwrap_or(u64::MAX);
         answer.delay_milliseconds = answer.delay_milliseconds.max(delay);
-        let of_service = begun.entry(task.service_id.clone()).or_default();
+        let of_service = started.entry(task.service_id.clone()).or_default();
         if candidate.waiting > candidate.moving && candidate.room() == 0 && *of_service == 0 {
             *of_service = 1;
             let name = text::service_name(&candidate.service);
@@ -133,17 +133,19 @@ pub(super) fn plan(
 }
 
 /// Begins the first moves. Returns the tasks that move: what has changed meanwhile is left alone.
-pub(super) async fn begin(store: &Store, beginnings: Beginnings) -> Answer<HashSet<String>> {
+pub(super) async fn begin(store: &Store, beginnings: Beginnings) -> ControlResult<HashSet<String>> {
     let maker = beginnings.maker;
     let done = each_in_batches(store, beginnings.steps, "move a task", |tx, step: &Step| {
         rebalance::begin(tx, &step.task_id, step.stop_first, &maker)
     })
     .await?;
-    let begun = done.into_iter().filter(|(_, begun)| *begun == Some(true));
-    Ok(begun.map(|(step, _)| step.task_id).collect())
+    let started = done
+        .into_iter()
+        .filter(|(_, started)| *started == Some(true));
+    Ok(started.map(|(step, _)| step.task_id).collect())
 }
 
-fn services(ground: &Ground<'_>, ids: &[String]) -> Answer<Vec<Arc<Service>>> {
+fn services(ground: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
     if ids.is_empty() {
         let mut all = ground.view.find::<Service>(By::All)?;
         all.retain(|service| task::is_replicated(service));
@@ -168,7 +170,10 @@ fn unfit(service: &Service) -> Option<&'static str> {
 }
 
 /// Reads no more of the tasks than their states and nodes, and one of them.
-fn survey(ground: &Ground<'_>, service: Arc<Service>) -> Answer<(Candidate, Option<Movable>)> {
+fn survey(
+    ground: &ExplainContext<'_>,
+    service: Arc<Service>,
+) -> ControlResult<(Candidate, Option<Movable>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
@@ -212,7 +217,7 @@ fn as_placed_now(task: &Task, service: &Service) -> Task {
     task
 }
 
-fn shown(ground: &Ground<'_>, task: &Task, one: &Move) -> Answer<PlannedMove> {
+fn shown(ground: &ExplainContext<'_>, task: &Task, one: &Move) -> ControlResult<PlannedMove> {
     let node = |id: &str| {
         let node = ground.view.get::<Node>(id)?;
         Ok::<_, ControlError>(node.map_or_else(|| id.to_owned(), |node| text::name(&node)))

@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::Ground;
+use super::ExplainContext;
 use super::task::{self as one, Stage};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
-use crate::services::control::Answer;
+use crate::services::control::ControlResult;
 use crate::services::orchestrator::task::{self, COMPLETE};
 use crate::storage::By;
 
@@ -18,21 +18,24 @@ const GROUPS_MAX: usize = 10;
 
 /// What tasks have in common that wait for the same: stage, state, last error, version of the service, and
 /// the node if that is silent.
-type Likeness = (Stage, i32, String, Option<u64>, String);
+type GroupKey = (Stage, i32, String, Option<u64>, String);
 
 /// What is learnt in one walk over a service's tasks.
 #[derive(Default)]
 struct Walk {
-    wanted: u64,
+    desired: u64,
     running: u64,
     slots: BTreeSet<u64>,
     /// Tasks that wait: their number, and the first of them.
-    waiting: HashMap<Likeness, (u64, Arc<Task>)>,
+    waiting: HashMap<GroupKey, (u64, Arc<Task>)>,
     /// The task that ended last.
     ended: Option<Arc<Task>>,
 }
 
-pub(super) fn explain(ground: &Ground<'_>, service: &Service) -> Answer<ExplainServiceResponse> {
+pub(super) fn explain(
+    ground: &ExplainContext<'_>,
+    service: &Service,
+) -> ControlResult<ExplainServiceResponse> {
     let walk = walk(ground, service)?;
     let missing = task::replicas(service).saturating_sub(walk.slots.len() as u64);
     let update = service.update_status.clone().unwrap_or_default();
@@ -41,7 +44,7 @@ pub(super) fn explain(ground: &Ground<'_>, service: &Service) -> Answer<ExplainS
     let mut told = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: annotations.map_or(String::new(), |annotations| annotations.name.clone()),
-        wanted: walk.wanted + missing,
+        desired: walk.desired + missing,
         running: walk.running,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
@@ -58,7 +61,7 @@ pub(super) fn explain(ground: &Ground<'_>, service: &Service) -> Answer<ExplainS
     groups.sort_by(|(a, task_a), (b, task_b)| {
         (Reverse(a), task_a.slot, &task_a.id).cmp(&(Reverse(b), task_b.slot, &task_b.id))
     });
-    told.left_out = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
+    told.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
         told.waiting.push(WaitingTasks {
             tasks,
@@ -69,7 +72,7 @@ pub(super) fn explain(ground: &Ground<'_>, service: &Service) -> Answer<ExplainS
     Ok(told)
 }
 
-fn walk(ground: &Ground<'_>, service: &Service) -> Answer<Walk> {
+fn walk(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Walk> {
     let mut tasks = Vec::new();
     let mut ended: Option<Arc<Task>> = None;
     let by = By::ServiceId(service.id.clone());
@@ -113,7 +116,7 @@ impl Walk {
             // Of a job and complete, or replaced in a moment.
             return;
         }
-        self.wanted += 1;
+        self.desired += 1;
         if stage == Stage::Running {
             self.running += 1;
             return;
@@ -153,10 +156,10 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
 }
 
 fn summary(told: &ExplainServiceResponse, update: i32) -> String {
-    let mut summary = match (told.running, told.wanted) {
+    let mut summary = match (told.running, told.desired) {
         (_, 0) => "no task is wanted".to_owned(),
-        (running, wanted) if running == wanted => format!("all {wanted} tasks run"),
-        (running, wanted) => format!("{running} of {wanted} tasks run"),
+        (running, desired) if running == desired => format!("all {desired} tasks run"),
+        (running, desired) => format!("{running} of {desired} tasks run"),
     };
     let stopped = [UpdateState::Paused, UpdateState::RollbackPaused].map(|state| state as i32);
     if stopped.contains(&update) {

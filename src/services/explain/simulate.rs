@@ -9,13 +9,13 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::task::{NEEDS_NETWORK, WITHOUT_NETWORK};
-use super::{Ground, not_leading, text};
+use super::{ExplainContext, not_leading, text};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, ServiceSpec, Task, Version};
 use crate::services::allocator::inert::{self, ServiceNeed};
-use crate::services::control::Answer;
+use crate::services::control::ControlResult;
 use crate::services::orchestrator::task::{self, PENDING};
 use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::survey::Trial;
@@ -27,7 +27,10 @@ const TASKS_MAX: u64 = 10_000;
 /// Nodes that are listed.
 const NODES_MAX: usize = 100;
 
-pub(super) fn run(ground: &Ground<'_>, spec: ServiceSpec) -> Answer<SimulateServiceResponse> {
+pub(super) fn run(
+    ground: &ExplainContext<'_>,
+    spec: ServiceSpec,
+) -> ControlResult<SimulateServiceResponse> {
     let service = Service {
         id: new_id(),
         spec: Some(spec),
@@ -37,7 +40,7 @@ pub(super) fn run(ground: &Ground<'_>, spec: ServiceSpec) -> Answer<SimulateServ
     let notes = notes(ground, &service)?;
     let trial = ground.scheduler.trial(&service);
     let mut trial = trial.ok_or_else(not_leading)?;
-    let (wanted, places) = places(&service, &trial);
+    let (desired, places) = places(&service, &trial);
     let tasks = tasks(ground, &service, &places)?;
     let placed = trial.place(&tasks, Instant::now());
 
@@ -46,7 +49,7 @@ pub(super) fn run(ground: &Ground<'_>, spec: ServiceSpec) -> Answer<SimulateServ
         *per_node.entry(Arc::clone(node_id)).or_default() += 1;
     }
     let mut answer = SimulateServiceResponse {
-        wanted,
+        desired,
         tried: tasks.len() as u64,
         placed: placed.len() as u64,
         notes,
@@ -66,14 +69,14 @@ pub(super) fn run(ground: &Ground<'_>, spec: ServiceSpec) -> Answer<SimulateServ
         answer.refusals = text::refusals(&survey.refusals, &spec);
     }
     answer.nodes = shares(&trial, &per_node);
-    let left_out = per_node.len() - answer.nodes.len();
-    answer.nodes_left_out = u32::try_from(left_out).unwrap_or(u32::MAX);
+    let omitted = per_node.len() - answer.nodes.len();
+    answer.nodes_left_out = u32::try_from(omitted).unwrap_or(u32::MAX);
     Ok(answer)
 }
 
 /// How many tasks the service would want now, and for which slot or node each is that is tried.
 fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
-    let wanted = match task::mode(service) {
+    let desired = match task::mode(service) {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
             0 => job.total_completions,
             max => job.total_completions.min(max),
@@ -85,12 +88,16 @@ fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
         }
         _ => task::replicas(service),
     };
-    let slots = 1..=wanted.min(TASKS_MAX);
-    (wanted, slots.map(|slot| (slot, String::new())).collect())
+    let slots = 1..=desired.min(TASKS_MAX);
+    (desired, slots.map(|slot| (slot, String::new())).collect())
 }
 
 /// The tasks as the orchestrator would make them and the allocator would pass them on.
-fn tasks(ground: &Ground<'_>, service: &Service, places: &[(u64, String)]) -> Answer<Vec<Task>> {
+fn tasks(
+    ground: &ExplainContext<'_>,
+    service: &Service,
+    places: &[(u64, String)],
+) -> ControlResult<Vec<Task>> {
     let maker = ground.maker()?;
     let endpoint = match inert::service_need(service) {
         ServiceNeed::Endpoint(endpoint) => endpoint,
@@ -107,7 +114,7 @@ fn tasks(ground: &Ground<'_>, service: &Service, places: &[(u64, String)]) -> An
     Ok(tasks.collect())
 }
 
-fn notes(ground: &Ground<'_>, service: &Service) -> Answer<Vec<String>> {
+fn notes(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
     if inert::service_need(service) == ServiceNeed::Unsupported {
         notes.push(format!(

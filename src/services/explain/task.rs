@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Ground, not_leading, text};
+use super::{ExplainContext, not_leading, text};
 use crate::api::admin::TaskExplanation;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{Node, Service, Task, TaskSpec, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator::inert::{self, ServiceNeed};
-use crate::services::control::Answer;
+use crate::services::control::ControlResult;
 use crate::services::orchestrator::delays::OLD_TASK_STOP_MAX;
-use crate::services::orchestrator::stop::{Why, reason_of};
+use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::orchestrator::task::{
     self, ASSIGNED, COMPLETE, NEW, PENDING, READY, RUNNING, SlotKey,
 };
@@ -79,7 +79,7 @@ fn is_heard(node: &Node) -> bool {
 }
 
 /// Explains one task. Asks every node once if the task has none.
-pub(super) fn explain(ground: &Ground<'_>, task: &Task) -> Answer<TaskExplanation> {
+pub(super) fn explain(ground: &ExplainContext<'_>, task: &Task) -> ControlResult<TaskExplanation> {
     let node = match task.node_id.as_str() {
         "" => None,
         id => ground.view.get::<Node>(id)?,
@@ -109,7 +109,7 @@ pub(super) fn explain(ground: &Ground<'_>, task: &Task) -> Answer<TaskExplanatio
         Stage::Ended => explain_end(ground, task, &mut told)?,
     }
     if let Some((reason, detail)) = reason_of(task)
-        && reason != Why::Ended.reason()
+        && reason != StopReason::Ended.reason()
     {
         told.summary
             .push_str(&format!("; it had to stop because {detail}"));
@@ -117,7 +117,11 @@ pub(super) fn explain(ground: &Ground<'_>, task: &Task) -> Answer<TaskExplanatio
     Ok(told)
 }
 
-fn explain_allocation(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -> Answer<()> {
+fn explain_allocation(
+    ground: &ExplainContext<'_>,
+    task: &Task,
+    told: &mut TaskExplanation,
+) -> ControlResult<()> {
     let service = match task.service_id.as_str() {
         "" => None,
         id => Some(ground.view.get::<Service>(id)?),
@@ -141,7 +145,11 @@ pub(super) const NEEDS_NETWORK: &str =
 pub(super) const WITHOUT_NETWORK: &str =
     "publish ports on the node that runs the task, and attach it to no network";
 
-fn explain_scheduling(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -> Answer<()> {
+fn explain_scheduling(
+    ground: &ExplainContext<'_>,
+    task: &Task,
+    told: &mut TaskExplanation,
+) -> ControlResult<()> {
     let requirements = Requirements::of(task);
     let own_node = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
     let survey = ground
@@ -177,7 +185,11 @@ fn explain_scheduling(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanati
     Ok(())
 }
 
-fn explain_delay(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -> Answer<()> {
+fn explain_delay(
+    ground: &ExplainContext<'_>,
+    task: &Task,
+    told: &mut TaskExplanation,
+) -> ControlResult<()> {
     let predecessor = slot_mates(ground, task)?.into_iter().find(|other| {
         other.desired_state > COMPLETE && (ASSIGNED..=RUNNING).contains(&task::observed(other))
     });
@@ -205,7 +217,7 @@ fn explain_delay(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -
     Ok(())
 }
 
-fn explain_node(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) {
+fn explain_node(ground: &ExplainContext<'_>, task: &Task, told: &mut TaskExplanation) {
     let message = task.status.as_ref().map_or("", |status| &status.message);
     told.summary = match task::observed(task) {
         ASSIGNED => format!("node {} has not taken it up yet", told.node_name),
@@ -251,7 +263,11 @@ fn explain_stop(task: &Task, node: Option<&Node>, told: &mut TaskExplanation) {
     };
 }
 
-fn explain_end(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -> Answer<()> {
+fn explain_end(
+    ground: &ExplainContext<'_>,
+    task: &Task,
+    told: &mut TaskExplanation,
+) -> ControlResult<()> {
     let mut summary = "it has ended".to_owned();
     if !told.error.is_empty() {
         summary.push_str(&format!(": {}", told.error));
@@ -276,7 +292,7 @@ fn explain_end(ground: &Ground<'_>, task: &Task, told: &mut TaskExplanation) -> 
 
 /// The other tasks with the same place in the service: in its slot, or on its node. The first slot of a job has the
 /// number 0, as have tasks that are there for a node.
-fn slot_mates(ground: &Ground<'_>, task: &Task) -> Answer<Vec<Arc<Task>>> {
+fn slot_mates(ground: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
     let Some(service) = ground.view.get::<Service>(&task.service_id)? else {
         return Ok(Vec::new());
     };

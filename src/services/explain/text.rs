@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::admin::{Refusal, RefusingNode, Shortage as ShortageInfo};
+use crate::api::admin::{Refusal, RejectedNode, Shortage as ShortageInfo};
 use crate::api::naming;
 use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
@@ -214,7 +214,7 @@ pub fn refusals(all: &[Refusals], spec: &TaskSpec) -> Vec<Refusal> {
         .collect()
 }
 
-fn refusing_node(example: &Example) -> RefusingNode {
+fn refusing_node(example: &Example) -> RejectedNode {
     let clamped = |value: i128| value.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
     let shortages = example.shortages.iter().map(|shortage| ShortageInfo {
         resource: resource_name(&shortage.resource).to_owned(),
@@ -234,7 +234,7 @@ fn refusing_node(example: &Example) -> RefusingNode {
             amount(resource, *free)
         )
     });
-    RefusingNode {
+    RejectedNode {
         node_id: example.node.id.clone(),
         name: name(&example.node),
         text: texts.collect::<Vec<_>>().join("; "),

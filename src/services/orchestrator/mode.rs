@@ -1,6 +1,6 @@
 //! The machine that the orchestrators of all modes share.
 //!
-//! Services whose tasks are looked after in the same way form a [`Family`]. For each family one
+//! Services whose tasks are looked after in the same way form a [`ServiceMode`]. For each family one
 //! [`Orchestrator`] hears of services, tasks and nodes, remembers which of them need attention, lets
 //! replacements wait their turn, and works all of that off one [`pass`] at a time. Updates of
 //! services that have changed travel along; see [`super::updater`]. What is particular to a family (how many tasks there should be, and what becomes of one that ended) is in its own
@@ -31,7 +31,7 @@ use crate::storage::{
 
 /// Services whose tasks are looked after in the same way. The value is what the family knows from one pass
 /// to the next; it is forgotten whenever the state is loaded anew.
-pub trait Family: Debug + Default + Send + Sync + 'static {
+pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for logs.
     const NAME: &'static str;
     /// This family also clears away the tasks of services that do not exist, and of all services that are removed:
@@ -89,7 +89,7 @@ impl<F> Default for FamilyService<F> {
     }
 }
 
-impl<F: Family> LeaderService for FamilyService<F> {
+impl<F: ServiceMode> LeaderService for FamilyService<F> {
     fn name(&self) -> &'static str {
         F::NAME
     }
@@ -187,7 +187,7 @@ pub struct Passed<F> {
     pub unfinished: Vec<String>,
 }
 
-impl<F: Family> Reconciler for Orchestrator<F> {
+impl<F: ServiceMode> Reconciler for Orchestrator<F> {
     type Work = Pass<F>;
     type Outcome = Passed<F>;
 
@@ -294,7 +294,7 @@ impl<F: Family> Reconciler for Orchestrator<F> {
     }
 }
 
-impl<F: Family> Orchestrator<F> {
+impl<F: ServiceMode> Orchestrator<F> {
     /// An orchestrator that knows nothing yet.
     pub fn new(ids: IdSource) -> Orchestrator<F> {
         Orchestrator {

@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 use tracing::{debug, info};
 
 use super::delays::{DelayedStart, OldTask};
-use super::mode::{Family, Pass, Passed};
+use super::mode::{Pass, Passed, ServiceMode};
 use super::rebalance;
 use super::restart::RestartContext;
-use super::stop::Why;
+use super::stop::StopReason;
 use super::task::{self, REMOVE, TaskMaker};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{items, read};
@@ -26,7 +26,7 @@ pub const CREATIONS_MAX: u64 = 10_000;
 
 /// Does everything that is pending. Returns right after its last look at the store, so that nothing the
 /// machine hears falls between that look and the waits it arms.
-pub async fn run<F: Family>(store: Store, mut pass: Pass<F>) -> Result<Passed<F>, StoreError> {
+pub async fn run<F: ServiceMode>(store: Store, mut pass: Pass<F>) -> Result<Passed<F>, StoreError> {
     release_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
     pass.updated = updates.run(&store, &pass.maker).await?;
@@ -68,7 +68,7 @@ pub fn has_let_go(view: &ReadTx, old: &OldTask) -> Result<bool, StoreError> {
 }
 
 /// Has every task of these nodes that is meant to go on looked at.
-pub async fn note_tasks_on<F: Family>(
+pub async fn note_tasks_on<F: ServiceMode>(
     store: &Store,
     pass: &mut Pass<F>,
     nodes: BTreeSet<String>,
@@ -91,7 +91,10 @@ pub async fn note_tasks_on<F: Family>(
 }
 
 /// Tasks of services that are gone, and replacements whose time has come.
-async fn release_tasks<F: Family>(store: &Store, pass: &mut Pass<F>) -> Result<(), StoreError> {
+async fn release_tasks<F: ServiceMode>(
+    store: &Store,
+    pass: &mut Pass<F>,
+) -> Result<(), StoreError> {
     let mut batch = store.batch();
     for service_id in &pass.pending.removed_services {
         let by = By::ServiceId(service_id.clone());
@@ -100,7 +103,7 @@ async fn release_tasks<F: Family>(store: &Store, pass: &mut Pass<F>) -> Result<(
             &mut batch,
             "mark a removed service's task",
             &ids,
-            |tx, id| task::raise_desired(tx, id, REMOVE, &Why::ServiceRemoved),
+            |tx, id| task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved),
         )
         .await?;
         pass.history.forget(service_id);
@@ -146,12 +149,12 @@ fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
         );
         tx.delete::<Task>(id)
     } else {
-        task::raise_desired(tx, id, REMOVE, &Why::ServiceRemoved).map(|_| ())
+        task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(|_| ())
     }
 }
 
 /// Deals with the tasks that have ended or sit on a node where they have no business.
-async fn mend_tasks<F: Family>(
+async fn mend_tasks<F: ServiceMode>(
     store: &Store,
     pass: &mut Pass<F>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
@@ -169,7 +172,7 @@ async fn mend_tasks<F: Family>(
     Ok(started.into_iter().flatten().flatten().collect())
 }
 
-fn mend_if_needed<F: Family>(
+fn mend_if_needed<F: ServiceMode>(
     tx: &mut Tx,
     id: &str,
     context: &mut RestartContext<'_>,
@@ -199,7 +202,7 @@ fn mend_if_needed<F: Family>(
         "a task has ended or has to move"
     );
     if task::is_outlived(&task, &service) {
-        return task::raise_desired(tx, id, REMOVE, &Why::NextIteration).map(|_| None);
+        return task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
     F::mend(tx, &task, &service, context)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::delays::{DelayedStart, OldTask};
-use super::stop::Why;
+use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskMaker};
 use super::updater::{is_busy, is_dirty};
 use crate::api::types::{Node, Service, Task};
@@ -58,7 +58,7 @@ pub fn begin(
     }
     tx.create(new)?;
     if stop_first {
-        task::raise_desired(tx, task_id, SHUTDOWN, &Why::Rebalance)?;
+        task::raise_desired(tx, task_id, SHUTDOWN, &StopReason::Rebalance)?;
     }
     Ok(true)
 }
@@ -107,11 +107,11 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&new.node_id)?;
     let misplaced = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
     if task::observed(new) == RUNNING && !misplaced {
-        task::raise_desired(tx, &old.id, SHUTDOWN, &Why::Rebalance)?;
+        task::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
         let why = match new.node_id.as_str() {
-            "" => Why::Surplus,
-            _ => Why::of_loss(tx, new)?,
+            "" => StopReason::Surplus,
+            _ => StopReason::of_loss(tx, new)?,
         };
         let state = if task::is_in_no_hands(new) {
             REMOVE

@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::delays::{DelayedStart, OldTask};
 use super::history::{RestartHistory, has_ended_by_itself};
-use super::stop::Why;
+use super::stop::StopReason;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, SHUTDOWN, SlotKey, TaskMaker};
 use super::updater::slot::still_running;
 use crate::api::time;
@@ -43,7 +43,7 @@ pub fn restart(
     if task.desired_state > COMPLETE {
         return Ok(None);
     }
-    let why = Why::of_loss(tx, task)?;
+    let why = StopReason::of_loss(tx, task)?;
     task::raise_desired(tx, &task.id, SHUTDOWN, &why)?;
 
     let node = if task.node_id.is_empty() {

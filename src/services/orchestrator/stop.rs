@@ -17,7 +17,7 @@ pub const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
 
 /// Why a task is told to stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Why {
+pub enum StopReason {
     Update,
     Rollback,
     Scale,
@@ -40,65 +40,67 @@ pub enum Why {
     Constraint(String),
 }
 
-impl Why {
+impl StopReason {
     /// Why a task that is meant to go on does not, or has no business on its node.
-    pub fn of_loss(tx: &Tx, task: &Task) -> Result<Why, StoreError> {
+    pub fn of_loss(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
         let id = task.node_id.clone();
         if has_rejected(task) {
-            return Ok(Why::Constraint(id));
+            return Ok(StopReason::Constraint(id));
         }
         if task::is_terminal(task) && task::observed(task) != ORPHANED {
-            return Ok(Why::Ended);
+            return Ok(StopReason::Ended);
         }
         let Some(node) = tx.get::<Node>(&id)? else {
-            return Ok(Why::NodeRemoved(id));
+            return Ok(StopReason::NodeRemoved(id));
         };
         Ok(if task::is_down(&node) {
-            Why::NodeDown(down_since(&node))
+            StopReason::NodeDown(down_since(&node))
         } else if task::is_drained(&node) {
-            Why::NodeDrained(id)
+            StopReason::NodeDrained(id)
         } else if task::is_late(&node) {
-            Why::NodeSilent(id)
+            StopReason::NodeSilent(id)
         } else {
-            Why::Constraint(id)
+            StopReason::Constraint(id)
         })
     }
 
     /// The word.
     pub fn reason(&self) -> &'static str {
         match self {
-            Why::Update => "update",
-            Why::Rollback => "rollback",
-            Why::Scale => "scale",
-            Why::ServiceRemoved => "service-removed",
-            Why::NextIteration => "next-iteration",
-            Why::Surplus => "surplus",
-            Why::Rebalance => "rebalance",
-            Why::Ended => "ended",
-            Why::NodeDown(_) => "node-down",
-            Why::NodeDrained(_) => "node-drained",
-            Why::NodeRemoved(_) => "node-removed",
-            Why::NodeSilent(_) => "node-silent",
-            Why::Constraint(_) => "constraint",
+            StopReason::Update => "update",
+            StopReason::Rollback => "rollback",
+            StopReason::Scale => "scale",
+            StopReason::ServiceRemoved => "service-removed",
+            StopReason::NextIteration => "next-iteration",
+            StopReason::Surplus => "surplus",
+            StopReason::Rebalance => "rebalance",
+            StopReason::Ended => "ended",
+            StopReason::NodeDown(_) => "node-down",
+            StopReason::NodeDrained(_) => "node-drained",
+            StopReason::NodeRemoved(_) => "node-removed",
+            StopReason::NodeSilent(_) => "node-silent",
+            StopReason::Constraint(_) => "constraint",
         }
     }
 
     /// The clause.
     fn detail(&self) -> String {
         match self {
-            Why::Update => "its service was updated".to_owned(),
-            Why::Rollback => "its service went back to its previous spec".to_owned(),
-            Why::Scale => "its service wants fewer replicas".to_owned(),
-            Why::ServiceRemoved => "its service was removed".to_owned(),
-            Why::NextIteration => "its job began anew".to_owned(),
-            Why::Surplus => "another task has its slot".to_owned(),
-            Why::Rebalance => "another node was to have it".to_owned(),
-            Why::Ended => "it ended by itself".to_owned(),
-            Why::NodeDown(node) => format!("node {node}"),
-            Why::NodeDrained(node) => format!("node {node} is drained"),
-            Why::NodeRemoved(node) => format!("node {node} was removed"),
-            Why::NodeSilent(node) => format!("node {node} is silent and has not taken it up"),
-            Why::Constraint(node) => format!("node {node} no longer offers what it needs"),
+            StopReason::Update => "its service was updated".to_owned(),
+            StopReason::Rollback => "its service went back to its previous spec".to_owned(),
+            StopReason::Scale => "its service wants fewer replicas".to_owned(),
+            StopReason::ServiceRemoved => "its service was removed".to_owned(),
+            StopReason::NextIteration => "its job began anew".to_owned(),
+            StopReason::Surplus => "another task has its slot".to_owned(),
+            StopReason::Rebalance => "another node was to have it".to_owned(),
+            StopReason::Ended => "it ended by itself".to_owned(),
+            StopReason::NodeDown(node) => format!("node {node}"),
+            StopReason::NodeDrained(node) => format!("node {node} is drained"),
+            StopReason::NodeRemoved(node) => format!("node {node} was removed"),
+            StopReason::NodeSilent(node) => {
+                format!("node {node} is silent and has not taken it up")
+            }
+            StopReason::Constraint(node) => format!("node {node} no longer offers what it needs"),
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tracing::warn;
 
-use super::stop::Why;
+use super::stop::StopReason;
 use crate::api::ids::new_id;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
@@ -369,7 +369,12 @@ pub fn edit(
 }
 
 /// Tells a task to stop, and why: raises its desired state. A task that is there already, or beyond, is left alone.
-pub fn raise_desired(tx: &mut Tx, id: &str, desired: i32, why: &Why) -> Result<Edited, StoreError> {
+pub fn raise_desired(
+    tx: &mut Tx,
+    id: &str,
+    desired: i32,
+    why: &StopReason,
+) -> Result<Edited, StoreError> {
     edit(tx, id, |task| {
         let raises = task.desired_state < desired;
         if raises {
@@ -564,11 +569,11 @@ mod tests {
             .update(|tx: &mut Tx| {
                 tx.create(task)?;
                 assert!(matches!(
-                    raise_desired(tx, "gone", REMOVE, &Why::Scale)?,
+                    raise_desired(tx, "gone", REMOVE, &StopReason::Scale)?,
                     Edited::Gone
                 ));
                 assert!(matches!(
-                    raise_desired(tx, "task", RUNNING, &Why::Scale)?,
+                    raise_desired(tx, "task", RUNNING, &StopReason::Scale)?,
                     Edited::Unchanged
                 ));
                 assert!(matches!(start_now(tx, "task")?, Edited::Unchanged));
@@ -583,7 +588,7 @@ mod tests {
                 })?;
                 assert!(matches!(lower, Edited::Refused));
                 assert!(matches!(
-                    raise_desired(tx, "task", REMOVE, &Why::Scale)?,
+                    raise_desired(tx, "task", REMOVE, &StopReason::Scale)?,
                     Edited::Written
                 ));
                 Ok(())

@@ -21,7 +21,7 @@ const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned
 #[derive(Debug, Clone)]
 pub struct Decision {
     pub task_id: Arc<str>,
-    pub verdict: Verdict,
+    pub verdict: CommitOutcome,
 }
 
 impl AsRef<str> for Decision {
@@ -32,7 +32,7 @@ impl AsRef<str> for Decision {
 }
 
 #[derive(Debug, Clone)]
-pub enum Verdict {
+pub enum CommitOutcome {
     /// It runs on this node.
     Assign(Placement),
     /// It runs on the node that it came with.
@@ -86,7 +86,7 @@ pub async fn write(
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, StoreError> {
     let id = &decision.task_id;
     let edited = match &decision.verdict {
-        Verdict::Assign(placement) => {
+        CommitOutcome::Assign(placement) => {
             if !is_still_good(tx, placement)? {
                 return refused(tx, id);
             }
@@ -98,7 +98,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
                 }
             })?
         }
-        Verdict::Confirm(placement) => {
+        CommitOutcome::Confirm(placement) => {
             if !is_still_good(tx, placement)? {
                 return refused(tx, id);
             }
@@ -109,11 +109,11 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
                 }
             })?
         }
-        Verdict::Explain { node_id, reason } => {
+        CommitOutcome::Explain { node_id, reason } => {
             edit_pending(tx, id, node_id, |task| explain(task, reason, now))?;
             return Ok(Written::Done);
         }
-        Verdict::ShutDown => {
+        CommitOutcome::ShutDown => {
             edit_pending(tx, id, "", |task| {
                 task.desired_state >= SHUTDOWN && {
                     let status = task.status.get_or_insert_default();

@@ -66,21 +66,21 @@ const CONCERNED: [TaskState; 7] = [
 /// The leader service. Cheap to clone; clones know the same.
 #[derive(Debug, Default, Clone)]
 pub struct Scheduler {
-    knowledge: Knowledge,
+    knowledge: SchedulerView,
 }
 
 impl Scheduler {
     /// What the scheduler of the present term knows, for those who explain it.
-    pub fn knowledge(&self) -> Knowledge {
+    pub fn knowledge(&self) -> SchedulerView {
         self.knowledge.clone()
     }
 }
 
 /// A view of what the scheduler of the present term knows. There is nothing to see while no term has loaded it.
 #[derive(Debug, Default, Clone)]
-pub struct Knowledge(Arc<Mutex<Weak<Mutex<State>>>>);
+pub struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
 
-impl Knowledge {
+impl SchedulerView {
     fn state(&self) -> Arc<Mutex<State>> {
         let state = self.0.lock().upgrade();
         state.unwrap_or_default()
@@ -116,7 +116,7 @@ pub struct Scheduling {
 
 impl Scheduling {
     /// A scheduler that lets others see what it knows.
-    pub fn sharing(knowledge: Knowledge) -> Scheduling {
+    pub fn sharing(knowledge: SchedulerView) -> Scheduling {
         let scheduling = Scheduling::default();
         *knowledge.0.lock() = Arc::downgrade(&scheduling.state);
         scheduling

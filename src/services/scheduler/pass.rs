@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::commit::{Decision, Placement, Verdict};
+use super::commit::{CommitOutcome, Decision, Placement};
 use super::nodes::{Hold, NodeIndex};
 use super::placement::{Candidates, Ranking};
 use super::queue::{Blocked, Group};
-use super::requirements::{Blame, Filter};
+use super::requirements::{Filter, FilterCounts};
 use super::state::State;
 use crate::services::orchestrator::task::RUNNING;
 
@@ -72,7 +72,7 @@ impl State {
             self.forget(&task_id);
             decisions.push(Decision {
                 task_id,
-                verdict: Verdict::ShutDown,
+                verdict: CommitOutcome::ShutDown,
             });
         }
     }
@@ -100,10 +100,10 @@ impl State {
                 return None;
             }
             let node_id = waiting.node_id.clone();
-            let reason = Blame::from(filter).to_string();
+            let reason = FilterCounts::from(filter).to_string();
             return Some(Decision {
                 task_id,
-                verdict: Verdict::Explain { node_id, reason },
+                verdict: CommitOutcome::Explain { node_id, reason },
             });
         }
         let hold = Hold::new(
@@ -119,7 +119,7 @@ impl State {
         self.decide(&task_id, index, hold, &placement.generic);
         Some(Decision {
             task_id,
-            verdict: Verdict::Confirm(placement),
+            verdict: CommitOutcome::Confirm(placement),
         })
     }
 
@@ -160,7 +160,7 @@ impl State {
                 .into_iter()
                 .map(|(task_id, reason)| Decision {
                     task_id,
-                    verdict: Verdict::Explain {
+                    verdict: CommitOutcome::Explain {
                         node_id: String::new(),
                         reason,
                     },
@@ -196,7 +196,7 @@ impl State {
             candidates.placed(&self.nodes, index);
             decisions.push(Decision {
                 task_id,
-                verdict: Verdict::Assign(placement),
+                verdict: CommitOutcome::Assign(placement),
             });
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::nodes::{NodeIndex, Nodes};
-use super::requirements::{Blame, Filter, Requirements};
+use super::requirements::{Filter, FilterCounts, Requirements};
 
 /// Number of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,13 +59,13 @@ struct Told {
 pub struct Blocked {
     /// Per account, the filter that refused; `None` when there is no memory for it.
     reasons: Option<Vec<Option<Filter>>>,
-    blame: Blame,
+    blame: FilterCounts,
 }
 
 impl Blocked {
     /// `reasons` has one entry per account.
     pub fn new(reasons: Vec<Option<Filter>>) -> Blocked {
-        let mut blame = Blame::default();
+        let mut blame = FilterCounts::default();
         for filter in reasons.iter().flatten() {
             blame.add(*filter);
         }

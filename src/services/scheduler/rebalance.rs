@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::Knowledge;
+use super::SchedulerView;
 use super::nodes::{Hold, NodeIndex, Nodes};
 use super::placement::Candidates;
 use super::requirements::{Requirements, SpreadLabel};
@@ -36,9 +36,9 @@ pub struct Move {
 
 /// How crowded a node is for a service: tasks of the service in each branch that it belongs to, on the node, and all
 /// tasks there.
-type Crowd = (Vec<u64>, u32, u32);
+type SpreadScore = (Vec<u64>, u32, u32);
 
-impl Knowledge {
+impl SchedulerView {
     /// Plans moves for these services, one service after the other. `None` while nothing is known.
     pub fn rebalance(&self, services: Vec<Movable>, moves_max: usize) -> Option<Vec<Move>> {
         let known = self.state();
@@ -139,7 +139,7 @@ impl Branches {
         service: &str,
         spread: &[SpreadLabel],
         index: NodeIndex,
-    ) -> Crowd {
+    ) -> SpreadScore {
         let branches = branches_of(nodes, spread, index).into_iter();
         let counts = branches.map(|branch| self.0.get(&branch).copied().unwrap_or(0));
         let active = nodes.account(index).map_or(0, |account| account.active());

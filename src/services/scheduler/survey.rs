@@ -1,7 +1,7 @@
 //! What the scheduler knows, for people who wonder about it.
 //!
-//! [`Knowledge::survey`] asks every node once, with the scheduler's own filters, and groups the refusals.
-//! [`Knowledge::trial`] is a copy on which tasks can be placed for a try, with the scheduler's own pass.
+//! [`SchedulerView::survey`] asks every node once, with the scheduler's own filters, and groups the refusals.
+//! [`SchedulerView::trial`] is a copy on which tasks can be placed for a try, with the scheduler's own pass.
 //! Nothing here changes what is known, and the lock that passes need is held for one walk over the nodes.
 
 use std::cmp::Reverse;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::Knowledge;
-use super::commit::Verdict;
+use super::SchedulerView;
+use super::commit::CommitOutcome;
 use super::nodes::Nodes;
 use super::requirements::rejection::{Reason, Shortage};
 use super::requirements::{Filter, Requirements};
@@ -57,7 +57,7 @@ impl Example {
     }
 }
 
-impl Knowledge {
+impl SchedulerView {
     /// Asks all nodes, or only the one that a task came with, whether they take a task of a service. `None`
     /// while nothing is known.
     pub fn survey(
@@ -99,10 +99,10 @@ impl Trial {
         let placed = decisions
             .into_iter()
             .filter_map(|decision| match decision.verdict {
-                Verdict::Assign(placement) | Verdict::Confirm(placement) => {
+                CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
                     Some((decision.task_id, placement.node_id))
                 }
-                Verdict::Explain { .. } | Verdict::ShutDown => None,
+                CommitOutcome::Explain { .. } | CommitOutcome::ShutDown => None,
             });
         placed.collect()
     }

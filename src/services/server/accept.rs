@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::quota::{Holder, Room, Taken};
+use super::quota::{Holder, Permit, Quota};
 use super::stream::{Peeked, ServedStream, Transport};
 use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
@@ -45,8 +45,8 @@ struct Gate {
     cut: CancellationToken,
     handshakes: Arc<Semaphore>,
     per_address: Mutex<HashMap<IpAddr, usize>>,
-    members: Arc<Room>,
-    strangers: Arc<Room>,
+    members: Arc<Quota>,
+    strangers: Arc<Quota>,
     prepared: mpsc::Sender<io::Result<ServedStream>>,
 }
 
@@ -63,8 +63,8 @@ pub fn incoming(
         cut,
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
         per_address: Mutex::default(),
-        members: Room::new(MEMBERS_MAX),
-        strangers: Room::new(STRANGERS_MAX),
+        members: Quota::new(MEMBERS_MAX),
+        strangers: Quota::new(STRANGERS_MAX),
         prepared,
     });
     tokio::spawn(async move {
@@ -221,7 +221,7 @@ impl Gate {
     }
 }
 
-fn take_place(places: &Arc<Room>, holder: Option<Holder>) -> io::Result<Taken> {
+fn take_place(places: &Arc<Quota>, holder: Option<Holder>) -> io::Result<Permit> {
     let place = places.take(holder, 1);
     place.ok_or_else(|| io::Error::other("too many open connections"))
 }

@@ -49,7 +49,7 @@ pub fn network(address: IpAddr) -> IpAddr {
 }
 
 /// A limited number of something.
-pub struct Room {
+pub struct Quota {
     max: usize,
     held: Mutex<Held>,
 }
@@ -60,17 +60,17 @@ struct Held {
     by_holder: HashMap<Holder, usize>,
 }
 
-impl Room {
-    pub fn new(max: usize) -> Arc<Room> {
-        Arc::new(Room {
+impl Quota {
+    pub fn new(max: usize) -> Arc<Quota> {
+        Arc::new(Quota {
             max,
             held: Mutex::default(),
         })
     }
 
     /// Takes so much for a caller, unless there is too little left for it.
-    pub fn take(self: &Arc<Room>, holder: Option<Holder>, amount: usize) -> Option<Taken> {
-        let mut taken = Taken {
+    pub fn take(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
+        let mut taken = Permit {
             room: self.clone(),
             holder,
             amount: 0,
@@ -85,13 +85,13 @@ impl Room {
 }
 
 /// Part of a room, which is given back when this is dropped.
-pub struct Taken {
-    room: Arc<Room>,
+pub struct Permit {
+    room: Arc<Quota>,
     holder: Option<Holder>,
     amount: usize,
 }
 
-impl Taken {
+impl Permit {
     /// Takes as much more as makes this amount. Says whether there was enough.
     pub fn grow_to(&mut self, amount: usize) -> bool {
         let more = amount.saturating_sub(self.amount);
@@ -115,7 +115,7 @@ impl Taken {
     }
 }
 
-impl Drop for Taken {
+impl Drop for Permit {
     fn drop(&mut self) {
         if self.amount == 0 {
             return;
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn nobody_gets_more_than_a_quarter() {
-        let room = Room::new(100);
+        let room = Quota::new(100);
         let mut taken = room.take(stranger("192.0.2.1"), 20).unwrap();
         assert!(room.take(stranger("192.0.2.1"), 6).is_none());
         assert!(taken.grow_to(25) && !taken.grow_to(26));
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn the_control_socket_is_limited_by_the_room_alone() {
-        let room = Room::new(100);
+        let room = Quota::new(100);
         let taken = room.take(None, 99).unwrap();
         assert!(room.take(stranger("192.0.2.1"), 2).is_none());
         assert!(room.take(None, 2).is_none());

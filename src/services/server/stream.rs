@@ -10,7 +10,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
-use super::quota::Taken;
+use super::quota::Permit;
 use crate::identity::tls::connect::Connection;
 
 /// A unix stream whose first byte has been looked at.
@@ -41,11 +41,11 @@ pub struct ServedStream {
     connection: Connection,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Its place among the open connections.
-    _place: Taken,
+    _place: Permit,
 }
 
 impl ServedStream {
-    pub fn new(transport: Transport, connection: Connection, place: Taken) -> Self {
+    pub fn new(transport: Transport, connection: Connection, place: Permit) -> Self {
         ServedStream {
             transport,
             cut: Box::pin(connection.close.clone().cancelled_owned()),

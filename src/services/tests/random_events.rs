@@ -18,7 +18,7 @@ use crate::api::types::{
 };
 use crate::services::control::service::update::{begin_iteration, revise};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
-use crate::services::scheduler::{Knowledge, Scheduling};
+use crate::services::scheduler::{SchedulerView, Scheduling};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Running, World, scaled};
 use crate::storage::{By, StoreError};
@@ -195,7 +195,7 @@ fn check_indexes(world: &World) {
 
 /// What the scheduler has counted equals what one counts that has just started.
 fn check_scheduler(world: &World) {
-    let fresh = Knowledge::default();
+    let fresh = SchedulerView::default();
     let machine = Scheduling::sharing(fresh.clone());
     let _running = Running::start(machine, &world.store.store(), world.now());
     assert_eq!(world.scheduler.counts(), fresh.counts());

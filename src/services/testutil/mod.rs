@@ -26,7 +26,7 @@ use super::orchestrator::stop::reason_of;
 use super::orchestrator::task::{
     self, ASSIGNED, COMPLETE, FAILED, IdSource, READY, RUNNING, SHUTDOWN,
 };
-use super::scheduler::{Knowledge, Scheduling};
+use super::scheduler::{SchedulerView, Scheduling};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};
@@ -145,7 +145,7 @@ pub struct World {
     pub store: TestStore,
     pub runtime: Runtime,
     pub machines: Vec<Box<dyn Machine>>,
-    pub scheduler: Knowledge,
+    pub scheduler: SchedulerView,
     pub agents: Agents,
     pub started: Instant,
     pub passed: Duration,
@@ -166,7 +166,7 @@ impl World {
                 .build()
                 .expect("runtime"),
             machines: Vec::new(),
-            scheduler: Knowledge::default(),
+            scheduler: SchedulerView::default(),
             agents: Agents::Obedient,
             started: Instant::now(),
             passed: Duration::ZERO,

@@ -31,15 +31,15 @@ pub fn run<T: Send + 'static>(
 }
 
 /// Has long work leave the disk to those who write to a store.
-pub struct Courtesy {
+pub struct IoThrottle {
     store: Store,
     applied: u64,
     since: Instant,
 }
 
-impl Courtesy {
-    pub fn new(store: Store) -> Courtesy {
-        Courtesy {
+impl IoThrottle {
+    pub fn new(store: Store) -> IoThrottle {
+        IoThrottle {
             applied: store.applied(),
             since: Instant::now(),
             store,
@@ -71,7 +71,7 @@ mod tests {
     #[tokio::test]
     async fn only_writers_have_long_work_rest() {
         let store = TestStore::new();
-        let mut courtesy = Courtesy::new(store.store());
+        let mut courtesy = IoThrottle::new(store.store());
         assert_eq!(courtesy.due(), Duration::ZERO);
         let service = Service {
             id: "a".into(),

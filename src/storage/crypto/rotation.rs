@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::seal::{DekRing, KeyId, SealError};
-use crate::storage::db::{Changes, Db, DbError, Family, meta, records, rows};
+use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta, records, rows};
 use crate::storage::store::Store;
 use crate::storage::store::read::State;
 use crate::storage::tables::object::Table;
@@ -139,7 +139,7 @@ pub struct RotationProgress {
     /// Rows that no key opens.
     pub damaged: u64,
     /// The first of them by name, and what is wrong.
-    pub damaged_named: Vec<String>,
+    pub corrupt_objects: Vec<String>,
 }
 
 /// Takes part in a rotation: is told of every phase and step, and may end it.
@@ -257,7 +257,7 @@ struct Pass<'a> {
 
 /// Keys with one prefix, whose values are sealed behind a header of this many bytes.
 struct Range {
-    family: Family,
+    family: ColumnFamily,
     prefix: Vec<u8>,
     header_bytes: usize,
 }
@@ -270,7 +270,7 @@ impl<'a> Pass<'a> {
             header_bytes: rows::HEADER_BYTES,
         });
         let records = records::sealed_prefixes().into_iter().map(|prefix| Range {
-            family: Family::Idx,
+            family: ColumnFamily::Idx,
             prefix: prefix.to_vec(),
             header_bytes: 0,
         });
@@ -392,7 +392,7 @@ impl Store {
 
 fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     db.set_keys(ring.clone())?;
-    let membership = db.get(Family::Meta, meta::MEMBERSHIP)?;
+    let membership = db.get(ColumnFamily::Meta, meta::MEMBERSHIP)?;
     if membership.is_none() {
         return Ok(());
     }
@@ -441,7 +441,7 @@ fn note_damage(key: &[u8], error: &SealError, progress: &mut RotationProgress) {
     let what = format!("{}: {error}", rows::describe(key));
     tracing::error!(damage = %what, "a record cannot be sealed anew; {}", rows::ADVICE);
     progress.damaged += 1;
-    if progress.damaged_named.len() < DAMAGED_NAMED_MAX {
-        progress.damaged_named.push(what);
+    if progress.corrupt_objects.len() < DAMAGED_NAMED_MAX {
+        progress.corrupt_objects.push(what);
     }
 }

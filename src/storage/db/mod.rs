@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{Cache, ColumnFamily, CompactOptions, DB, DBRawIterator, WriteBatch, WriteOptions};
+use rocksdb::{Cache, CompactOptions, DB, DBRawIterator, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Record};
@@ -62,7 +62,7 @@ const SCHEMA_VERSION: u32 = 2;
 
 /// A column family (settled S1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Family {
+pub enum ColumnFamily {
     /// Local records: applied index, membership, schema. Keys in [`meta`].
     Meta,
     /// Rows of all tables but tasks.
@@ -75,22 +75,22 @@ pub enum Family {
     Idx,
 }
 
-impl Family {
-    pub const ALL: [Family; 5] = [
-        Family::Meta,
-        Family::Obj,
-        Family::Task,
-        Family::Uniq,
-        Family::Idx,
+impl ColumnFamily {
+    pub const ALL: [ColumnFamily; 5] = [
+        ColumnFamily::Meta,
+        ColumnFamily::Obj,
+        ColumnFamily::Task,
+        ColumnFamily::Uniq,
+        ColumnFamily::Idx,
     ];
 
     pub fn name(self) -> &'static str {
         match self {
-            Family::Meta => "meta",
-            Family::Obj => "obj",
-            Family::Task => "task",
-            Family::Uniq => "uniq",
-            Family::Idx => "idx",
+            ColumnFamily::Meta => "meta",
+            ColumnFamily::Obj => "obj",
+            ColumnFamily::Task => "task",
+            ColumnFamily::Uniq => "uniq",
+            ColumnFamily::Idx => "idx",
         }
     }
 }
@@ -125,7 +125,7 @@ impl Record for Schema {
 /// A file of rows in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableFile {
-    pub family: Family,
+    pub family: ColumnFamily,
     pub path: PathBuf,
     pub bytes: u64,
     /// Smallest key of its rows.
@@ -213,8 +213,8 @@ impl Db {
             remains: Remains::of(path),
         };
         let mut first = db.changes();
-        first.put(Family::Meta, meta::SALT, &salt);
-        first.put(Family::Meta, meta::INDEX_KEY, &sealed_key);
+        first.put(ColumnFamily::Meta, meta::SALT, &salt);
+        first.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
         first.put_record(meta::SCHEMA, &db.schema)?;
         first.put_record(meta::APPLIED, &Applied::default())?;
         first.commit_synced()?;
@@ -341,7 +341,7 @@ impl Db {
             })
             .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
         let mut changes = self.changes();
-        changes.put(Family::Meta, meta::INDEX_KEY, &key);
+        changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &key);
         changes.commit_synced()
     }
 
@@ -352,7 +352,12 @@ impl Db {
         let mut options = CompactOptions::default();
         // Ordinary work of the engine may go on beside it.
         options.set_exclusive_manual_compaction(false);
-        for family in [Family::Meta, Family::Obj, Family::Task, Family::Idx] {
+        for family in [
+            ColumnFamily::Meta,
+            ColumnFamily::Obj,
+            ColumnFamily::Task,
+            ColumnFamily::Idx,
+        ] {
             let handle = self.family(family)?;
             let _alone = FLUSHING.lock();
             self.db
@@ -362,7 +367,7 @@ impl Db {
     }
 
     /// The value of a key in the latest state.
-    pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
+    pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
         let family = self.family(family)?;
         self.db
             .get_cf(family, key)
@@ -371,7 +376,7 @@ impl Db {
 
     /// A local record of the latest state.
     pub fn record<R: Record>(&self, key: &[u8]) -> Result<Option<R>, DbError> {
-        self.get(Family::Meta, key)?
+        self.get(ColumnFamily::Meta, key)?
             .map(|bytes| decode_record(&self.path, key, &bytes))
             .transpose()
     }
@@ -417,7 +422,7 @@ impl Db {
     pub fn flush(&self) -> Result<(), DbError> {
         // A flush by hand takes one family only; `meta`, which says what is applied, comes last.
         let _alone = FLUSHING.lock();
-        for family in Family::ALL.into_iter().rev() {
+        for family in ColumnFamily::ALL.into_iter().rev() {
             let handle = self.family(family)?;
             self.db
                 .flush_cf(handle)
@@ -436,7 +441,7 @@ impl Db {
     }
 
     /// A number that RocksDB reports about a family, such as `rocksdb.estimate-num-keys`.
-    pub fn property(&self, family: Family, name: &str) -> Result<Option<u64>, DbError> {
+    pub fn property(&self, family: ColumnFamily, name: &str) -> Result<Option<u64>, DbError> {
         let family = self.family(family)?;
         self.db
             .property_int_value_cf(family, name)
@@ -450,7 +455,7 @@ impl Db {
         Ok(files
             .into_iter()
             .filter_map(|file| {
-                let family = Family::ALL
+                let family = ColumnFamily::ALL
                     .into_iter()
                     .find(|family| family.name() == file.column_family_name)?;
                 Some(TableFile {
@@ -468,7 +473,7 @@ impl Db {
         self.cache.get_usage()
     }
 
-    fn family(&self, family: Family) -> Result<&ColumnFamily, DbError> {
+    fn family(&self, family: ColumnFamily) -> Result<&rocksdb::ColumnFamily, DbError> {
         self.db
             .cf_handle(family.name())
             .ok_or_else(|| DbError::Unusable {
@@ -505,14 +510,14 @@ pub struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
+    pub fn put(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.put_cf(family, key, value),
             Err(error) => self.missing = Some(error),
         }
     }
 
-    pub fn delete(&mut self, family: Family, key: &[u8]) {
+    pub fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.delete_cf(family, key),
             Err(error) => self.missing = Some(error),
@@ -526,7 +531,7 @@ impl Changes<'_> {
             path: self.db.path.display().to_string(),
             error,
         })?;
-        self.put(Family::Meta, key, &bytes);
+        self.put(ColumnFamily::Meta, key, &bytes);
         Ok(())
     }
 
@@ -586,7 +591,10 @@ impl RawMeta<'_> {
             reason: format!("has no record {}", String::from_utf8_lossy(key)),
             advice: ADVICE_DAMAGED,
         };
-        let family = self.db.cf_handle(Family::Meta.name()).ok_or_else(missing)?;
+        let family = self
+            .db
+            .cf_handle(ColumnFamily::Meta.name())
+            .ok_or_else(missing)?;
         self.db
             .get_cf(family, key)
             .map_err(|error| engine_error("read from", self.path, error))?

@@ -9,7 +9,7 @@ use rocksdb::{
     LogLevel, Options, ReadOptions,
 };
 
-use super::Family;
+use super::ColumnFamily;
 use super::error::{DbError, engine_error};
 
 /// Ceilings of memory and disk use; all are filled on demand.
@@ -128,9 +128,9 @@ pub(super) fn open_when_free(
 pub(super) fn families(options: &DbOptions, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
     let mut descriptors = vec![ColumnFamilyDescriptor::new(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-        family_options(Family::Meta, options, cache),
+        family_options(ColumnFamily::Meta, options, cache),
     )];
-    descriptors.extend(Family::ALL.map(|family| {
+    descriptors.extend(ColumnFamily::ALL.map(|family| {
         ColumnFamilyDescriptor::new(family.name(), family_options(family, options, cache))
     }));
     descriptors
@@ -139,10 +139,10 @@ pub(super) fn families(options: &DbOptions, cache: &Cache) -> Vec<ColumnFamilyDe
 /// Share of a write buffer for the filter of its keys; ten bits each for rows of half a kilobyte.
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
-fn family_options(family: Family, options: &DbOptions, cache: &Cache) -> Options {
+fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> Options {
     let mut cf = Options::default();
     let buffer_bytes = match family {
-        Family::Meta => 1 << 20,
+        ColumnFamily::Meta => 1 << 20,
         // An eighth of all unflushed writes: 8 MiB by default (spec 01 section 10). The engine reserves
         // slightly more than this on the disk for its own log, idle or not.
         _ => (options.write_buffer_bytes / 8).max(1 << 20),
@@ -162,10 +162,10 @@ fn family_options(family: Family, options: &DbOptions, cache: &Cache) -> Options
     cf.set_max_bytes_for_level_base(256 << 20);
     match family {
         // Small records and sealed payloads: nothing to gain.
-        Family::Meta | Family::Obj | Family::Task => {
+        ColumnFamily::Meta | ColumnFamily::Obj | ColumnFamily::Task => {
             cf.set_compression_type(DBCompressionType::None);
         }
-        Family::Uniq | Family::Idx => {
+        ColumnFamily::Uniq | ColumnFamily::Idx => {
             // Only where rows come to rest.
             cf.set_compression_type(DBCompressionType::None);
             cf.set_bottommost_compression_type(DBCompressionType::Lz4);

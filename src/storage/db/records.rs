@@ -14,7 +14,7 @@
 
 use super::keys::Key;
 use super::rows::{ADVICE, id_of};
-use super::{Changes, Db, Family, View};
+use super::{Changes, ColumnFamily, Db, View};
 use crate::api::types::Task;
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
@@ -117,7 +117,7 @@ fn put_sealed_bytes(
         .sealer()
         .seal(&[b"idx", key], &[], bytes)
         .map_err(|error| failed("seal", kind, key, error))?;
-    changes.put(Family::Idx, key, &sealed);
+    changes.put(ColumnFamily::Idx, key, &sealed);
     Ok(())
 }
 
@@ -155,8 +155,8 @@ pub fn put_digest(changes: &mut Changes<'_>, row: &[u8], task: Option<&AnyObject
         _ => None,
     };
     match task.and_then(encode_digest) {
-        Some(digest) => changes.put(Family::Idx, &key, &digest),
-        None => changes.delete(Family::Idx, &key),
+        Some(digest) => changes.put(ColumnFamily::Idx, &key, &digest),
+        None => changes.delete(ColumnFamily::Idx, &key),
     }
 }
 
@@ -169,7 +169,7 @@ pub fn encode_digest(task: &Task) -> Option<Vec<u8>> {
 /// The digest of a task.
 pub fn digest(view: &View, id: &str) -> Result<Option<TaskDigest>, StoreError> {
     let key = key(Table::Task as u8, DIGEST, id.as_bytes());
-    match view.get(Family::Idx, &key)? {
+    match view.get(ColumnFamily::Idx, &key)? {
         Some(bytes) => Ok(Some(decode(&key, &bytes)?)),
         None => Ok(None),
     }
@@ -193,7 +193,7 @@ pub fn put_names(
     names: &[Key],
 ) -> Result<(), StoreError> {
     if names.is_empty() {
-        changes.delete(Family::Idx, key);
+        changes.delete(ColumnFamily::Idx, key);
         return Ok(());
     }
     put_sealed_bytes(changes, db, key, &encode_names(names), NAMES_KIND)
@@ -272,7 +272,7 @@ pub fn put_service_tasks(
     match tasks {
         Some(tasks) => put_sealed(changes, db, &key, tasks),
         None => {
-            changes.delete(Family::Idx, &key);
+            changes.delete(ColumnFamily::Idx, &key);
             Ok(())
         }
     }
@@ -295,7 +295,7 @@ fn each(
     mut f: impl FnMut(&str, &[u8], &[u8]) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let prefix = [table as u8, kind];
-    let mut records = view.rows_with_prefix(Family::Idx, &prefix)?;
+    let mut records = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
     while let Some((key, value)) = records.next_row()? {
         f(
             id_of(key.get(id_at(kind)..).unwrap_or_default())?,

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Changes, Db, Family, View, keys, meta};
+use super::{Changes, ColumnFamily, Db, View, keys, meta};
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::crypto::seal::Sealer;
@@ -48,18 +48,18 @@ pub fn table_of(key: &[u8]) -> Option<Table> {
 pub const ADVICE: &str = "check the state directory with `swarm-db check`, then restore a backup with `swarm-db restore` or join again";
 
 /// The family that holds the rows of a table.
-pub fn family_of(table: Table) -> Family {
+pub fn family_of(table: Table) -> ColumnFamily {
     match table {
-        Table::Task => Family::Task,
-        _ => Family::Obj,
+        Table::Task => ColumnFamily::Task,
+        _ => ColumnFamily::Obj,
     }
 }
 
 /// The family that holds a row.
-pub fn family_of_row(key: &[u8]) -> Family {
+pub fn family_of_row(key: &[u8]) -> ColumnFamily {
     match key.first() {
-        Some(&table) if table == Table::Task as u8 => Family::Task,
-        _ => Family::Obj,
+        Some(&table) if table == Table::Task as u8 => ColumnFamily::Task,
+        _ => ColumnFamily::Obj,
     }
 }
 
@@ -124,7 +124,7 @@ pub fn each_suffix(
     mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let prefix = keys::disk_prefix(plain_value, view.db().hasher());
-    let mut rows = view.rows_with_prefix(Family::Idx, &prefix)?;
+    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
     while let Some((key, _)) = rows.next_row()? {
         f(&key[prefix.len()..])?;
     }
@@ -134,7 +134,7 @@ pub fn each_suffix(
 /// The ID that a unique value belongs to.
 pub fn unique_owner(view: &View, plain_value: &[u8]) -> Result<Option<String>, StoreError> {
     let key = keys::disk_prefix(plain_value, view.db().hasher());
-    let Some(id) = view.get(Family::Uniq, &key)? else {
+    let Some(id) = view.get(ColumnFamily::Uniq, &key)? else {
         return Ok(None);
     };
     String::from_utf8(id)
@@ -195,7 +195,7 @@ pub fn put_membership(
         .sealer()
         .seal(&MEMBERSHIP_CONTEXT, &[], &bytes)
         .map_err(|error| failed(error.to_string()))?;
-    changes.put(Family::Meta, meta::MEMBERSHIP, &sealed);
+    changes.put(ColumnFamily::Meta, meta::MEMBERSHIP, &sealed);
     Ok(())
 }
 
@@ -207,7 +207,7 @@ pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
             view.db().path().display()
         ))
     };
-    let Some(sealed) = view.get(Family::Meta, meta::MEMBERSHIP)? else {
+    let Some(sealed) = view.get(ColumnFamily::Meta, meta::MEMBERSHIP)? else {
         return Ok(Membership::default());
     };
     let opened = view

@@ -15,7 +15,7 @@ fn keys(rows: &mut Rows<'_>) -> Vec<Vec<u8>> {
     keys
 }
 
-fn put(db: &Db, family: Family, key: &[u8], value: &[u8]) {
+fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
     let mut changes = db.changes();
     changes.put(family, key, value);
     changes.commit().unwrap();
@@ -28,7 +28,7 @@ fn what_is_written_is_there_after_a_reopen() {
     let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
     let hash = db.hasher().hash(b"n", b"web");
     let mut changes = db.changes();
-    changes.put(Family::Obj, b"key", b"value");
+    changes.put(ColumnFamily::Obj, b"key", b"value");
     changes
         .put_record(meta::APPLIED, &Applied { index: 4, term: 2 })
         .unwrap();
@@ -37,8 +37,11 @@ fn what_is_written_is_there_after_a_reopen() {
 
     let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
     assert_eq!(db.applied().unwrap(), Applied { index: 4, term: 2 });
-    assert_eq!(db.get(Family::Obj, b"key").unwrap().unwrap(), b"value");
-    assert_eq!(db.get(Family::Task, b"key").unwrap(), None);
+    assert_eq!(
+        db.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
+        b"value"
+    );
+    assert_eq!(db.get(ColumnFamily::Task, b"key").unwrap(), None);
     assert_eq!(db.hasher().hash(b"n", b"web"), hash);
     drop(db);
     // An option that only the engine's own file of options tells of.
@@ -61,25 +64,27 @@ fn a_view_does_not_change_and_scans_exact_ranges() {
     let temp = tempfile::tempdir().unwrap();
     let db = Arc::new(Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap());
     for key in [b"a".as_slice(), b"b", b"ba", b"b\xff", b"c"] {
-        put(&db, Family::Idx, key, b"");
+        put(&db, ColumnFamily::Idx, key, b"");
     }
     let view = db.view();
-    put(&db, Family::Idx, b"bb", b"");
+    put(&db, ColumnFamily::Idx, b"bb", b"");
     drop(db);
 
-    assert_eq!(view.get(Family::Idx, b"bb").unwrap(), None);
-    let mut rows = view.rows_with_prefix(Family::Idx, b"b").unwrap();
+    assert_eq!(view.get(ColumnFamily::Idx, b"bb").unwrap(), None);
+    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, b"b").unwrap();
     assert_eq!(keys(&mut rows), [b"b".as_slice(), b"ba", b"b\xff"]);
     assert!(rows.next_row().unwrap().is_none());
     let (from, until) = (
         Bound::Excluded(b"b".as_slice()),
         Bound::Included(b"c".as_slice()),
     );
-    let mut rows = view.rows(Family::Idx, from, until).unwrap();
+    let mut rows = view.rows(ColumnFamily::Idx, from, until).unwrap();
     assert_eq!(keys(&mut rows), [b"ba".as_slice(), b"b\xff", b"c"]);
     rows.seek(b"bb");
     assert_eq!(keys(&mut rows), [b"b\xff".as_slice(), b"c"]);
-    let values = view.get_many(Family::Idx, [b"a".as_slice(), b"x"]).unwrap();
+    let values = view
+        .get_many(ColumnFamily::Idx, [b"a".as_slice(), b"x"])
+        .unwrap();
     assert_eq!(values, [Some(Vec::new()), None]);
 }
 
@@ -127,10 +132,10 @@ fn an_open_database_refuses_a_second_opener() {
 fn a_checkpoint_opens_read_only_and_stays_unchanged() {
     let temp = tempfile::tempdir().unwrap();
     let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
-    put(&db, Family::Obj, b"key", b"value");
+    put(&db, ColumnFamily::Obj, b"key", b"value");
     let copy = temp.path().join("copy");
     db.checkpoint(&copy).unwrap();
-    put(&db, Family::Obj, b"key", b"later");
+    put(&db, ColumnFamily::Obj, b"key", b"later");
 
     let names = |path: &Path| {
         let mut names: Vec<_> = std::fs::read_dir(path)
@@ -143,9 +148,12 @@ fn a_checkpoint_opens_read_only_and_stays_unchanged() {
     let before = names(&copy);
     let messages = tempfile::tempdir().unwrap();
     let read = Db::open_read_only(&copy, &ring(), &DbOptions::default(), messages.path()).unwrap();
-    assert_eq!(read.get(Family::Obj, b"key").unwrap().unwrap(), b"value");
+    assert_eq!(
+        read.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
+        b"value"
+    );
     let mut changes = read.changes();
-    changes.put(Family::Obj, b"key", b"no");
+    changes.put(ColumnFamily::Obj, b"key", b"no");
     assert!(changes.commit().is_err());
     drop(read);
     assert_eq!(names(&copy), before);
@@ -164,6 +172,6 @@ fn a_database_that_is_being_given_up_is_waited_for() {
         drop(old);
     });
     let new = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
-    put(&new, Family::Obj, b"key", b"value");
+    put(&new, ColumnFamily::Obj, b"key", b"value");
     reader.join().unwrap();
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rocksdb::{DB, DBRawIterator, ReadOptions, Snapshot};
 
-use super::{Db, DbError, Family, decode_record, engine_error, range_options, rows};
+use super::{ColumnFamily, Db, DbError, decode_record, engine_error, range_options, rows};
 use crate::storage::codec::Record;
 
 /// The database as it was at one moment; later writes do not show.
@@ -35,7 +35,7 @@ impl View {
     }
 
     /// The value of a key.
-    pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
+    pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
         let family = self.db.family(family)?;
         self.snapshot
             .get_cf(family, key)
@@ -46,7 +46,7 @@ impl View {
     /// read once.
     pub fn get_many<'k>(
         &self,
-        family: Family,
+        family: ColumnFamily,
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<Vec<Option<Vec<u8>>>, DbError> {
         const SORTED: bool = true;
@@ -67,7 +67,7 @@ impl View {
 
     /// A local record.
     pub fn record<R: Record>(&self, key: &[u8]) -> Result<Option<R>, DbError> {
-        self.get(Family::Meta, key)?
+        self.get(ColumnFamily::Meta, key)?
             .map(|bytes| decode_record(self.db.path(), key, &bytes))
             .transpose()
     }
@@ -75,7 +75,7 @@ impl View {
     /// The rows of a range of keys, in key order.
     pub fn rows(
         &self,
-        family: Family,
+        family: ColumnFamily,
         from: Bound<&[u8]>,
         until: Bound<&[u8]>,
     ) -> Result<Rows<'_>, DbError> {
@@ -88,7 +88,7 @@ impl View {
     }
 
     /// All rows of a family, in key order, without pushing out of memory what is in use.
-    pub fn all_rows(&self, family: Family) -> Result<Rows<'_>, DbError> {
+    pub fn all_rows(&self, family: ColumnFamily) -> Result<Rows<'_>, DbError> {
         let handle = self.db.family(family)?;
         let mut options = range_options(Bound::Unbounded, Bound::Unbounded);
         options.fill_cache(false);
@@ -98,7 +98,11 @@ impl View {
     }
 
     /// The rows whose keys start with `prefix`, in key order.
-    pub fn rows_with_prefix(&self, family: Family, prefix: &[u8]) -> Result<Rows<'_>, DbError> {
+    pub fn rows_with_prefix(
+        &self,
+        family: ColumnFamily,
+        prefix: &[u8],
+    ) -> Result<Rows<'_>, DbError> {
         match end_of_prefix(prefix) {
             Some(end) => self.rows(family, Bound::Included(prefix), Bound::Excluded(&end)),
             None => self.rows(family, Bound::Included(prefix), Bound::Unbounded),

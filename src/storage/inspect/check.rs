@@ -16,7 +16,7 @@ use std::hash::{BuildHasher, RandomState};
 use crate::storage::StoreError;
 use crate::storage::crypto::seal::INDEX_HASH_BYTES;
 use crate::storage::db::keys::{self, Form, Index, KeyRef, take_text};
-use crate::storage::db::{Family, View, records, rows};
+use crate::storage::db::{ColumnFamily, View, records, rows};
 use crate::storage::store::summary::{self, ServiceTasks, TableCounts};
 use crate::storage::tables::object::{AnyObject, Table};
 
@@ -105,16 +105,16 @@ struct Sum {
 }
 
 /// Family, table number, number of the index or record kind.
-type Place = (Family, u8, u8);
+type Place = (ColumnFamily, u8, u8);
 
-fn place_of(family: Family, key: &[u8]) -> Place {
+fn place_of(family: ColumnFamily, key: &[u8]) -> Place {
     let at = |index: usize| key.get(index).copied().unwrap_or_default();
     (family, at(0), at(1))
 }
 
 /// The unique names of resources. The peer does not compare names when it updates a resource, so two may
 /// come to share one, of which any may be the recorded owner, or none.
-const RESOURCE_NAMES: Place = (Family::Uniq, Table::Resource as u8, Index::Name as u8);
+const RESOURCE_NAMES: Place = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
 
 /// Adds up entries by place.
 struct Tally<'a> {
@@ -130,7 +130,7 @@ impl<'a> Tally<'a> {
         }
     }
 
-    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
+    fn add(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
         let [low, high] = self
             .hashers
             .each_ref()
@@ -206,7 +206,7 @@ fn read_entries<'a>(
 ) -> Result<Side<'a>, StoreError> {
     let mut side = Side::new(hashers);
     side.objects = records::table_counts(view)?;
-    for family in [Family::Uniq, Family::Idx] {
+    for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[])?;
         while let Some((key, value)) = entries.next_row()? {
             report.index_entries += u64::from(!records::is_record(key));
@@ -271,7 +271,7 @@ impl<'a> Side<'a> {
 }
 
 /// Family, key and value of an entry; of sealed records the plain form.
-type Entry = (Family, Vec<u8>, Vec<u8>);
+type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
 /// Every entry that should exist because of an object.
 fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
@@ -279,14 +279,14 @@ fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, St
     for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {
         let disk = key.disk(view.db().hasher());
         entries.push(match key.is_unique() {
-            true => (Family::Uniq, disk, object.id().into()),
-            false => (Family::Idx, disk, Vec::new()),
+            true => (ColumnFamily::Uniq, disk, object.id().into()),
+            false => (ColumnFamily::Idx, disk, Vec::new()),
         });
     }
     let names = summary::prefix_keys(object);
     if !names.is_empty() {
         entries.push((
-            Family::Idx,
+            ColumnFamily::Idx,
             records::names_key(object),
             records::encode_names(&names),
         ));
@@ -294,7 +294,7 @@ fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, St
     if let AnyObject::Task(task) = object
         && let Some(digest) = records::encode_digest(task)
     {
-        entries.push((Family::Idx, records::digest_key(row), digest));
+        entries.push((ColumnFamily::Idx, records::digest_key(row), digest));
     }
     Ok(entries)
 }
@@ -390,7 +390,7 @@ fn is_derived(
     view: &View,
     table: Table,
     id: &str,
-    family: Family,
+    family: ColumnFamily,
     key: &[u8],
 ) -> Result<bool, StoreError> {
     let row = keys::row(table, id);
@@ -422,13 +422,13 @@ fn plain(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// The ID that an entry stands for.
 pub(in crate::storage) fn entry_owner(
-    family: Family,
+    family: ColumnFamily,
     kind: u8,
     key: &[u8],
     value: &[u8],
 ) -> String {
     let id = match family {
-        Family::Uniq => value,
+        ColumnFamily::Uniq => value,
         _ => key.get(value_bytes(kind, key)..).unwrap_or_default(),
     };
     String::from_utf8_lossy(id).into_owned()

@@ -10,7 +10,7 @@ use super::check::entry_owner;
 use crate::api::naming::lower;
 use crate::api::types::{NodeRole, TaskState, node_spec};
 use crate::storage::db::keys::{self, Index, ValueBuilder};
-use crate::storage::db::{Family, View, records, rows};
+use crate::storage::db::{ColumnFamily, View, records, rows};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector};
 use crate::storage::{By, StoreError};
@@ -109,7 +109,11 @@ impl Inspection {
             Some(_) => keys::disk_prefix(&plain, view.db().hasher()),
             None => plain,
         };
-        let family = if is_unique { Family::Uniq } else { Family::Idx };
+        let family = if is_unique {
+            ColumnFamily::Uniq
+        } else {
+            ColumnFamily::Idx
+        };
         let mut entries = view
             .rows_with_prefix(family, &prefix)
             .map_err(StoreError::from)?;

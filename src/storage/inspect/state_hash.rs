@@ -21,16 +21,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::StoreError;
 use crate::storage::backup::throttle;
-use crate::storage::db::{Family, rows};
+use crate::storage::db::{ColumnFamily, rows};
 use crate::storage::store::Store;
 use crate::storage::store::proposal::{Proposal, ProposeError};
 use crate::storage::store::read::State;
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Fingerprint(pub [u8; digest::SHA256_OUTPUT_LEN]);
+pub struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 
-impl fmt::Display for Fingerprint {
+impl fmt::Display for StateHash {
     /// The first eight bytes: enough to tell a few members apart.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..8]
@@ -39,7 +39,7 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-impl fmt::Debug for Fingerprint {
+impl fmt::Debug for StateHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Fingerprint({self})")
     }
@@ -55,10 +55,10 @@ impl Marked {
     }
 
     /// Reads all objects, unless `go_on` says no; then there is none. Blocks on the disk.
-    pub fn fingerprint(&self, go_on: &dyn Fn() -> bool) -> Result<Option<Fingerprint>, StoreError> {
+    pub fn fingerprint(&self, go_on: &dyn Fn() -> bool) -> Result<Option<StateHash>, StoreError> {
         let view = &self.0.view;
         let mut hash = digest::Context::new(&digest::SHA256);
-        for family in [Family::Obj, Family::Task] {
+        for family in [ColumnFamily::Obj, ColumnFamily::Task] {
             let mut found = view.all_rows(family)?;
             while let Some((key, sealed)) = found.next_row()? {
                 if !go_on() {
@@ -73,7 +73,7 @@ impl Marked {
         }
         let mut fingerprint = [0; digest::SHA256_OUTPUT_LEN];
         fingerprint.copy_from_slice(hash.finish().as_ref());
-        Ok(Some(Fingerprint(fingerprint)))
+        Ok(Some(StateHash(fingerprint)))
     }
 }
 
@@ -113,7 +113,7 @@ pub struct Found {
     /// The marked entry.
     pub index: u64,
     /// Why the objects cannot be read, if they cannot.
-    pub fingerprint: Result<Fingerprint, String>,
+    pub fingerprint: Result<StateHash, String>,
 }
 
 /// Fingerprints that are remembered.
@@ -195,7 +195,7 @@ async fn take(
 }
 
 /// Reads everything on a thread that gives way to the others. Nothing if it was given up.
-async fn read(marked: Marked, stop: CancellationToken) -> Option<Result<Fingerprint, String>> {
+async fn read(marked: Marked, stop: CancellationToken) -> Option<Result<StateHash, String>> {
     let reading = throttle::run("fingerprint", move || {
         let found = marked.fingerprint(&|| !stop.is_cancelled());
         drop(marked);
@@ -279,10 +279,10 @@ pub(crate) mod tests {
         let damaged = fingerprint(|store| {
             let key = crate::storage::db::keys::row(crate::storage::Table::Service, "b");
             let db = store.db();
-            let mut row = db.get(Family::Obj, &key).unwrap().unwrap();
+            let mut row = db.get(ColumnFamily::Obj, &key).unwrap().unwrap();
             *row.last_mut().unwrap() ^= 1;
             let mut changes = db.changes();
-            changes.put(Family::Obj, &key, &row);
+            changes.put(ColumnFamily::Obj, &key, &row);
             changes.commit().unwrap();
         });
         let error = damaged.await.unwrap_err();

@@ -10,7 +10,7 @@ use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
 use super::Inspection;
-use crate::storage::db::{Db, Family, rows};
+use crate::storage::db::{ColumnFamily, Db, rows};
 use crate::storage::store::proposal;
 use crate::storage::tables::object::Table;
 use crate::storage::{OpenError, StoreError};
@@ -125,7 +125,7 @@ impl Inspection {
                 let rows = table_stats(db, table, &mut stats).map_err(part)?;
                 stats.tables.push(rows);
             }
-            for family in Family::ALL {
+            for family in ColumnFamily::ALL {
                 stats.families.push(family_stats(db, family).map_err(part)?);
             }
         }
@@ -184,7 +184,7 @@ impl Inspection {
 /// What the engine estimates that merging would free.
 fn replaced_bytes(db: &Arc<Db>) -> u64 {
     let property = |family, name| db.property(family, name).ok().flatten().unwrap_or(0);
-    let families = Family::ALL.into_iter();
+    let families = ColumnFamily::ALL.into_iter();
     let replaced = families.map(|family| {
         let total = property(family, "rocksdb.live-sst-files-size");
         total.saturating_sub(property(family, "rocksdb.estimate-live-data-size"))
@@ -249,7 +249,7 @@ fn note_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], bytes: u
     }
 }
 
-fn family_stats(db: &Arc<Db>, family: Family) -> Result<FamilyStats, StoreError> {
+fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, StoreError> {
     let files = db.table_files()?;
     let own = files.iter().filter(|file| file.family == family);
     let mut stats = FamilyStats {

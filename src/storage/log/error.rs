@@ -47,7 +47,7 @@ pub enum LogError {
         log_last: u64,
     },
     #[error("the watermark of the raft log: {0}")]
-    Mark(String),
+    Watermark(String),
     /// A first record on a log that has one.
     #[error("the raft log {dir} already belongs to raft member {raft_id}")]
     Taken { dir: String, raft_id: u64 },
@@ -57,7 +57,7 @@ pub enum LogError {
 
 impl From<MarkError> for LogError {
     fn from(error: MarkError) -> LogError {
-        LogError::Mark(error.to_string())
+        LogError::Watermark(error.to_string())
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) use files::{Disk, Overlay};
 pub use records::{Identity, LogPosition};
 pub(super) use reseal::{RENEW_BYTES_MAX, RESEALED_MARKER};
 pub use restore::{FORCED_MARKER, RESTORED_MARKER};
-pub(super) use watermark::{Mark, MarkError, MarkFile};
+pub(super) use watermark::{MarkError, MarkFile, Watermark};
 
 /// The engine can keep many groups; a manager is a member of one.
 const GROUP: u64 = 1;
@@ -387,7 +387,7 @@ impl RaftLog {
         if let Some(marked) = self.mark.as_ref().map(MarkFile::mark)
             && marked.last.index >= at.index
         {
-            self.set_mark(Mark { last: at, ..marked })?;
+            self.set_mark(Watermark { last: at, ..marked })?;
         }
         self.write(batch, "reset")?;
         (self.truncated, self.last) = (at, at);
@@ -433,7 +433,7 @@ impl RaftLog {
     /// Makes the present end of the log known to the next opening, durably. Call it about once a
     /// second and before an orderly stop; it does nothing if nothing changed.
     pub fn mark(&mut self) -> Result<(), LogError> {
-        self.set_mark(Mark {
+        self.set_mark(Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
         })
@@ -463,10 +463,10 @@ impl RaftLog {
             index,
             term: self.term(index)?,
         };
-        self.set_mark(Mark { last, ..marked })
+        self.set_mark(Watermark { last, ..marked })
     }
 
-    fn set_mark(&mut self, mark: Mark) -> Result<(), LogError> {
+    fn set_mark(&mut self, mark: Watermark) -> Result<(), LogError> {
         match &mut self.mark {
             Some(file) if file.mark() != mark => Ok(file.write(mark)?),
             _ => Ok(()),

@@ -4,7 +4,7 @@
 use raft_engine::LogBatch;
 
 use super::records::{HardStateRecord, LogPosition, key};
-use super::{LogError, Mark, MarkFile, Overlay, RaftLog};
+use super::{LogError, MarkFile, Overlay, RaftLog, Watermark};
 
 impl RaftLog<Overlay> {
     /// Shows the log as the next start leaves it, which is going to [`RaftLog::reset`] it to this place.
@@ -18,7 +18,7 @@ impl RaftLog {
     /// Puts a new mark for the present end of the log in the place of one that is missing, damaged or
     /// promises more than the log holds.
     pub(in crate::storage) fn replace_mark(&mut self) -> Result<(), LogError> {
-        let mark = Mark {
+        let mark = Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
         };

@@ -4,7 +4,7 @@ use raft::eraftpb::{Entry, HardState};
 use raft_engine::LogBatch;
 
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{GROUP, LogError, Mark, MarkFile, RaftLog, marker_key};
+use super::{GROUP, LogError, MarkFile, RaftLog, Watermark, marker_key};
 
 /// The member was restored from a backup and has not been made a group of its own yet. The text says from
 /// which one.
@@ -46,7 +46,7 @@ impl RaftLog {
                 raft_id: owner.raft_id,
             });
         }
-        self.mark = Some(MarkFile::create(&self.mark_path, Mark::default())?);
+        self.mark = Some(MarkFile::create(&self.mark_path, Watermark::default())?);
         (self.truncated, self.last) = (at, at);
         let mut batch = LogBatch::default();
         let salt = self.salt.clone();

@@ -20,7 +20,7 @@ const MAGIC: &[u8; 8] = b"SWARMRK1";
 
 /// What a mark says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
+pub struct Watermark {
     /// The last entry known to be in the log, durably.
     pub last: LogPosition,
     /// The term of the hard state known to be in the log, durably.
@@ -51,12 +51,12 @@ pub struct MarkFile {
     file: File,
     /// Number of the last write; its slot is the number modulo two.
     sequence: u64,
-    mark: Mark,
+    mark: Watermark,
 }
 
 impl MarkFile {
     /// Creates the file, or replaces it, durably.
-    pub fn create(path: &Path, mark: Mark) -> Result<MarkFile, MarkError> {
+    pub fn create(path: &Path, mark: Watermark) -> Result<MarkFile, MarkError> {
         let mut content = encode(1, mark).to_vec();
         content.splice(0..0, encode(0, mark));
         state_dir::write_atomic(path, &content, FILE_MODE)?;
@@ -116,12 +116,12 @@ impl MarkFile {
     }
 
     /// The newest mark.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> Watermark {
         self.mark
     }
 
     /// Writes a new mark, durably.
-    pub fn write(&mut self, mark: Mark) -> Result<(), MarkError> {
+    pub fn write(&mut self, mark: Watermark) -> Result<(), MarkError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
         self.file
@@ -142,7 +142,7 @@ trait Newest {
     fn max_by_sequence(self, other: Self) -> Self;
 }
 
-impl Newest for Option<(u64, Mark)> {
+impl Newest for Option<(u64, Watermark)> {
     fn max_by_sequence(self, other: Self) -> Self {
         match (self, other) {
             (Some(one), Some(two)) if one.0 >= two.0 => Some(one),
@@ -152,7 +152,7 @@ impl Newest for Option<(u64, Mark)> {
     }
 }
 
-fn encode(sequence: u64, mark: Mark) -> [u8; SLOT_BYTES] {
+fn encode(sequence: u64, mark: Watermark) -> [u8; SLOT_BYTES] {
     let mut slot = [0; SLOT_BYTES];
     slot[..8].copy_from_slice(MAGIC);
     slot[8..16].copy_from_slice(&sequence.to_be_bytes());
@@ -164,7 +164,7 @@ fn encode(sequence: u64, mark: Mark) -> [u8; SLOT_BYTES] {
     slot
 }
 
-fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Mark)> {
+fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
     let (body, checksum) = slot.split_last_chunk::<4>()?;
     if !body.starts_with(MAGIC) || crc32fast::hash(body) != u32::from_be_bytes(*checksum) {
         return None;
@@ -173,7 +173,7 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Mark)> {
         let bytes = body.get(at..at + 8)?;
         Some(u64::from_be_bytes(bytes.try_into().ok()?))
     };
-    let mark = Mark {
+    let mark = Watermark {
         last: LogPosition {
             index: number(16)?,
             term: number(24)?,
@@ -187,8 +187,8 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Mark)> {
 mod tests {
     use super::*;
 
-    fn mark(index: u64) -> Mark {
-        Mark {
+    fn mark(index: u64) -> Watermark {
+        Watermark {
             last: LogPosition { index, term: 2 },
             hard_state_term: 3,
         }

@@ -7,7 +7,7 @@ use std::{fmt, io};
 
 use raft::eraftpb::Entry;
 
-use super::{OpenError, Refusal};
+use super::{OpenError, ValidationError};
 use crate::storage::db::Applied;
 use crate::storage::log::scan::{self, Damage, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
@@ -65,7 +65,7 @@ impl LogLoss {
             self.kept_in = Some(keep_copies(log_dir)?);
         }
         self.reasons
-            .push(Refusal::Damage(damage.clone()).to_string());
+            .push(ValidationError::Damage(damage.clone()).to_string());
         cut(log_dir, damage).map_err(|error| {
             OpenError::Log(LogError::Engine {
                 attempt: "cut the damaged end off",
@@ -82,7 +82,7 @@ impl LogLoss {
         &mut self,
         log: &mut RaftLog,
         applied: Applied,
-        refusal: &Refusal,
+        refusal: &ValidationError,
     ) -> Result<(), OpenError> {
         self.reasons.push(refusal.to_string());
         let at = LogPosition {
@@ -90,7 +90,7 @@ impl LogLoss {
             term: applied.term,
         };
         match *refusal {
-            Refusal::TailLost { last, expected, .. } => {
+            ValidationError::TailLost { last, expected, .. } => {
                 self.lose(last.max(applied.index) + 1, expected);
                 if last < applied.index {
                     log.reset(at)?;
@@ -98,8 +98,8 @@ impl LogLoss {
                 let state = log.hard_state();
                 log.force_hard_state(state.term, state.vote, state.commit.min(log.last_index()))?;
             }
-            Refusal::OtherTerm { index, .. } if index == applied.index => log.reset(at)?,
-            Refusal::TermLost { expected, .. } => {
+            ValidationError::OtherTerm { index, .. } if index == applied.index => log.reset(at)?,
+            ValidationError::TermLost { expected, .. } => {
                 log.force_hard_state(expected, 0, log.hard_state().commit)?;
             }
             _ => {}

@@ -22,18 +22,18 @@ use std::{fs, io};
 use raft_engine::env::FileSystem;
 
 use super::crypto::seal::DekRing;
-use super::db::{Applied, Db, DbError, DbOptions, Family, meta, rows};
+use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta, rows};
 use super::log::scan::{self, Damage, Place, Scan};
 use super::log::{
-    Disk, LogError, LogOptions, Mark, MarkFile, RENEW_BYTES_MAX, RESEALED_MARKER, RaftLog,
+    Disk, LogError, LogOptions, MarkFile, RENEW_BYTES_MAX, RESEALED_MARKER, RaftLog, Watermark,
 };
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
-use validate::{Seen, Verdict, judge};
+use validate::{RecoveryAction, Seen, judge};
 
 pub use loss::LogLoss;
 pub use read_only::{ReadOnlyEngines, without_log};
-pub use validate::Refusal;
+pub use validate::ValidationError;
 
 /// Text in front of the number in `FORMAT`.
 const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
@@ -90,7 +90,10 @@ pub enum OpenError {
         needed_mib: u64,
     },
     #[error("the raft data in {dir} cannot be used: {refusal}")]
-    Refused { dir: String, refusal: Refusal },
+    Refused {
+        dir: String,
+        refusal: ValidationError,
+    },
     /// The error of one part, where it is repeated in a verdict about the whole.
     #[error("{0}")]
     Part(String),
@@ -122,7 +125,7 @@ impl Engines {
             );
         }
         if let Some(damage) = found.damage {
-            let refusal = Refusal::Damage(damage.clone());
+            let refusal = ValidationError::Damage(damage.clone());
             may_lose(dir, db.as_ref(), options, &refusal)?;
             loss.set_aside(&dir.raft_log(), &damage)?;
         }
@@ -158,7 +161,7 @@ fn open_log(
     ring: &DekRing,
     options: &EngineOptions,
     loss: &mut LogLoss,
-) -> Result<(RaftLog, Result<Mark, String>), OpenError> {
+) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
         let (mark, mark_file) = match MarkFile::open(&dir.raft_mark(), true) {
             Ok(file) => (Ok(file.mark()), Some(file)),
@@ -181,7 +184,7 @@ fn open_log(
             },
             opened => return Ok((opened?, mark)),
         };
-        may_lose(dir, db, options, &Refusal::Damage(damage.clone()))?;
+        may_lose(dir, db, options, &ValidationError::Damage(damage.clone()))?;
         loss.set_aside(&log_dir, &damage)?;
     }
 }
@@ -244,7 +247,7 @@ fn settle(
     dir: &StateDir,
     db: &Arc<Db>,
     log: &mut RaftLog,
-    mark: Result<Mark, String>,
+    mark: Result<Watermark, String>,
     options: &EngineOptions,
     loss: &mut LogLoss,
 ) -> Result<Applied, OpenError> {
@@ -252,17 +255,17 @@ fn settle(
     for _ in 0..LOSS_ROUNDS_MAX {
         let applied = seen.applied;
         match judge(&seen) {
-            Verdict::Start { commit } => {
+            RecoveryAction::Start { commit } => {
                 log.raise_commit(commit);
                 forget_installation(db, &seen)?;
                 verify(dir, db, log, applied, options, loss)?;
                 return Ok(applied);
             }
-            Verdict::FinishInstall { at } => {
+            RecoveryAction::FinishInstall { at } => {
                 tracing::info!(index = at.index, "finishing the installation of a snapshot");
                 log.reset(at)?;
             }
-            Verdict::Refuse(refusal) => {
+            RecoveryAction::Refuse(refusal) => {
                 may_lose(dir, Some(db), options, &refusal)?;
                 loss.give_up(log, applied, &refusal)?;
             }
@@ -302,7 +305,7 @@ fn may_lose(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
     options: &EngineOptions,
-    refusal: &Refusal,
+    refusal: &ValidationError,
 ) -> Result<(), OpenError> {
     if !options.accept_log_loss || !refusal.is_log_loss() {
         return Err(refused(dir, refusal.clone()));
@@ -319,7 +322,7 @@ fn require_alone(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
         rows::read_membership(&db.view()).map_err(|error| OpenError::Part(error.to_string()))?;
     match membership.conf_state.voters.len() {
         0 | 1 => Ok(()),
-        voters => Err(refused(dir, Refusal::NotAlone { voters })),
+        voters => Err(refused(dir, ValidationError::NotAlone { voters })),
     }
 }
 
@@ -327,7 +330,7 @@ fn require_alone(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
 fn forget_installation(db: &Db, seen: &Seen) -> Result<(), OpenError> {
     if seen.installing.is_some() {
         let mut changes = db.changes();
-        changes.delete(Family::Meta, meta::INSTALLING);
+        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
         changes.commit_synced()?;
     }
     Ok(())
@@ -337,7 +340,7 @@ fn forget_installation(db: &Db, seen: &Seen) -> Result<(), OpenError> {
 fn see<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
-    mark: Result<Mark, String>,
+    mark: Result<Watermark, String>,
     options: &EngineOptions,
 ) -> Result<Seen, OpenError> {
     let applied = db.applied()?;
@@ -371,20 +374,20 @@ fn check_owner<F: FileSystem>(
     dir: &StateDir,
     db: &Db,
     log: &RaftLog<F>,
-    mark: &Result<Mark, String>,
+    mark: &Result<Watermark, String>,
     options: &EngineOptions,
 ) -> Result<(), OpenError> {
     let Some(identity) = log.identity() else {
         let marked = mark.as_ref().is_ok_and(|mark| mark.last.index > 0);
         if marked || db.applied()?.index > 0 {
-            return Err(refused(dir, Refusal::NoIdentity));
+            return Err(refused(dir, ValidationError::NoIdentity));
         }
         return Ok(());
     };
     match &options.cluster_id {
         Some(expected) if *expected != identity.cluster_id => Err(refused(
             dir,
-            Refusal::OtherCluster {
+            ValidationError::OtherCluster {
                 found: identity.cluster_id.clone(),
                 expected: expected.clone(),
             },
@@ -393,7 +396,7 @@ fn check_owner<F: FileSystem>(
     }
 }
 
-fn refused(dir: &StateDir, refusal: Refusal) -> OpenError {
+fn refused(dir: &StateDir, refusal: ValidationError) -> OpenError {
     OpenError::Refused {
         dir: dir.raft().display().to_string(),
         refusal,
@@ -415,7 +418,7 @@ fn prepare(dir: &StateDir) -> Result<(), OpenError> {
     if !is_empty(&dir.raft_log())? || !is_empty(&dir.raft_db())? {
         return Err(refused(
             dir,
-            Refusal::Format("is missing, but data is present".into()),
+            ValidationError::Format("is missing, but data is present".into()),
         ));
     }
     Ok(state_dir::write_atomic(
@@ -446,7 +449,7 @@ fn read_format(dir: &StateDir) -> Result<(), OpenError> {
         }
         None => "is unreadable".into(),
     };
-    Err(refused(dir, Refusal::Format(reason)))
+    Err(refused(dir, ValidationError::Format(reason)))
 }
 
 fn is_empty(path: &Path) -> Result<bool, OpenError> {
@@ -487,7 +490,8 @@ pub(super) fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
         Err(error) => return Err(StateDirError::read(&path, error).into()),
     };
     let number = String::from_utf8_lossy(&text).trim_end().parse::<u64>();
-    let number = number.map_err(|error| refused(dir, Refusal::NoDatabase(error.to_string())))?;
+    let number =
+        number.map_err(|error| refused(dir, ValidationError::NoDatabase(error.to_string())))?;
     Ok(Some(number))
 }
 
@@ -529,7 +533,10 @@ fn create_db(
     is_used: bool,
 ) -> Result<Db, OpenError> {
     if is_used {
-        return Err(refused(dir, Refusal::NoDatabase("no such file".into())));
+        return Err(refused(
+            dir,
+            ValidationError::NoDatabase("no such file".into()),
+        ));
     }
     remove_databases_except(dir, None)?;
     let db = Db::create(&database_path(dir, FIRST_NUMBER), ring, &options.db)?;

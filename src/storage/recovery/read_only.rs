@@ -11,8 +11,10 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::validate::{Verdict, judge};
-use super::{EngineOptions, OpenError, Refusal, active_database, read_format, refused, see};
+use super::validate::{RecoveryAction, judge};
+use super::{
+    EngineOptions, OpenError, ValidationError, active_database, read_format, refused, see,
+};
 use crate::storage::backup::BACKUP_FILE;
 use crate::storage::backup::checkpoints::is_checkpoint;
 use crate::storage::crypto::seal::DekRing;
@@ -73,7 +75,7 @@ fn open_db(
     scratch: &TempDir,
 ) -> Result<Arc<Db>, OpenError> {
     let path = active_database(dir)?
-        .ok_or_else(|| refused(dir, Refusal::NoDatabase("no such file".into())))?;
+        .ok_or_else(|| refused(dir, ValidationError::NoDatabase("no such file".into())))?;
     let db = Db::open_read_only(&path, ring, &options.db, scratch.path())?;
     Ok(Arc::new(db))
 }
@@ -144,7 +146,7 @@ fn verdict(
 ) -> Result<Applied, OpenError> {
     let found = super::scan_log(dir)?;
     if let Some(damage) = found.damage {
-        return Err(refused(dir, Refusal::Damage(damage)));
+        return Err(refused(dir, ValidationError::Damage(damage)));
     }
     let part = |error: &OpenError| OpenError::Part(error.to_string());
     let log = log.as_mut().map_err(|error| part(error))?;
@@ -155,10 +157,10 @@ fn verdict(
     super::check_owner(dir, db, log, &mark, options)?;
     let seen = see(db, log, mark, options)?;
     match judge(&seen) {
-        Verdict::Start { .. } => {}
+        RecoveryAction::Start { .. } => {}
         // What it holds belongs to the state that was replaced.
-        Verdict::FinishInstall { at } => log.show_reset(at),
-        Verdict::Refuse(refusal) => return Err(refused(dir, refusal)),
+        RecoveryAction::FinishInstall { at } => log.show_reset(at),
+        RecoveryAction::Refuse(refusal) => return Err(refused(dir, refusal)),
     }
     log.verify(seen.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;

@@ -13,7 +13,7 @@
 
 use crate::storage::db::Applied;
 use crate::storage::log::scan::Damage;
-use crate::storage::log::{LogPosition, Mark};
+use crate::storage::log::{LogPosition, Watermark};
 
 /// What was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,14 +27,14 @@ pub struct Seen {
     pub term_at_applied: Option<u64>,
     pub hard_state_term: u64,
     pub commit: u64,
-    pub mark: Result<Mark, String>,
+    pub mark: Result<Watermark, String>,
     /// Term of the log's entry at the mark, if the log has it.
     pub term_at_mark: Option<u64>,
 }
 
 /// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RecoveryAction {
     /// Start with this commit index.
     Start {
         commit: u64,
@@ -43,7 +43,7 @@ pub enum Verdict {
     FinishInstall {
         at: LogPosition,
     },
-    Refuse(Refusal),
+    Refuse(ValidationError),
 }
 
 const REJOIN: &str = "a member of a group gets a fresh copy with `swarmd --rejoin`";
@@ -53,7 +53,7 @@ const ACCEPT: &str =
 
 /// Why raft data is not used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ValidationError {
     #[error("log file {}, offset {}: {}; {REJOIN}; {ACCEPT}", .0.place.file.display(), .0.place.offset, .0.reason)]
     Damage(Damage),
     #[error(
@@ -102,48 +102,48 @@ pub enum Refusal {
     Format(String),
 }
 
-impl Refusal {
+impl ValidationError {
     /// True if `--accept-log-loss` can go on from here.
     pub fn is_log_loss(&self) -> bool {
         matches!(
             self,
-            Refusal::Damage(_)
-                | Refusal::TailLost { .. }
-                | Refusal::OtherTerm { .. }
-                | Refusal::TermLost { .. }
-                | Refusal::NoMark(_)
+            ValidationError::Damage(_)
+                | ValidationError::TailLost { .. }
+                | ValidationError::OtherTerm { .. }
+                | ValidationError::TermLost { .. }
+                | ValidationError::NoMark(_)
         )
     }
 }
 
 /// Decides.
-pub fn judge(seen: &Seen) -> Verdict {
+pub fn judge(seen: &Seen) -> RecoveryAction {
     let applied = LogPosition {
         index: seen.applied.index,
         term: seen.applied.term,
     };
     if seen.applied.index < seen.truncated.index {
-        return Verdict::Refuse(Refusal::StateBehind {
+        return RecoveryAction::Refuse(ValidationError::StateBehind {
             applied: seen.applied.index,
             truncated: seen.truncated.index,
         });
     }
     if seen.installing == Some(seen.applied) && seen.truncated != applied {
-        return Verdict::FinishInstall { at: applied };
+        return RecoveryAction::FinishInstall { at: applied };
     }
     match find_loss(seen) {
-        Some(refusal) => Verdict::Refuse(refusal),
-        None => Verdict::Start {
+        Some(refusal) => RecoveryAction::Refuse(refusal),
+        None => RecoveryAction::Start {
             commit: seen.commit.max(seen.applied.index),
         },
     }
 }
 
 /// What shows that the log is not whole.
-fn find_loss(seen: &Seen) -> Option<Refusal> {
+fn find_loss(seen: &Seen) -> Option<ValidationError> {
     let mark = match &seen.mark {
         Ok(mark) => mark,
-        Err(reason) => return Some(Refusal::NoMark(reason.clone())),
+        Err(reason) => return Some(ValidationError::NoMark(reason.clone())),
     };
     let (expected, proof) = [
         (seen.applied.index, "applied"),
@@ -153,7 +153,7 @@ fn find_loss(seen: &Seen) -> Option<Refusal> {
     .into_iter()
     .max_by_key(|(index, _)| *index)?;
     if seen.last.index < expected {
-        return Some(Refusal::TailLost {
+        return Some(ValidationError::TailLost {
             last: seen.last.index,
             expected,
             proof,
@@ -177,7 +177,7 @@ fn find_loss(seen: &Seen) -> Option<Refusal> {
         if let Some(log_term) = log_term
             && log_term != expected_term
         {
-            return Some(Refusal::OtherTerm {
+            return Some(ValidationError::OtherTerm {
                 index,
                 log_term,
                 expected_term,
@@ -186,7 +186,7 @@ fn find_loss(seen: &Seen) -> Option<Refusal> {
         }
     }
     let expected = mark.hard_state_term.max(seen.last.term);
-    (seen.hard_state_term < expected).then_some(Refusal::TermLost {
+    (seen.hard_state_term < expected).then_some(ValidationError::TermLost {
         term: seen.hard_state_term,
         expected,
     })
@@ -210,7 +210,7 @@ mod tests {
             term_at_applied: Some(2),
             hard_state_term: 3,
             commit: 18,
-            mark: Ok(Mark {
+            mark: Ok(Watermark {
                 last: position(19, 2),
                 hard_state_term: 3,
             }),
@@ -218,11 +218,11 @@ mod tests {
         }
     }
 
-    fn refusal(change: impl FnOnce(&mut Seen)) -> Refusal {
+    fn refusal(change: impl FnOnce(&mut Seen)) -> ValidationError {
         let mut seen = healthy();
         change(&mut seen);
         match judge(&seen) {
-            Verdict::Refuse(refusal) => refusal,
+            RecoveryAction::Refuse(refusal) => refusal,
             other => panic!("{other:?}"),
         }
     }
@@ -230,18 +230,18 @@ mod tests {
     // 01-A14
     #[test]
     fn a_lagging_commit_index_is_raised_to_the_applied_one() {
-        assert_eq!(judge(&healthy()), Verdict::Start { commit: 18 });
+        assert_eq!(judge(&healthy()), RecoveryAction::Start { commit: 18 });
         let lagging = Seen {
             commit: 3,
             ..healthy()
         };
-        assert_eq!(judge(&lagging), Verdict::Start { commit: 15 });
+        assert_eq!(judge(&lagging), RecoveryAction::Start { commit: 15 });
     }
 
     // 01-A13
     #[test]
     fn a_log_that_ends_too_early_is_refused_whatever_proves_it() {
-        let expected = |expected, proof| Refusal::TailLost {
+        let expected = |expected, proof| ValidationError::TailLost {
             last: 20,
             expected,
             proof,
@@ -252,7 +252,7 @@ mod tests {
         );
         assert_eq!(refusal(|seen| seen.commit = 22), expected(22, "committed"));
         let marked = refusal(|seen| {
-            seen.mark = Ok(Mark {
+            seen.mark = Ok(Watermark {
                 last: position(23, 2),
                 hard_state_term: 3,
             });
@@ -266,7 +266,7 @@ mod tests {
     fn another_history_is_refused() {
         assert!(matches!(
             refusal(|seen| seen.term_at_applied = Some(1)),
-            Refusal::OtherTerm {
+            ValidationError::OtherTerm {
                 index: 15,
                 log_term: 1,
                 expected_term: 2,
@@ -275,7 +275,7 @@ mod tests {
         ));
         assert!(matches!(
             refusal(|seen| seen.term_at_mark = Some(3)),
-            Refusal::OtherTerm {
+            ValidationError::OtherTerm {
                 index: 19,
                 log_term: 3,
                 ..
@@ -283,14 +283,14 @@ mod tests {
         ));
         assert!(matches!(
             refusal(|seen| seen.hard_state_term = 2),
-            Refusal::TermLost {
+            ValidationError::TermLost {
                 term: 2,
                 expected: 3
             }
         ));
         assert!(matches!(
             refusal(|seen| seen.mark = Err("gone".into())),
-            Refusal::NoMark(_)
+            ValidationError::NoMark(_)
         ));
     }
 
@@ -299,7 +299,7 @@ mod tests {
         let refusal = refusal(|seen| seen.applied = Applied { index: 9, term: 1 });
         assert_eq!(
             refusal,
-            Refusal::StateBehind {
+            ValidationError::StateBehind {
                 applied: 9,
                 truncated: 10
             }
@@ -319,20 +319,20 @@ mod tests {
         };
         assert_eq!(
             judge(&seen),
-            Verdict::FinishInstall {
+            RecoveryAction::FinishInstall {
                 at: position(50, 4)
             }
         );
         seen.installing = Some(Applied { index: 49, term: 4 });
         assert!(matches!(
             judge(&seen),
-            Verdict::Refuse(Refusal::TailLost { .. })
+            RecoveryAction::Refuse(ValidationError::TailLost { .. })
         ));
         // Once the log has been reset there is nothing left to finish.
         seen.installing = Some(snapshot);
         (seen.truncated, seen.last) = (position(50, 4), position(50, 4));
         (seen.hard_state_term, seen.term_at_applied) = (4, Some(4));
-        assert_eq!(judge(&seen), Verdict::Start { commit: 50 });
+        assert_eq!(judge(&seen), RecoveryAction::Start { commit: 50 });
     }
 
     #[test]
@@ -344,6 +344,6 @@ mod tests {
             term_at_mark: None,
             ..healthy()
         };
-        assert_eq!(judge(&seen), Verdict::Start { commit: 20 });
+        assert_eq!(judge(&seen), RecoveryAction::Start { commit: 20 });
     }
 }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::{SnapshotError, build_accepted, clear, unless_damaged};
-use crate::storage::db::{Family, meta, rows};
+use crate::storage::db::{ColumnFamily, meta, rows};
 use crate::storage::inspect::{Difference, diff_table};
 use crate::storage::state_dir::StateDir;
 use crate::storage::store::proposal::ProposeError;
@@ -67,7 +67,7 @@ impl Store {
     pub fn forget_installation(&self) -> Result<(), StoreError> {
         let state = self.inner.state.load_full();
         let mut changes = state.view.db().changes();
-        changes.delete(Family::Meta, meta::INSTALLING);
+        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
         Ok(changes.commit_synced()?)
     }
 }

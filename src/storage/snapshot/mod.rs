@@ -28,7 +28,7 @@ use prost::bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::crypto::seal::{DekRing, Sealer};
-use super::db::{Applied, Db, DbError, DbOptions, Family, View, meta, rows};
+use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, View, meta, rows};
 use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal;
@@ -174,7 +174,7 @@ impl OutgoingSnapshot {
         }
         let view = self.view();
         let mut objects = Vec::with_capacity(PIECE_BYTES);
-        for family in [Family::Obj, Family::Task] {
+        for family in [ColumnFamily::Obj, ColumnFamily::Task] {
             let mut found = view.all_rows(family)?;
             while let Some((key, sealed)) = found.next_row()? {
                 let table = rows::table_of(key)

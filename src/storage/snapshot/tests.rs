@@ -499,7 +499,7 @@ async fn only_the_snapshot_that_was_meant_is_accepted() {
 fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let view = db.view();
     let mut found = Vec::new();
-    for family in [Family::Obj, Family::Task] {
+    for family in [ColumnFamily::Obj, ColumnFamily::Task] {
         let mut stored = view.all_rows(family).unwrap();
         while let Some((key, sealed)) = stored.next_row().unwrap() {
             found.push((key.to_vec(), rows::open(db, key, sealed).unwrap().payload));

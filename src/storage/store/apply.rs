@@ -23,7 +23,7 @@ use super::summary::{Dirty, Summary};
 use super::tx::{Mode, ReplayError, Tx};
 use crate::storage::StoreError;
 use crate::storage::db::keys::{Id, IndexKey};
-use crate::storage::db::{Applied, Db, Family, meta, records, rows};
+use crate::storage::db::{Applied, ColumnFamily, Db, meta, records, rows};
 use crate::storage::membership::Membership;
 use crate::storage::tables::object::Table;
 
@@ -191,7 +191,11 @@ impl Run {
                 continue;
             }
             let unique = key.is_unique();
-            let family = if unique { Family::Uniq } else { Family::Idx };
+            let family = if unique {
+                ColumnFamily::Uniq
+            } else {
+                ColumnFamily::Idx
+            };
             let name = key.disk(db.hasher());
             match owner {
                 Some(owner) if unique => changes.put(family, &name, owner.as_bytes()),

@@ -172,15 +172,15 @@ const BITS: u32 = 4;
 
 type Piece = Box<[AtomicU64; WORDS]>;
 
-pub struct Known(Box<[OnceLock<Piece>]>);
+pub struct IdBloomFilter(Box<[OnceLock<Piece>]>);
 
-impl Default for Known {
-    fn default() -> Known {
-        Known((0..PIECES).map(|_| OnceLock::new()).collect())
+impl Default for IdBloomFilter {
+    fn default() -> IdBloomFilter {
+        IdBloomFilter((0..PIECES).map(|_| OnceLock::new()).collect())
     }
 }
 
-impl Known {
+impl IdBloomFilter {
     /// Piece, word and bits of the object with this row key.
     fn place(row: &[u8]) -> (usize, usize, u64) {
         let hash = twox_hash::XxHash3_64::oneshot(row);
@@ -191,14 +191,14 @@ impl Known {
 
     /// Takes an object in, before the state that holds it is published.
     pub fn add(&self, row: &[u8]) {
-        let (piece, word, bits) = Known::place(row);
+        let (piece, word, bits) = IdBloomFilter::place(row);
         let piece = self.0[piece].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS]));
         piece[word].fetch_or(bits, Ordering::Relaxed);
     }
 
     /// Whether there may be an object with this row key.
     pub fn may_hold(&self, row: &[u8]) -> bool {
-        let (piece, word, bits) = Known::place(row);
+        let (piece, word, bits) = IdBloomFilter::place(row);
         let piece = self.0[piece].get();
         piece.is_some_and(|piece| piece[word].load(Ordering::Relaxed) & bits == bits)
     }
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn finds_all_that_was_added_and_little_else() {
-        let known = Known::default();
+        let known = IdBloomFilter::default();
         let row = |number: u32| format!("\u{2}{number:025}").into_bytes();
         (0..100_000).for_each(|number| known.add(&row(number)));
         assert!((0..100_000).all(|number| known.may_hold(&row(number))));

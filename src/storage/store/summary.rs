@@ -26,7 +26,7 @@ use imbl::{OrdMap, OrdSet};
 use prost_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::cache::Known;
+use super::cache::IdBloomFilter;
 use super::overlay::{TxChange, range};
 use crate::api::naming::lower;
 use crate::api::types::{Task, TaskState};
@@ -50,7 +50,7 @@ pub(crate) struct Summary {
     task_totals: TaskCounts,
     counts: TableCounts,
     /// Shared by all states: it only ever grows.
-    known: Arc<Known>,
+    known: Arc<IdBloomFilter>,
 }
 
 /// Records that follow from the changes of a run and have to be written with them.

@@ -7,7 +7,7 @@ use prost::Message;
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::db::{Family, keys, rows};
+use crate::storage::db::{ColumnFamily, keys, rows};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
 
@@ -131,7 +131,7 @@ async fn an_entry_that_breaks_a_rule_is_discarded_as_a_whole() {
 fn payload(store: &TestStore, table: Table, id: &str) -> Vec<u8> {
     let key = keys::row(table, id);
     let db = store.db();
-    let sealed = db.get(Family::Obj, &key).unwrap().unwrap();
+    let sealed = db.get(ColumnFamily::Obj, &key).unwrap().unwrap();
     rows::open(&db, &key, &sealed).unwrap().payload
 }
 

@@ -6,19 +6,19 @@ use super::support::*;
 use crate::api::types::*;
 use crate::storage::crypto::rotation::{KeyHolder, LogKeys, RotationError, rotate};
 use crate::storage::crypto::seal::{Dek, DekRing};
-use crate::storage::db::{Family, keys};
+use crate::storage::db::{ColumnFamily, keys};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{By, Interest, StoreError, Table};
 
 fn row(store: &TestStore, id: &str) -> Vec<u8> {
     let key = keys::row(Table::Service, id);
-    store.db().get(Family::Obj, &key).unwrap().unwrap()
+    store.db().get(ColumnFamily::Obj, &key).unwrap().unwrap()
 }
 
 fn put_row(store: &TestStore, id: &str, sealed: &[u8]) {
     let db = store.db();
     let mut changes = db.changes();
-    changes.put(Family::Obj, &keys::row(Table::Service, id), sealed);
+    changes.put(ColumnFamily::Obj, &keys::row(Table::Service, id), sealed);
     changes.commit().unwrap();
 }
 
@@ -127,7 +127,7 @@ async fn an_exchange_of_the_key_names_what_is_damaged() {
     });
     let done = done.unwrap();
     assert_eq!(done.damaged, 1);
-    assert!(done.damaged_named[0].contains("service b"), "{done:?}");
+    assert!(done.corrupt_objects[0].contains("service b"), "{done:?}");
     for id in ["a", "c"] {
         assert!(store.view(|tx| tx.get::<Service>(id)).unwrap().is_some());
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::support::{annotations, create, service, usual_task};
 use crate::api::types::*;
-use crate::storage::db::Family;
+use crate::storage::db::ColumnFamily;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Table};
 
@@ -131,7 +131,12 @@ async fn what_was_removed_takes_no_space() {
         let prefix = By::NamePrefix(String::new());
         assert_eq!(store.view(|tx| tx.count::<Service>(prefix)).unwrap(), 0);
         let view = store.db().view();
-        for family in [Family::Obj, Family::Task, Family::Uniq, Family::Idx] {
+        for family in [
+            ColumnFamily::Obj,
+            ColumnFamily::Task,
+            ColumnFamily::Uniq,
+            ColumnFamily::Idx,
+        ] {
             let left = view.all_rows(family).unwrap().next_row().unwrap().is_some();
             assert!(!left, "{} holds something in cycle {cycle}", family.name());
         }

@@ -3,7 +3,7 @@
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::db::{Family, keys};
+use crate::storage::db::{ColumnFamily, keys};
 use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, ProposeError, StoreError, Table};
 
@@ -159,7 +159,11 @@ async fn a_failed_run_may_be_tried_again() {
     // A row that does not open makes the second entry of the run fail on the disk.
     let db = store.db();
     let mut changes = db.changes();
-    changes.put(Family::Obj, &keys::row(Table::Service, "damaged"), b"?");
+    changes.put(
+        ColumnFamily::Obj,
+        &keys::row(Table::Service, "damaged"),
+        b"?",
+    );
     changes.commit().unwrap();
     drop(db);
     let store = store.reopen();

@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use clap::Subcommand;
 
 use crate::Context;
-use swarm_manager::api::admin::create_backup_response::News;
+use swarm_manager::api::admin::create_backup_response::Event;
 use swarm_manager::api::admin::{
     BackupInfo, BackupSchedule, CreateBackupRequest, ListBackupsRequest, ListBackupsResponse,
 };
@@ -95,14 +95,14 @@ async fn create(
         directory,
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
-    let mut news = context.admin.create_backup(request).await?.into_inner();
+    let mut event = context.admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
     let finished = loop {
-        match news.message().await?.and_then(|message| message.news) {
-            Some(News::Progress(now)) => {
+        match event.message().await?.and_then(|message| message.event) {
+            Some(Event::Progress(now)) => {
                 progress.show(&now.step, now.bytes_done, now.bytes_total);
             }
-            Some(News::Finished(info)) => break info,
+            Some(Event::Finished(info)) => break info,
             None => bail!("the manager ended before the backup was finished"),
         }
     };

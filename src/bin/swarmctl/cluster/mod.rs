@@ -159,7 +159,7 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
     let rows = format!("{} rows seen", rotation.rows_seen);
     let damaged = match rotation.damaged {
         0 => String::new(),
-        count => format!(", {count} damaged: {}", rotation.damaged_named.join("; ")),
+        count => format!(", {count} damaged: {}", rotation.corrupt_objects.join("; ")),
     };
     match rotation.phase.as_str() {
         "idle" => None,

@@ -55,7 +55,7 @@ fn row(node: &RemovedNode, names: &Names) -> RemovedRow {
         name: node.name.clone(),
         removed: time(node.removed_unix_seconds),
         removed_by: names.node(&node.removed_by),
-        expires: time(node.certificate_ends_unix_seconds),
+        expires: time(node.certificate_expires_unix_seconds),
     }
 }
 

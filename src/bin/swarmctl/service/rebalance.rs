@@ -75,44 +75,44 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     if args.dry_run {
         return show(context, &plan);
     }
-    if plan.moves.is_empty() && plan.under_way == 0 {
+    if plan.moves.is_empty() && plan.in_progress == 0 {
         print_text("Nodes are used evenly; nothing moves.\n")?;
         return Ok(());
     }
 
-    let all = plan.moves.len() as u64 + plan.under_way;
+    let all = plan.moves.len() as u64 + plan.in_progress;
     let deadline = Instant::now() + args.timeout;
     let mut progress = Progress::new("moved");
-    let mut begun = 0;
+    let mut started = 0;
     loop {
         // With a pause between two steps, a step is completed before the next one.
         let pause = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
         let mut now = ask(context, &request).await?;
-        begun += u64::from(now.begun);
-        if now.begun == 0 && now.under_way == 0 && !now.moves.is_empty() {
+        started += u64::from(now.started);
+        if now.started == 0 && now.in_progress == 0 && !now.moves.is_empty() {
             let notes = now.notes.join("; ");
             bail!(
                 "{} moves are left and cannot begin: {notes}",
                 now.moves.len()
             );
         }
-        if now.begun > 0 && !pause.is_zero() {
+        if now.started > 0 && !pause.is_zero() {
             request.dry_run = true;
-            while now.under_way > 0 && Instant::now() < deadline {
+            while now.in_progress > 0 && Instant::now() < deadline {
                 tokio::time::sleep(POLL).await;
                 now = ask(context, &request).await?;
             }
             tokio::time::sleep(pause).await;
         }
-        let left = now.moves.len() as u64 + now.under_way;
+        let left = now.moves.len() as u64 + now.in_progress;
         progress.show(all.saturating_sub(left), all, "");
         if left == 0 {
             progress.done();
             return Ok(());
         }
         // A move that fails is given up, and planned again.
-        if begun > all * 2 {
+        if started > all * 2 {
             bail!(
                 "{left} moves are left, and new tasks keep failing: see `swarmctl service ps --all`"
             );

@@ -63,10 +63,10 @@ impl Rollout {
 
     fn of(service: &Service, tasks: &[Task], nodes: &HashMap<String, Node>) -> Rollout {
         let status = service.update_status.clone().unwrap_or_default();
-        let wanted = tasks
+        let desired = tasks
             .iter()
             .filter(|task| task.desired_state <= TaskState::Running as i32);
-        let (done, rest): (Vec<&Task>, Vec<&Task>) = wanted.partition(|task| {
+        let (done, rest): (Vec<&Task>, Vec<&Task>) = desired.partition(|task| {
             observed(task) == TaskState::Running
                 && !is_dirty(service, task, nodes.get(&task.node_id))
         });

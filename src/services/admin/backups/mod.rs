@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 use crate::identity::KeyFile;
 use crate::raft::Handle;
 use crate::services::server::metrics::Metrics;
-use crate::storage::backup::throttle::{self, Courtesy};
+use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, Facts, Listed, Passphrase, Plan, Progress, Seen, SmallFile, Step, Written,
 };
@@ -185,7 +185,7 @@ impl Backups {
         let shared = self.shared.clone();
         let written = throttle::run("backup", move || {
             let stop = shared.stop.clone();
-            let mut courtesy = Courtesy::new(shared.parts.store.clone());
+            let mut courtesy = IoThrottle::new(shared.parts.store.clone());
             let mut observe = |progress| {
                 courtesy.rest();
                 observe(progress);

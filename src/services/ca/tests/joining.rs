@@ -275,7 +275,7 @@ async fn a_failed_request_says_why() {
         .await
         .unwrap();
     let manager = Address::tcp(&remote.address);
-    let applicant = join::Applicant::Member(security.clone());
+    let applicant = join::JoinCredential::Member(security.clone());
     let root = security.current().root().clone();
     let error = join::obtain_certificate(&manager, &root, &applicant, security.clock()).await;
     let error = error.unwrap_err().to_string();
@@ -310,7 +310,7 @@ async fn a_node_that_loses_its_manager_joins_once() {
         dialled: AtomicU32::new(0),
         away: Notify::new(),
     });
-    let applicant = join::Applicant::Token {
+    let applicant = join::JoinCredential::Token {
         token: remote.worker_token.clone(),
         availability: 0,
     };
@@ -433,7 +433,7 @@ async fn the_own_manager_is_asked_first() {
     };
     authority.store.update(|tx| tx.create(own)).await.unwrap();
     let security = authority._node.security.clone();
-    let applicant = join::Applicant::Member(security.clone());
+    let applicant = join::JoinCredential::Member(security.clone());
     let root = security.current().root().clone();
     let manager = Address::Unix(path);
     let obtained = join::obtain_certificate(&manager, &root, &applicant, security.clock()).await;

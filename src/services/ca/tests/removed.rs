@@ -9,7 +9,7 @@ use crate::api::admin::{
 };
 use crate::api::types::control_server::Control as _;
 use crate::api::types::{RemoveNodeRequest, node_status};
-use crate::identity::enroll::join::{self, Applicant};
+use crate::identity::enroll::join::{self, JoinCredential};
 use crate::identity::tls::connect::Address;
 use crate::services::control::ControlService;
 
@@ -50,7 +50,7 @@ async fn a_removed_node_is_listed_and_taken_back() {
         let managers = Address::tcp(&remote.address);
         let (root, applicant) = (
             credentials.root().clone(),
-            Applicant::Member(security.clone()),
+            JoinCredential::Member(security.clone()),
         );
         join::obtain_certificate(&managers, &root, &applicant, security.clock()).await
     };
@@ -69,7 +69,7 @@ async fn a_removed_node_is_listed_and_taken_back() {
     let listed = removed(&control).await;
     assert_eq!(listed.len(), 1);
     assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
-    let ends = listed[0].certificate_ends_unix_seconds;
+    let ends = listed[0].certificate_expires_unix_seconds;
     assert!((ends - credentials.validity().1).abs() <= 60, "{listed:?}");
     let expected = RemovedNode {
         node_id: id.clone(),

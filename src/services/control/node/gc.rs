@@ -21,7 +21,7 @@ use crate::api::time;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
-use crate::services::control::error::Answer;
+use crate::services::control::error::ControlResult;
 use crate::services::control::members::{self, MembershipView};
 use crate::services::leader::bootstrap::default_cluster;
 use crate::services::leader::{LeaderService, Ready, Term};
@@ -62,12 +62,16 @@ impl LeaderService for UnfinishedJoins {
 }
 
 /// Removes what is left of joins that were begun too long before `now`, and of workers that are gone for too long.
-pub(crate) async fn sweep(store: &Store, group: &dyn MembershipView, now: Timestamp) -> Answer<()> {
+pub(crate) async fn sweep(
+    store: &Store,
+    group: &dyn MembershipView,
+    now: Timestamp,
+) -> ControlResult<()> {
     let Some(members) = group.members() else {
         return Ok(());
     };
-    let found =
-        store.view(|tx| -> Answer<_> { Ok((tx.find::<Node>(By::All)?, default_cluster(tx)?)) });
+    let found = store
+        .view(|tx| -> ControlResult<_> { Ok((tx.find::<Node>(By::All)?, default_cluster(tx)?)) });
     let (mut nodes, cluster) = found?;
     let down_max = cluster.as_deref().and_then(down_max);
     let is_over = |node: &Node| {
@@ -76,7 +80,7 @@ pub(crate) async fn sweep(store: &Store, group: &dyn MembershipView, now: Timest
     nodes.retain(|node| is_over(node) && members::of_node(&members, &node.id).is_none());
     for node in nodes {
         let removed = store
-            .update(|tx: &mut Tx| -> Answer<Option<Orphaned>> {
+            .update(|tx: &mut Tx| -> ControlResult<Option<Orphaned>> {
                 let present = tx.get::<Node>(&node.id)?;
                 if !present.is_some_and(|present| is_over(&present)) || has_work(tx, &node.id)? {
                     return Ok(None);
@@ -119,7 +123,7 @@ fn is_gone(node: &Node, limit: Duration, now: Timestamp) -> bool {
 }
 
 /// Whether a node has tasks that ought to run.
-fn has_work(tx: &Tx, node_id: &str) -> Answer<bool> {
+fn has_work(tx: &Tx, node_id: &str) -> ControlResult<bool> {
     let tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     let mut wanted = tasks.iter().map(|task| task.desired_state);
     Ok(wanted.any(|state| state <= TaskState::Running as i32))

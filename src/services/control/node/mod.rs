@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
 use super::members::{self, Member};
 use super::{
@@ -35,7 +35,7 @@ impl ControlService {
     pub(super) async fn get_node(
         &self,
         request: GetNodeRequest,
-    ) -> Answer<Response<GetNodeResponse>> {
+    ) -> ControlResult<Response<GetNodeResponse>> {
         let id = required(&request.node_id)?;
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
@@ -49,7 +49,7 @@ impl ControlService {
     pub(super) async fn list_nodes(
         &self,
         request: ListNodesRequest,
-    ) -> Answer<Response<ListNodesResponse>> {
+    ) -> ControlResult<Response<ListNodesResponse>> {
         let filters = request.filters.unwrap_or_default();
         let members = self.members.members().unwrap_or_default();
         let mut found = self.collector();
@@ -87,7 +87,7 @@ impl ControlService {
     pub(super) async fn update_node(
         &self,
         request: Request<UpdateNodeRequest>,
-    ) -> Answer<Response<UpdateNodeResponse>> {
+    ) -> ControlResult<Response<UpdateNodeResponse>> {
         let insist = request.metadata().contains_key(METADATA_INSIST);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -106,7 +106,7 @@ impl ControlService {
         }
         let written = self
             .write(async move {
-                let update = |tx: &mut Tx| -> Answer<Arc<Node>> {
+                let update = |tx: &mut Tx| -> ControlResult<Arc<Node>> {
                     let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
                     if is_desired_manager(&node) && desired_role == NodeRole::Worker {
                         check_demotion(tx, &node, members.as_deref(), insist)?;
@@ -128,7 +128,7 @@ impl ControlService {
     pub(super) async fn remove_node(
         &self,
         request: Request<RemoveNodeRequest>,
-    ) -> Answer<Response<RemoveNodeResponse>> {
+    ) -> ControlResult<Response<RemoveNodeResponse>> {
         let removal = Removal::of(&request, self.security.clock());
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -150,7 +150,7 @@ impl ControlService {
 }
 
 /// The values of a spec that must be known ones; returns the desired role.
-fn check_spec(spec: &NodeSpec) -> Answer<NodeRole> {
+fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
     known_enum::<node_spec::Membership>("membership", spec.membership)?;
     known_enum::<node_spec::Availability>("availability", spec.availability)?;
     known_enum::<NodeRole>("desired role", spec.desired_role)
@@ -167,7 +167,12 @@ fn no_raft_access() -> ControlError {
     )
 }
 
-fn check_demotion(tx: &Tx, node: &Node, members: Option<&[Member]>, insist: bool) -> Answer<()> {
+fn check_demotion(
+    tx: &Tx,
+    node: &Node,
+    members: Option<&[Member]>,
+    insist: bool,
+) -> ControlResult<()> {
     let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
     // Others may be managers only until their own demotion is carried out.
     let stays = |other: &Arc<Node>| other.id != node.id && is_desired_manager(other);
@@ -199,7 +204,7 @@ pub(super) fn remove(
     force: bool,
     members: Option<&[Member]>,
     removal: &Removal,
-) -> Answer<Orphaned> {
+) -> ControlResult<Orphaned> {
     let node = fetch_mut::<Node>(tx, "node", id)?;
     if is_desired_manager(&node) {
         let members = members.ok_or_else(no_raft_access)?;
@@ -243,7 +248,7 @@ pub(super) fn remove(
     Ok(orphaned)
 }
 
-pub(super) fn default_cluster(tx: &Tx) -> Answer<Cluster> {
+pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
     let clusters = tx.find::<Cluster>(By::Name(super::cluster::DEFAULT_NAME.into()))?;
     match <[Arc<Cluster>; 1]>::try_from(clusters) {
         Ok([only]) => Ok(Arc::unwrap_or_clone(only)),
@@ -274,7 +279,7 @@ pub(super) fn certificate_expiry(node: &Node) -> Option<prost_types::Timestamp> 
 
 /// Drops revocations of certificates that have been expired for long, and what is recorded of their nodes; those
 /// without a known expiry stay. What is too much for one transaction goes with the next.
-pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> Answer<()> {
+pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
     let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
     let revoked = cluster.blacklisted_certificates.iter();
     let ended = revoked.filter(|(_, revoked)| {

@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
@@ -31,7 +31,7 @@ pub(crate) enum Orphaned {
 }
 
 /// Orphans the live tasks of a node if they are few enough for one log entry.
-pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> Answer<Orphaned> {
+pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> ControlResult<Orphaned> {
     let mut live = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live.retain(|task| is_live(task));
     let bytes: usize = live.iter().map(|task| task.encoded_len()).sum();
@@ -45,7 +45,7 @@ pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> Answer<Orphaned> {
 }
 
 /// Orphans the live tasks of a node that no longer exists, however many there are.
-pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> Answer<()> {
+pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
     let mut batch = store.batch();
     for stale in tasks.iter().filter(|task| is_live(task)) {
@@ -67,7 +67,7 @@ pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> Answer<()
 
 /// The same right after the removal of the node, which nobody can ask for a second time: what is refused for the
 /// moment, for a full disk say, is tried again for as long as this manager leads. Then the next leader sweeps.
-pub(super) async fn orphan_all(store: &Store, node_id: &str) -> Answer<()> {
+pub(super) async fn orphan_all(store: &Store, node_id: &str) -> ControlResult<()> {
     loop {
         match orphan_in_batches(store, node_id).await {
             Err(ControlError::Store(StoreError::Propose(
@@ -139,7 +139,7 @@ async fn sweep_until_done(store: Store) {
     }
 }
 
-pub(crate) async fn sweep(store: &Store) -> Answer<()> {
+pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
     let scanned = store.clone();
     let scan = tokio::task::spawn_blocking(move || scanned.view(missing_nodes));
     let stopped =
@@ -152,7 +152,7 @@ pub(crate) async fn sweep(store: &Store) -> Answer<()> {
 }
 
 /// Nodes that live tasks are assigned to and that do not exist.
-fn missing_nodes(tx: &ReadTx) -> Answer<BTreeSet<String>> {
+fn missing_nodes(tx: &ReadTx) -> ControlResult<BTreeSet<String>> {
     let mut assigned = BTreeSet::new();
     for state in LIVE_STATES {
         tx.each::<Task>(By::TaskState(state), |task| {

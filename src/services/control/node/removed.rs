@@ -22,7 +22,7 @@ use crate::api::types::{
 use crate::identity::{Caller, Clock};
 use crate::services::ca::rotation::ask_for_certificate;
 use crate::services::control::cluster::load_root_ca;
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::{ControlService, required};
 use crate::services::records::{self, Record};
 use crate::storage::Tx;
@@ -57,15 +57,15 @@ impl Removal {
 }
 
 /// Records the removal of a node.
-pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> Answer<()> {
+pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResult<()> {
     let stored = StoredRemovedNode {
-        about: Some(RemovedNode {
+        info: Some(RemovedNode {
             node_id: node.id.clone(),
             name: node_name(node),
             removed_unix_seconds: removal.unix_seconds,
             removed_by: removal.by.clone(),
             // That of the list in the cluster object counts.
-            certificate_ends_unix_seconds: 0,
+            certificate_expires_unix_seconds: 0,
         }),
         node: as_it_was(node).encode_to_vec(),
     };
@@ -76,7 +76,7 @@ pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> Answer<()> 
 }
 
 /// Drops the record of a removal, if there is one.
-pub(crate) fn forget(tx: &mut Tx, node_id: &str) -> Answer<()> {
+pub(crate) fn forget(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
     Ok(records::forget::<StoredRemovedNode>(tx, node_id)?)
 }
 
@@ -117,7 +117,7 @@ impl Nodes for ControlService {
         required(&id)?;
         let store = self.store.clone();
         self.write(async move {
-            let ask = |tx: &mut Tx| -> Answer<()> {
+            let ask = |tx: &mut Tx| -> ControlResult<()> {
                 match ask_for_certificate(tx, &id)? {
                     true => Ok(()),
                     false => Err(ControlError::not_found("node", &id)),
@@ -180,11 +180,11 @@ fn shown(
     revoked: &BlacklistedCertificate,
     stored: Option<StoredRemovedNode>,
 ) -> RemovedNode {
-    let about = stored.and_then(|stored| stored.about).unwrap_or_default();
+    let info = stored.and_then(|stored| stored.info).unwrap_or_default();
     RemovedNode {
         node_id: id.to_owned(),
-        certificate_ends_unix_seconds: revoked.expiry.map_or(0, |expiry| expiry.seconds),
-        ..about
+        certificate_expires_unix_seconds: revoked.expiry.map_or(0, |expiry| expiry.seconds),
+        ..info
     }
 }
 
@@ -193,7 +193,7 @@ fn order(node: &RemovedNode) -> (i64, &str) {
 }
 
 /// Takes a node off the list and stores it anew.
-fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> Answer<RemovedNode> {
+fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
     let revoked = cluster.blacklisted_certificates.remove(id);
     let revoked = revoked.ok_or_else(|| ControlError::not_found("removed node", id))?;
@@ -222,7 +222,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> Answer<RemovedNode> {
 }
 
 /// Fails if the node could not come back with the certificate that it has.
-fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> Answer<()> {
+fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlResult<()> {
     if certificate_expiry(node).is_none() {
         return Ok(());
     }

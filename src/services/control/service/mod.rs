@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::error::{Answer, ControlError};
+use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, Values, first_of, labels_match};
 use super::task::runtime_name;
 use super::validate::service;
@@ -23,7 +23,7 @@ impl ControlService {
     pub(super) async fn create_service(
         &self,
         request: CreateServiceRequest,
-    ) -> Answer<Response<CreateServiceResponse>> {
+    ) -> ControlResult<Response<CreateServiceResponse>> {
         let spec = present(request.spec)?;
         service::check(&spec)?;
         let service = Service {
@@ -54,7 +54,7 @@ impl ControlService {
     pub(super) async fn get_service(
         &self,
         request: GetServiceRequest,
-    ) -> Answer<Response<GetServiceResponse>> {
+    ) -> ControlResult<Response<GetServiceResponse>> {
         let id = required(&request.service_id)?;
         self.read(|tx| {
             let mut service = fetch::<Service>(tx, "service", id)?;
@@ -71,10 +71,10 @@ impl ControlService {
     pub(super) async fn remove_service(
         &self,
         request: RemoveServiceRequest,
-    ) -> Answer<Response<RemoveServiceResponse>> {
+    ) -> ControlResult<Response<RemoveServiceResponse>> {
         required(&request.service_id)?;
         let store = self.store.clone();
-        let remove = move |tx: &mut Tx| -> Answer<()> {
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.service_id.as_str();
             fetch_mut::<Service>(tx, "service", id)?;
             records::forget(tx, id)?;
@@ -89,7 +89,7 @@ impl ControlService {
     pub(super) async fn list_services(
         &self,
         request: ListServicesRequest,
-    ) -> Answer<Response<ListServicesResponse>> {
+    ) -> ControlResult<Response<ListServicesResponse>> {
         let filters = request.filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -104,7 +104,10 @@ impl ControlService {
     }
 }
 
-fn matching(tx: &ReadTx, filters: &list_services_request::Filters) -> Answer<Vec<Arc<Service>>> {
+fn matching(
+    tx: &ReadTx,
+    filters: &list_services_request::Filters,
+) -> ControlResult<Vec<Arc<Service>>> {
     let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
     let runtimes = Values::new(&filters.runtimes)?;
     let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
@@ -136,7 +139,7 @@ pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,
     endpoint: Option<&EndpointSpec>,
-) -> Answer<PortClaim> {
+) -> ControlResult<PortClaim> {
     let Some(endpoint) = endpoint.filter(|e| e.ports.iter().any(|p| p.published_port != 0)) else {
         ports.catch_up();
         return ports.claim(service_id, &[]);
@@ -148,7 +151,7 @@ pub(super) async fn claim_ports(
     task.await.map_err(interrupted)?
 }
 
-fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> Answer<Arc<Service>> {
+fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     let spec = service.spec.clone().unwrap_or_default();
     check_networks(tx, &spec)?;
     ports.check(tx)?;
@@ -165,7 +168,7 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> Answer<Arc<Servic
 }
 
 /// Tasks may not be attached to the ingress network by hand.
-pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
+pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let attachments = spec.task.iter().flat_map(|task| &task.networks);
     for attachment in attachments {
         if let Some(network) = tx.get::<Network>(&attachment.target)?
@@ -180,7 +183,7 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
 }
 
 /// Ports in ingress mode need the ingress network.
-pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
+pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     if ingress::is_needed(spec.endpoint.as_ref()) && !ingress::exists(tx)? {
         return Err(ControlError::precondition(
             "service needs ingress network, but no ingress network is present",
@@ -190,7 +193,7 @@ pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
 }
 
 /// All secrets and configs that a spec refers to must exist under the given names.
-pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
+pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let runtime = spec.task.as_ref().and_then(|task| task.runtime.as_ref());
     let Some(task_spec::Runtime::Container(container)) = runtime else {
         return Ok(());
@@ -218,7 +221,7 @@ pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> Answer<()> {
     refuse_missing("config", &missing)
 }
 
-fn refuse_missing(kind: &str, missing: &[&str]) -> Answer<()> {
+fn refuse_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
     if missing.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::api::types::{PortConfig, Service};
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::ingress::is_ingress_port;
 use crate::storage::{By, Change, Interest, Store, StoreError, Subscription, Table, Tx};
 
@@ -61,7 +61,7 @@ impl PortIndex {
 
     /// Enters the ports of a service that is about to be written. Reads the disk when it is called for
     /// the first time.
-    pub fn claim(&self, service_id: &str, ports: &[PortConfig]) -> Answer<PortClaim> {
+    pub fn claim(&self, service_id: &str, ports: &[PortConfig]) -> ControlResult<PortClaim> {
         let mut ports = ports.to_vec();
         ports.retain(|port| port.published_port != 0);
         let service_id: Arc<str> = service_id.into();
@@ -169,7 +169,7 @@ impl Stored {
 
 impl PortClaim {
     /// Fails if another service has one of the ports, as far as this transaction can see.
-    pub fn check(&self, tx: &Tx) -> Answer<()> {
+    pub fn check(&self, tx: &Tx) -> ControlResult<()> {
         for rival in self.rivals()? {
             let Some(rival) = tx.get::<Service>(&rival)? else {
                 continue;

@@ -8,7 +8,7 @@ use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::services::control::ControlService;
-use crate::services::control::error::Answer;
+use crate::services::control::error::ControlResult;
 use crate::storage::{By, ReadTx};
 
 impl ControlService {
@@ -17,7 +17,7 @@ impl ControlService {
     pub(crate) async fn list_service_statuses(
         &self,
         request: ListServiceStatusesRequest,
-    ) -> Answer<Response<ListServiceStatusesResponse>> {
+    ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         self.list(move |tx| {
             let mut known: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
@@ -40,7 +40,7 @@ impl ControlService {
 
 /// Counts the tasks of a service. Those of a job are looked over without being opened; for others the
 /// store keeps count. Their number hardly matters in either case.
-fn status_of(tx: &ReadTx, id: &str) -> Answer<ServiceStatus> {
+fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     let service = tx.get::<Service>(id)?;
     let spec = service.as_ref().and_then(|service| service.spec.as_ref());
     let mode = spec.and_then(|spec| spec.mode.as_ref());
@@ -70,7 +70,7 @@ fn count_job(
     status: &mut ServiceStatus,
     mode: Option<&Mode>,
     iteration: u64,
-) -> Answer<()> {
+) -> ControlResult<()> {
     let (running, complete) = (TaskState::Running as i32, TaskState::Complete as i32);
     let mut unfinished = 0;
     for (_, task) in tx.task_digests(By::ServiceId(status.service_id.clone()))? {

@@ -13,7 +13,7 @@ use crate::api::time;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::validate::service;
 use crate::services::control::{
     ControlService, fetch_mut, known_enum, present, required, set_version,
@@ -32,7 +32,7 @@ impl ControlService {
     pub(crate) async fn update_service(
         &self,
         request: UpdateServiceRequest,
-    ) -> Answer<Response<UpdateServiceResponse>> {
+    ) -> ControlResult<Response<UpdateServiceResponse>> {
         required(&request.service_id)?;
         let version = present(request.service_version)?;
         let spec = present(request.spec)?;
@@ -57,7 +57,7 @@ impl ControlService {
     }
 }
 
-fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> Answer<Arc<Service>> {
+fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
     let mut service = fetch_mut::<Service>(tx, "service", &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
@@ -82,7 +82,7 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> Answer<Arc<Service>
 }
 
 /// The deprecated list of networks may only be moved into the task spec.
-fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> Answer<()> {
+fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
     let task_networks = |spec: &ServiceSpec| {
         spec.task
             .as_ref()
@@ -99,7 +99,7 @@ fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> Answer<()> {
 }
 
 /// What no update can change.
-fn check_unchangeable(old: &ServiceSpec, new: &ServiceSpec) -> Answer<()> {
+fn check_unchangeable(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
     let kind = |spec: &ServiceSpec| spec.mode.as_ref().map(mem::discriminant);
     if kind(old) != kind(new) {
         return Err(ControlError::Unimplemented(
@@ -132,7 +132,7 @@ pub(in crate::services) fn revise(service: &mut Service, spec: ServiceSpec, vers
 }
 
 /// Swaps what the service is with what it was before.
-pub(in crate::services) fn roll_back(service: &mut Service) -> Answer<()> {
+pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()> {
     if service.previous_spec.is_none() {
         return Err(ControlError::FailedPrecondition(format!(
             "service {} does not have a previous spec",

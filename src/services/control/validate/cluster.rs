@@ -3,7 +3,7 @@
 use crate::api::types::*;
 use crate::api::validate;
 use crate::services::control::cluster::DEFAULT_NAME;
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 
 /// Shortest life of node certificates, in nanoseconds: 1 hour, so that they can be renewed in time.
 const NODE_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
@@ -16,7 +16,7 @@ const DEFAULT_HEARTBEAT_TICK: u32 = 1;
 const DEFAULT_ELECTION_TICK: u32 = 10;
 
 /// Checks that need nothing but the spec, in the order in which they are reported.
-pub(crate) fn check_spec(spec: &ClusterSpec) -> Answer<()> {
+pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
     check_node_expiry(spec)?;
     check_acceptance_policy(spec)?;
     let dispatcher = spec.dispatcher.as_ref();
@@ -34,7 +34,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> Answer<()> {
     check_raft(spec)
 }
 
-fn check_node_expiry(spec: &ClusterSpec) -> Answer<()> {
+fn check_node_expiry(spec: &ClusterSpec) -> ControlResult<()> {
     let ca_config = spec.ca_config.as_ref();
     let Some(expiry) = ca_config.and_then(|config| config.node_cert_expiry.as_ref()) else {
         return Ok(());
@@ -48,7 +48,7 @@ fn check_node_expiry(spec: &ClusterSpec) -> Answer<()> {
 }
 
 #[allow(deprecated)] // Old clients may still send it; it is checked and otherwise ignored.
-fn check_acceptance_policy(spec: &ClusterSpec) -> Answer<()> {
+fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
     let policies = spec
         .acceptance_policy
         .iter()
@@ -65,7 +65,7 @@ fn check_acceptance_policy(spec: &ClusterSpec) -> Answer<()> {
 }
 
 /// Zero stands for the default; the values that result must make elections possible.
-fn check_raft(spec: &ClusterSpec) -> Answer<()> {
+fn check_raft(spec: &ClusterSpec) -> ControlResult<()> {
     let Some(raft) = &spec.raft else {
         return Ok(());
     };

@@ -7,13 +7,13 @@ use crate::api::image_ref::ImageRef;
 use crate::api::template::{self, Context, Expander, TemplateError};
 use crate::api::types::*;
 use crate::api::validate;
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 
 /// Shortest interval or timeout of a health check that is not left to the default, in nanoseconds.
 const HEALTH_SPAN_NANOS_MIN: i128 = 1_000_000;
 
 /// Checks a container spec of a service with these annotations.
-pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> Answer<()> {
+pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> ControlResult<()> {
     check_secrets(&container.secrets)?;
     check_configs(container)?;
     let expanded = expand(container, service)?;
@@ -22,7 +22,7 @@ pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> Answer<
     check_health(container.healthcheck.as_ref())
 }
 
-fn check_secrets(references: &[SecretReference]) -> Answer<()> {
+fn check_secrets(references: &[SecretReference]) -> ControlResult<()> {
     let mut files = HashSet::new();
     for reference in references {
         if reference.secret_id.is_empty() || reference.secret_name.is_empty() {
@@ -42,7 +42,7 @@ fn check_secrets(references: &[SecretReference]) -> Answer<()> {
     Ok(())
 }
 
-fn check_configs(container: &ContainerSpec) -> Answer<()> {
+fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
     let mut files = HashSet::new();
     let mut for_runtime = HashSet::new();
     for reference in &container.configs {
@@ -83,7 +83,7 @@ fn check_file<'a>(
     name: &str,
     file: &'a FileTarget,
     files: &mut HashSet<&'a str>,
-) -> Answer<()> {
+) -> ControlResult<()> {
     if file.name.is_empty() {
         return Err(ControlError::InvalidArgument(format!(
             "malformed {kind} reference, invalid target file name provided for {name}"
@@ -100,7 +100,7 @@ fn check_file<'a>(
 
 /// The spec as one of its tasks would get it, with placeholders for what only a task knows. Templates
 /// that only a worker can expand stay as they are.
-fn expand(container: &ContainerSpec, service: &Annotations) -> Answer<ContainerSpec> {
+fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<ContainerSpec> {
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);
     let mut expanded = container.clone();
@@ -116,7 +116,7 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> Answer<ContainerS
     }
 }
 
-fn check_image(image: &str) -> Answer<()> {
+fn check_image(image: &str) -> ControlResult<()> {
     if image.is_empty() {
         return Err(ControlError::invalid(
             "ContainerSpec: image reference must be provided",
@@ -130,7 +130,7 @@ fn check_image(image: &str) -> Answer<()> {
     }
 }
 
-fn check_mounts(mounts: &[Mount]) -> Answer<()> {
+fn check_mounts(mounts: &[Mount]) -> ControlResult<()> {
     let mut targets = HashSet::new();
     for mount in mounts {
         if !targets.insert(mount.target.as_str()) {
@@ -143,7 +143,7 @@ fn check_mounts(mounts: &[Mount]) -> Answer<()> {
     Ok(())
 }
 
-fn check_health(health: Option<&HealthConfig>) -> Answer<()> {
+fn check_health(health: Option<&HealthConfig>) -> ControlResult<()> {
     let Some(health) = health else {
         return Ok(());
     };

@@ -9,7 +9,7 @@ use prost::Message as _;
 use super::container;
 use crate::api::types::*;
 use crate::api::{constraint, generic, validate};
-use crate::services::control::error::{Answer, ControlError};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::ingress::is_ingress_port;
 use crate::services::control::known_enum;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
@@ -33,7 +33,7 @@ const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 /// Highest port number.
 const PORT_MAX: u32 = u16::MAX as u32;
 
-pub(crate) fn check(spec: &ServiceSpec) -> Answer<()> {
+pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let task = spec.task.as_ref();
     validate::dns_name(&annotations.name)?;
@@ -48,7 +48,7 @@ pub(crate) fn check(spec: &ServiceSpec) -> Answer<()> {
 }
 
 /// What is larger could be stored once, but never be changed or restarted.
-fn check_size(spec: &ServiceSpec) -> Answer<()> {
+fn check_size(spec: &ServiceSpec) -> ControlResult<()> {
     match spec.encoded_len() {
         0..=SPEC_BYTES_MAX => Ok(()),
         bytes => Err(ControlError::InvalidArgument(format!(
@@ -57,7 +57,7 @@ fn check_size(spec: &ServiceSpec) -> Answer<()> {
     }
 }
 
-fn check_resources(resources: Option<&ResourceRequirements>) -> Answer<()> {
+fn check_resources(resources: Option<&ResourceRequirements>) -> ControlResult<()> {
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let reservations = resources.and_then(|resources| resources.reservations.as_ref());
     for (what, amount) in [("limits", limits), ("reservations", reservations)] {
@@ -79,7 +79,7 @@ fn check_resources(resources: Option<&ResourceRequirements>) -> Answer<()> {
     Ok(())
 }
 
-fn check_restart(restart: Option<&RestartPolicy>) -> Answer<()> {
+fn check_restart(restart: Option<&RestartPolicy>) -> ControlResult<()> {
     let Some(restart) = restart else {
         return Ok(());
     };
@@ -89,7 +89,7 @@ fn check_restart(restart: Option<&RestartPolicy>) -> Answer<()> {
     Ok(())
 }
 
-fn check_placement(placement: Option<&Placement>) -> Answer<()> {
+fn check_placement(placement: Option<&Placement>) -> ControlResult<()> {
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
     match constraint::parse_all(constraints) {
         Ok(_) => Ok(()),
@@ -97,7 +97,7 @@ fn check_placement(placement: Option<&Placement>) -> Answer<()> {
     }
 }
 
-fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) -> Answer<()> {
+fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) -> ControlResult<()> {
     match runtime {
         None => Err(ControlError::invalid("TaskSpec: missing runtime")),
         Some(task_spec::Runtime::Container(container)) => container::check(container, service),
@@ -108,7 +108,7 @@ fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) ->
     }
 }
 
-fn check_generic(runtime: &GenericRuntimeSpec) -> Answer<()> {
+fn check_generic(runtime: &GenericRuntimeSpec) -> ControlResult<()> {
     if runtime.kind.chars().count() < GENERIC_KIND_CHARS_MIN {
         return Err(ControlError::InvalidArgument(format!(
             "Generic runtime: invalid name {:?}: must be at least 3 characters long",
@@ -140,7 +140,7 @@ fn check_generic(runtime: &GenericRuntimeSpec) -> Answer<()> {
     Ok(())
 }
 
-fn check_mode(spec: &ServiceSpec) -> Answer<()> {
+fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
     // Counts are unsigned on the wire, but clients have always been held to the signed range.
     let check_count = |field: &str, count: u64| match i64::try_from(count) {
         Ok(_) => Ok(()),
@@ -169,7 +169,7 @@ pub(crate) fn is_job(spec: &ServiceSpec) -> bool {
     )
 }
 
-fn check_updates(spec: &ServiceSpec) -> Answer<()> {
+fn check_updates(spec: &ServiceSpec) -> ControlResult<()> {
     if is_job(spec) {
         if spec.update.is_some() {
             return Err(ControlError::invalid(
@@ -196,7 +196,7 @@ fn check_updates(spec: &ServiceSpec) -> Answer<()> {
     Ok(())
 }
 
-fn check_endpoint(endpoint: Option<&EndpointSpec>) -> Answer<()> {
+fn check_endpoint(endpoint: Option<&EndpointSpec>) -> ControlResult<()> {
     let Some(endpoint) = endpoint else {
         return Ok(());
     };

@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use super::delays::DelayedStart;
 use super::jobs::slot_of;
-use super::mode::{Family, FamilyService, Orchestrator, Pass};
+use super::mode::{FamilyService, Orchestrator, Pass, ServiceMode};
 use super::restart::{RestartContext, restart};
 use super::slots;
-use super::stop::Why;
+use super::stop::StopReason;
 use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
@@ -36,7 +36,7 @@ pub type Global = Orchestrator<PerNode>;
 #[derive(Debug, Default)]
 pub struct PerNode;
 
-impl Family for PerNode {
+impl ServiceMode for PerNode {
     const NAME: &'static str = "global-orchestrator";
     const FOLLOWS_NODES: bool = true;
 
@@ -55,7 +55,7 @@ impl Family for PerNode {
         if node.is_some_and(|node| is_open(service, &node)) {
             return restart(tx, task, service, context);
         }
-        let why = Why::of_loss(tx, task)?;
+        let why = StopReason::of_loss(tx, task)?;
         task::raise_desired(tx, &task.id, SHUTDOWN, &why).map(|_| None)
     }
 
@@ -89,12 +89,12 @@ impl Family for PerNode {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
-            let why = Why::of_loss(tx, &task)?;
+            let why = StopReason::of_loss(tx, &task)?;
             task::raise_desired(tx, id, SHUTDOWN, &why).map(|_| ())
         })
         .await?;
         each_in_batches(store, plan.outlived, "remove a task", |tx, id| {
-            task::raise_desired(tx, id, REMOVE, &Why::NextIteration)
+            task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
         Ok(false)

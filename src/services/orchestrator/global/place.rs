@@ -11,7 +11,7 @@ use crate::api::constraint::{self, Constraint};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, Task, node_status};
 use crate::services::leader::reconcile::item;
-use crate::services::orchestrator::mode::Family as _;
+use crate::services::orchestrator::mode::ServiceMode as _;
 use crate::services::orchestrator::task::{self, TaskMaker};
 use crate::services::scheduler::requirements::{has_executor, is_process};
 use crate::storage::{By, Store, StoreError, Tx};

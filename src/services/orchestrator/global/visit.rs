@@ -7,7 +7,7 @@ use super::place::{Wants, create_where_free};
 use super::{PerNode, holders};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
-use crate::services::orchestrator::mode::{Family as _, Pass};
+use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
 use crate::services::orchestrator::task;
 use crate::services::orchestrator::updater::is_dirty;
 use crate::storage::{By, ReadTx, Store, StoreError};

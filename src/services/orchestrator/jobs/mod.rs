@@ -1,6 +1,6 @@
 //! Replicated jobs: a number of tasks run to completion, so many at a time (spec 06 section 8).
 //!
-//! Every slot of a job is to be completed once per iteration. The family keeps a [`Tally`] of each job, which
+//! Every slot of a job is to be completed once per iteration. The family keeps a [`JobProgress`] of each job, which
 //! the changes of its tasks bring up to date slot by slot, so that a job costs the same for each of its
 //! completions, however many there are. An update of the service begins a new iteration: what is left of the
 //! old one is removed.
@@ -16,16 +16,16 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
-use super::mode::{Family, FamilyService, Orchestrator, Pass, Pending};
+use super::mode::{FamilyService, Orchestrator, Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
-use super::stop::Why;
+use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, items, read};
 use crate::storage::{Action, By, ReadTx, Store, StoreError};
 
-pub use progress::{Slot, Tally, slot_of};
+pub use progress::{JobProgress, Slot, slot_of};
 
 /// The leader service.
 pub type JobOrchestrator = FamilyService<Jobs>;
@@ -36,10 +36,10 @@ pub type ReplicatedJobs = Orchestrator<Jobs>;
 /// The family of replicated jobs, and how far each of them is. Bounded by the number of their tasks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Jobs {
-    tallies: HashMap<String, Tally>,
+    tallies: HashMap<String, JobProgress>,
 }
 
-impl Family for Jobs {
+impl ServiceMode for Jobs {
     const NAME: &'static str = "jobs-orchestrator";
 
     fn owns(service: &Service) -> bool {
@@ -93,7 +93,7 @@ async fn begin_iteration(
     store: &Store,
     pass: &mut Pass<Jobs>,
     service: &Arc<Service>,
-) -> Result<Tally, StoreError> {
+) -> Result<JobProgress, StoreError> {
     let iteration = task::iteration(service).unwrap_or_default().index;
     let id = service.id.clone();
     let (mut tally, outlived) = read(store, move |view| survey(view, id, iteration)).await?;
@@ -108,7 +108,7 @@ async fn begin_iteration(
             store,
             outlived,
             "remove a task of another iteration",
-            |tx, id| task::raise_desired(tx, id, REMOVE, &Why::NextIteration),
+            |tx, id| task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration),
         )
         .await?;
     }
@@ -122,8 +122,8 @@ fn survey(
     view: &ReadTx,
     service_id: String,
     iteration: u64,
-) -> Result<(Tally, Vec<String>), StoreError> {
-    let mut tally = Tally::new(iteration);
+) -> Result<(JobProgress, Vec<String>), StoreError> {
+    let mut tally = JobProgress::new(iteration);
     let mut outlived = Vec::new();
     for (id, digest) in view.task_digests(By::ServiceId(service_id))? {
         if digest.job_iteration == Some(iteration) {
@@ -140,7 +140,7 @@ async fn recount(
     store: &Store,
     pass: &mut Pass<Jobs>,
     service: &Arc<Service>,
-    tally: &mut Tally,
+    tally: &mut JobProgress,
     slots: BTreeSet<u64>,
 ) -> Result<(), StoreError> {
     if slots.is_empty() {
@@ -171,7 +171,7 @@ async fn fill(
     pass: &Pass<Jobs>,
     service: &Arc<Service>,
     job: &ReplicatedJob,
-    tally: &mut Tally,
+    tally: &mut JobProgress,
 ) -> Result<bool, StoreError> {
     let wanted = match tally.vacancies(job) {
         Ok(wanted) => wanted,

@@ -30,7 +30,7 @@ pub struct Underflow {
 
 /// The slots of one iteration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct JobProgress {
     iteration: u64,
     taken: BTreeMap<u64, Slot>,
     active: u64,
@@ -40,11 +40,11 @@ pub struct Tally {
     unclear: BTreeSet<u64>,
 }
 
-impl Tally {
-    pub fn new(iteration: u64) -> Tally {
-        Tally {
+impl JobProgress {
+    pub fn new(iteration: u64) -> JobProgress {
+        JobProgress {
             iteration,
-            ..Tally::default()
+            ..JobProgress::default()
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Slot, Tally, slot_of};
+use super::{JobProgress, Slot, slot_of};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
@@ -21,8 +21,8 @@ fn job(max_concurrent: u64, total_completions: u64) -> ReplicatedJob {
 }
 
 /// A tally of the given tasks, by slot, desired and observed state.
-fn tally(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> Tally {
-    let mut tally = Tally::new(0);
+fn tally(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
+    let mut tally = JobProgress::new(0);
     for (slot, desired, observed) in tasks {
         tally.note(slot, desired, observed);
     }
@@ -30,7 +30,7 @@ fn tally(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> Tally {
 }
 
 /// Slots that get a task now.
-fn filled(tally: &mut Tally, job: &ReplicatedJob) -> Vec<u64> {
+fn filled(tally: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
     let count = tally.vacancies(job).expect("a possible state");
     tally.free_slots(count)
 }

@@ -105,7 +105,7 @@ fn clean_up(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, Stor
 
 /// What is to become of a slot's history.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Verdict {
+struct ReapPlan {
     delete: Vec<String>,
     /// Tasks met on the way that have to stay for now.
     running: usize,
@@ -116,7 +116,7 @@ fn examine<'a>(
     view: &ReadTx,
     slots: &'a [SlotKey],
     history_limit: i64,
-) -> Result<Vec<(&'a SlotKey, Verdict)>, StoreError> {
+) -> Result<Vec<(&'a SlotKey, ReapPlan)>, StoreError> {
     let service = match slots.first() {
         Some(slot) => view.get::<Service>(&slot.service_id)?,
         None => None,
@@ -188,8 +188,8 @@ fn tasks_of(
 }
 
 /// Picks the oldest finished tasks until no more than `limit` are left. What `is_kept` stays in any case.
-fn judge(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> Verdict {
-    let mut verdict = Verdict::default();
+fn judge(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
+    let mut verdict = ReapPlan::default();
     let mut left = tasks.len();
     tasks.sort_by_key(|task| task::age(task));
     for task in tasks {

@@ -5,7 +5,7 @@
 
 mod pass;
 
-use super::mode::{Family, FamilyService, Orchestrator, Pass, Pending};
+use super::mode::{FamilyService, Orchestrator, Pass, Pending, ServiceMode};
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};
@@ -20,7 +20,7 @@ pub type Replicated = Orchestrator<Services>;
 #[derive(Debug, Default)]
 pub struct Services;
 
-impl Family for Services {
+impl ServiceMode for Services {
     const NAME: &'static str = "replicated-orchestrator";
     const CLEARS_OWNERLESS: bool = true;
     const MOVES: bool = true;

@@ -10,7 +10,7 @@ use crate::services::leader::reconcile::{items, read};
 use crate::services::orchestrator::mode::Pass;
 use crate::services::orchestrator::pass::{CREATIONS_MAX, Vacant, create_in_slot};
 use crate::services::orchestrator::slots::{self, Slots};
-use crate::services::orchestrator::stop::Why;
+use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
 use crate::services::orchestrator::updater::is_rolling_back;
 use crate::storage::{Batch, By, Store, StoreError};
@@ -124,7 +124,7 @@ async fn forget_dead(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError>
             Some(task) if task::is_in_no_hands(&task) && !task::has_failed(&task) => {
                 tx.delete::<Task>(id)
             }
-            Some(_) => task::raise_desired(tx, id, REMOVE, &Why::Scale).map(|_| ()),
+            Some(_) => task::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(|_| ()),
             None => Ok(()),
         },
     )
@@ -149,7 +149,7 @@ async fn shrink(
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     items(batch, "remove a task", &ids, |tx, id| {
-        task::raise_desired(tx, id, REMOVE, &Why::Scale)
+        task::raise_desired(tx, id, REMOVE, &StopReason::Scale)
     })
     .await?;
     Ok(())

@@ -38,7 +38,7 @@ use super::task::TaskMaker;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, each_in_batches, read};
 use crate::storage::{Action, ReadTx, Store, StoreError, Tx};
-use run::{Job, Run, TaskNews};
+use run::{Job, Run, TaskEvent};
 use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
@@ -57,7 +57,7 @@ pub struct Updates {
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
     /// What was heard of tasks since a pass began, which may have to do with what the pass does.
-    heard: Option<BTreeMap<String, (String, TaskNews)>>,
+    heard: Option<BTreeMap<String, (String, TaskEvent)>>,
     /// Nothing has been surveyed since the state was loaded: what is under way was begun before.
     taking_over: bool,
 }
@@ -80,8 +80,8 @@ impl Updates {
             run.forget_outcome();
             for task_id in run.task_ids() {
                 let news = match view.get::<Task>(&task_id)? {
-                    Some(task) => TaskNews::of(&task, false),
-                    None => TaskNews::of(&Task::default(), true),
+                    Some(task) => TaskEvent::of(&task, false),
+                    None => TaskEvent::of(&Task::default(), true),
                 };
                 run.observe(&task_id, news, now.instant);
             }
@@ -92,7 +92,7 @@ impl Updates {
 
     /// Hears of a change of any task.
     pub fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
-        let news = TaskNews::of(task, action == Action::Remove);
+        let news = TaskEvent::of(task, action == Action::Remove);
         if !news.matters() {
             return;
         }
@@ -198,7 +198,7 @@ impl Updates {
         };
     }
 
-    fn tell(&mut self, service_id: &str, task_id: &str, news: TaskNews, now: Instant) {
+    fn tell(&mut self, service_id: &str, task_id: &str, news: TaskEvent, now: Instant) {
         if let Some(run) = self.runs.get_mut(service_id) {
             run.observe(task_id, news, now);
             self.refresh(service_id, now);

@@ -27,7 +27,7 @@ const STALL: Duration = Duration::from_secs(60);
 
 /// What is new about a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TaskNews {
+pub struct TaskEvent {
     pub observed: i32,
     pub desired: i32,
     /// It was not stopped, nor was its node taken from it.
@@ -35,9 +35,9 @@ pub struct TaskNews {
     pub deleted: bool,
 }
 
-impl TaskNews {
-    pub fn of(task: &Task, deleted: bool) -> TaskNews {
-        TaskNews {
+impl TaskEvent {
+    pub fn of(task: &Task, deleted: bool) -> TaskEvent {
+        TaskEvent {
             observed: task::observed(task),
             desired: task.desired_state,
             ended_by_itself: has_ended_by_itself(task),
@@ -175,7 +175,7 @@ impl Run {
         for task_id in survey.failed {
             if taken_over && run.verdict.is_none() {
                 run.watch_over(&task_id);
-                let news = TaskNews {
+                let news = TaskEvent {
                     observed: FAILED,
                     desired: RUNNING,
                     ended_by_itself: true,
@@ -348,7 +348,7 @@ impl Run {
     }
 
     /// Hears of a task of the service.
-    pub fn observe(&mut self, task_id: &str, news: TaskNews, now: Instant) {
+    pub fn observe(&mut self, task_id: &str, news: TaskEvent, now: Instant) {
         if self.verdict.is_some() {
             return;
         }
@@ -515,7 +515,7 @@ impl Run {
 
 impl Watch {
     /// Notes what is new about a task. `true` if it has failed, and that counts.
-    fn observe(&mut self, task_id: &str, news: TaskNews, monitor: Duration, now: Instant) -> bool {
+    fn observe(&mut self, task_id: &str, news: TaskEvent, monitor: Duration, now: Instant) -> bool {
         let Some(since) = self.tasks.get_mut(task_id) else {
             return false;
         };

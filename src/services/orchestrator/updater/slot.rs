@@ -11,7 +11,7 @@ use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::delays::{DelayedStart, OldTask};
 use crate::services::orchestrator::global::is_open;
-use crate::services::orchestrator::stop::Why;
+use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
     self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,
 };
@@ -222,9 +222,9 @@ fn shut_down(
     let mut waited_for = None;
     for task in tasks {
         let why = match is_outdated(tx, service, task)? {
-            true if is_rolling_back(service) => Why::Rollback,
-            true => Why::Update,
-            false => Why::Surplus,
+            true if is_rolling_back(service) => StopReason::Rollback,
+            true => StopReason::Update,
+            false => StopReason::Surplus,
         };
         task::raise_desired(tx, &task.id, SHUTDOWN, &why)?;
         if waited_for.is_some() || task::is_in_no_hands(task) {

@@ -98,9 +98,9 @@ impl Filter {
 /// How many nodes fail at which filter. `Display` gives the explanation: most frequent reason first, equal
 /// ones in the order of the filters; empty if there are none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Blame([u32; Filter::ALL.len()]);
+pub struct FilterCounts([u32; Filter::ALL.len()]);
 
-impl Blame {
+impl FilterCounts {
     pub fn add(&mut self, filter: Filter) {
         self.0[filter as usize] += 1;
     }
@@ -110,15 +110,15 @@ impl Blame {
     }
 }
 
-impl From<Filter> for Blame {
-    fn from(filter: Filter) -> Blame {
-        let mut blame = Blame::default();
+impl From<Filter> for FilterCounts {
+    fn from(filter: Filter) -> FilterCounts {
+        let mut blame = FilterCounts::default();
         blame.add(filter);
         blame
     }
 }
 
-impl fmt::Display for Blame {
+impl fmt::Display for FilterCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut reasons: Vec<(Filter, u32)> = Filter::ALL.into_iter().zip(self.0).collect();
         reasons.retain(|(_, count)| *count > 0);

@@ -268,7 +268,7 @@ fn spread_labels() {
 #[test]
 fn explanations() {
     let text = |filters: &[Filter]| {
-        let mut blame = Blame::default();
+        let mut blame = FilterCounts::default();
         filters.iter().for_each(|filter| blame.add(*filter));
         blame.to_string()
     };
@@ -292,8 +292,8 @@ fn explanations() {
         text(&[Executor, Executor]),
         "needs another executor on 2 nodes"
     );
-    let mut blame = Blame::from(Ready);
+    let mut blame = FilterCounts::from(Ready);
     blame.remove(Ready);
     blame.remove(Ready);
-    assert_eq!(blame, Blame::default());
+    assert_eq!(blame, FilterCounts::default());
 }

@@ -11,7 +11,7 @@ use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::orchestrator::task::{ASSIGNED, PENDING, SHUTDOWN, observed};
 use crate::services::scheduler::commit::{self, Written};
 use crate::services::scheduler::state::State;
-use crate::services::scheduler::{Knowledge, Scheduling};
+use crate::services::scheduler::{SchedulerView, Scheduling};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, StoreError, StoreObject, Table, Tx};
@@ -167,7 +167,7 @@ async fn the_same_reason_is_written_once() {
 #[tokio::test]
 async fn a_scheduler_whose_term_has_ended_takes_nothing_from_its_successor() {
     let (store, _) = one_of_each().await;
-    let knowledge = Knowledge::default();
+    let knowledge = SchedulerView::default();
     let mut old = Scheduling::sharing(knowledge.clone());
     let mut new = Scheduling::sharing(knowledge.clone());
     for scheduling in [&mut new, &mut old] {

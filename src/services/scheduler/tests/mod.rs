@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::commit::{Decision, Verdict};
+use super::commit::{CommitOutcome, Decision};
 use super::state::State;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::{
@@ -103,13 +103,13 @@ fn told(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String, Stri
     for decision in decisions {
         let task_id = decision.task_id.to_string();
         match &decision.verdict {
-            Verdict::Assign(placement) | Verdict::Confirm(placement) => {
+            CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
                 placed.push((task_id, placement.node_id.to_string()));
             }
-            Verdict::Explain { reason, .. } => {
+            CommitOutcome::Explain { reason, .. } => {
                 reasons.insert(task_id, reason.clone());
             }
-            Verdict::ShutDown => {}
+            CommitOutcome::ShutDown => {}
         }
     }
     (placed, reasons)

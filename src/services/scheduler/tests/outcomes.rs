@@ -10,7 +10,7 @@ use super::{node, per_node, running, state, task, told};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
 use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
-use crate::services::scheduler::commit::Verdict;
+use crate::services::scheduler::commit::CommitOutcome;
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 
@@ -212,7 +212,7 @@ fn a_withdrawn_task_of_an_old_revision_is_shut_down() {
     };
     assert!(state.observe_service(&newer, false));
     let (decisions, _) = state.pass(now);
-    assert!(matches!(decisions[0].verdict, Verdict::ShutDown));
+    assert!(matches!(decisions[0].verdict, CommitOutcome::ShutDown));
 }
 
 /// Where so many tasks in a row go that all fail there; `version` tells the spec version of each.
@@ -390,7 +390,7 @@ fn named_resources_are_not_dealt_twice() {
     holder.assigned_generic_resources = vec![generic::named("gpu", "b")];
     let mut state = state(vec![gpus], vec![holder, wanting("t", 1), wanting("u", 1)]);
     let (decisions, _) = state.pass(now);
-    let Verdict::Assign(placement) = &decisions[0].verdict else {
+    let CommitOutcome::Assign(placement) = &decisions[0].verdict else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "a")]);
@@ -398,7 +398,7 @@ fn named_resources_are_not_dealt_twice() {
     assert_eq!(told(&decisions).1["u"], text);
     state.forget("holder");
     let (decisions, _) = state.pass(now);
-    let Verdict::Assign(placement) = &decisions[0].verdict else {
+    let CommitOutcome::Assign(placement) = &decisions[0].verdict else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "b")]);

@@ -13,7 +13,7 @@ use crate::api::types::{Endpoint, Node, PortConfig, Task, node_status};
 use crate::services::orchestrator::task::{
     self as tasks, ASSIGNED, COMPLETE, FAILED, PENDING, REMOVE, RUNNING, SHUTDOWN,
 };
-use crate::services::scheduler::commit::{Decision, Verdict};
+use crate::services::scheduler::commit::{CommitOutcome, Decision};
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 use crate::storage::{Action, Change, StoreObject};
@@ -200,8 +200,8 @@ impl World {
     fn commit(&mut self, decision: &Decision, state: &mut State, now: Instant) {
         let id = decision.task_id.to_string();
         let (placement, from) = match &decision.verdict {
-            Verdict::Assign(placement) => (placement, ""),
-            Verdict::Confirm(placement) => (placement, &*placement.node_id),
+            CommitOutcome::Assign(placement) => (placement, ""),
+            CommitOutcome::Confirm(placement) => (placement, &*placement.node_id),
             _ => return,
         };
         let node = self.nodes.get(&*placement.node_id);
@@ -305,7 +305,7 @@ proptest! {
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // And nothing was left that a new scheduler would place.
         let left = fresh.pass(now).0;
-        let placed = left.iter().filter(|decision| !matches!(decision.verdict, Verdict::Explain { .. }));
+        let placed = left.iter().filter(|decision| !matches!(decision.verdict, CommitOutcome::Explain { .. }));
         prop_assert_eq!(placed.count(), 0);
     }
 }

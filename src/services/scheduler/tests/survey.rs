@@ -10,13 +10,13 @@ use crate::api::types::node_spec::Availability;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource};
 use crate::services::scheduler::requirements::{Filter, Requirements};
 use crate::services::scheduler::state::State;
-use crate::services::scheduler::{Knowledge, Scheduling};
+use crate::services::scheduler::{SchedulerView, Scheduling};
 use crate::services::testutil::objects;
 
 /// A scheduler that knows this, and what it lets others see.
-fn knowing(mut state: State) -> (Scheduling, Knowledge) {
+fn knowing(mut state: State) -> (Scheduling, SchedulerView) {
     state.loaded = true;
-    let knowledge = Knowledge::default();
+    let knowledge = SchedulerView::default();
     let scheduling = Scheduling::sharing(knowledge.clone());
     *scheduling.state.lock() = state;
     (scheduling, knowledge)
@@ -66,7 +66,7 @@ fn every_node_is_asked_once_and_told_by_how_much_it_misses() {
         .expect("loaded");
     assert_eq!((own.nodes, own.suitable), (1, 0));
     assert!(
-        Knowledge::default()
+        SchedulerView::default()
             .survey("web", &requirements, None)
             .is_none()
     );

@@ -17,7 +17,7 @@ use super::Places;
 use crate::identity::tls::connect::Connection;
 use crate::raft::transport::server::too_large;
 use crate::services::server::MESSAGE_BYTES_MAX;
-use crate::services::server::quota::{Holder, Room, Taken};
+use crate::services::server::quota::{Holder, Permit, Quota};
 
 /// KiB of requests kept at a time, 64 MiB.
 pub const KEPT_KIB_MAX: usize = 64 * 1024;
@@ -31,8 +31,8 @@ const PREFIX_BYTES: usize = 5;
 pub async fn keep(
     parts: &Parts,
     mut body: Body,
-    room: &Arc<Room>,
-) -> Result<(Bytes, Taken), Status> {
+    room: &Arc<Quota>,
+) -> Result<(Bytes, Permit), Status> {
     let full = || Status::resource_exhausted("too many requests are being kept; try again");
     let holder = parts.extensions.get::<Connection>().and_then(Holder::of);
     let head = head_bytes(parts);

@@ -36,7 +36,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use super::quota::{Holder, Room, Taken};
+use super::quota::{Holder, Permit, Quota};
 use crate::api::roles::{self, MethodAuth, Role};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::forwarded;
@@ -69,11 +69,11 @@ pub struct Proxy {
     leader: LeaderLookup,
     link: LeaderLink,
     /// KiB of requests that are kept for repeating.
-    kept: Arc<Room>,
+    kept: Arc<Quota>,
     /// The same for strangers, who may begin what they never end.
-    kept_of_strangers: Arc<Room>,
-    forwards: Arc<Room>,
-    strangers: Arc<Room>,
+    kept_of_strangers: Arc<Quota>,
+    forwards: Arc<Quota>,
+    strangers: Arc<Quota>,
     /// Ends the streams that are passed on.
     streams: CancellationToken,
 }
@@ -84,10 +84,10 @@ impl Proxy {
         Arc::new(Proxy {
             link: LeaderLink::new(security, leader.clone()),
             leader,
-            kept: Room::new(body::KEPT_KIB_MAX),
-            kept_of_strangers: Room::new(body::STRANGERS_KIB_MAX),
-            forwards: Room::new(FORWARDS_MAX),
-            strangers: Room::new(STRANGERS_MAX),
+            kept: Quota::new(body::KEPT_KIB_MAX),
+            kept_of_strangers: Quota::new(body::STRANGERS_KIB_MAX),
+            forwards: Quota::new(FORWARDS_MAX),
+            strangers: Quota::new(STRANGERS_MAX),
             streams: CancellationToken::new(),
         })
     }
@@ -115,7 +115,7 @@ impl Proxy {
 
     /// A place among the calls under way.
     fn place(&self, connection: &Connection) -> Result<Places, Status> {
-        let take = |room: &Arc<Room>| {
+        let take = |room: &Arc<Quota>| {
             room.take(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
                     "too many calls are being passed on to the leader; try again",
@@ -133,7 +133,7 @@ impl Proxy {
     }
 
     /// The room for requests of this caller.
-    fn room(&self, caller: Option<&Connection>) -> &Arc<Room> {
+    fn room(&self, caller: Option<&Connection>) -> &Arc<Quota> {
         match caller.is_some_and(is_known) {
             true => &self.kept,
             false => &self.kept_of_strangers,
@@ -148,8 +148,8 @@ fn is_known(connection: &Connection) -> bool {
 
 /// Held while a call is under way.
 struct Places {
-    _any: Taken,
-    _stranger: Option<Taken>,
+    _any: Permit,
+    _stranger: Option<Permit>,
 }
 
 /// Whether a call belongs to the leader; the method if it does.

@@ -20,7 +20,7 @@ use std::{fs, io};
 use serde::Serialize;
 
 use super::Inspection;
-use crate::storage::db::{Applied, Db, Family, TableFile, View, meta, records, rows};
+use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta, records, rows};
 use crate::storage::log::{MarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::object::Table;
@@ -373,9 +373,12 @@ fn verify_rows(db: &Arc<Db>, found: &mut Verification, watcher: Watcher<'_>) {
     let view = db.view();
     let files = db.table_files().unwrap_or_default();
     for (part, families) in [
-        (Part::Rows, &[Family::Obj, Family::Task][..]),
-        (Part::IndexEntries, &[Family::Uniq, Family::Idx][..]),
-        (Part::LocalRecords, &[Family::Meta][..]),
+        (Part::Rows, &[ColumnFamily::Obj, ColumnFamily::Task][..]),
+        (
+            Part::IndexEntries,
+            &[ColumnFamily::Uniq, ColumnFamily::Idx][..],
+        ),
+        (Part::LocalRecords, &[ColumnFamily::Meta][..]),
     ] {
         let total_bytes = files
             .iter()
@@ -425,7 +428,7 @@ impl Reader {
     fn family(
         &mut self,
         view: &View,
-        family: Family,
+        family: ColumnFamily,
         mut starts: Vec<Vec<u8>>,
         found: &mut Verification,
         watcher: Watcher<'_>,
@@ -489,7 +492,7 @@ impl Reader {
     fn row(
         &mut self,
         view: &View,
-        family: Family,
+        family: ColumnFamily,
         key: &[u8],
         value: &[u8],
         found: &mut Verification,
@@ -514,9 +517,14 @@ impl Reader {
 }
 
 /// Opens one row of any family.
-fn verify_row(view: &View, family: Family, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+fn verify_row(
+    view: &View,
+    family: ColumnFamily,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), StoreError> {
     match family {
-        Family::Obj | Family::Task => {
+        ColumnFamily::Obj | ColumnFamily::Task => {
             let object = rows::open(view.db(), key, value)?.decode(key)?;
             let is_own = Table::ALL
                 .into_iter()
@@ -532,10 +540,10 @@ fn verify_row(view: &View, family: Family, key: &[u8], value: &[u8]) -> Result<(
                 ))),
             }
         }
-        Family::Uniq => rows::id_of(value).map(drop),
-        Family::Idx => records::verify(view.db(), key, value),
+        ColumnFamily::Uniq => rows::id_of(value).map(drop),
+        ColumnFamily::Idx => records::verify(view.db(), key, value),
         // Each kind is read by its name afterwards.
-        Family::Meta => Ok(()),
+        ColumnFamily::Meta => Ok(()),
     }
 }
 

@@ -106,7 +106,7 @@ fn a_damaged_footer_that_would_hide_later_entries_is_refused() {
 
     let error = open(temp.path(), &options()).err().unwrap();
     let OpenError::Refused {
-        refusal: Refusal::Damage(damage),
+        refusal: ValidationError::Damage(damage),
         ..
     } = &error
     else {
@@ -174,7 +174,7 @@ fn log_loss_is_accepted_only_by_a_manager_that_is_alone() {
                     matches!(
                         &error,
                         OpenError::Refused {
-                            refusal: Refusal::NotAlone { voters: 3 },
+                            refusal: ValidationError::NotAlone { voters: 3 },
                             ..
                         }
                     ),
@@ -240,7 +240,7 @@ fn a_missing_log_file_is_refused() {
             matches!(
                 &error,
                 OpenError::Refused {
-                    refusal: Refusal::NoIdentity | Refusal::NoDatabase(_),
+                    refusal: ValidationError::NoIdentity | ValidationError::NoDatabase(_),
                     ..
                 }
             ),

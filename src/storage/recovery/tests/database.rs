@@ -179,9 +179,9 @@ fn rocksdb_put_schema(path: &Path) {
         version: 2,
         created_by: "0.0.9".into(),
     };
-    let names = std::iter::once("default").chain(Family::ALL.map(Family::name));
+    let names = std::iter::once("default").chain(ColumnFamily::ALL.map(ColumnFamily::name));
     let db = rocksdb::DB::open_cf(&rocksdb::Options::default(), path, names).unwrap();
-    let family = db.cf_handle(Family::Meta.name()).unwrap();
+    let family = db.cf_handle(ColumnFamily::Meta.name()).unwrap();
     let bytes = codec::encode(&schema).unwrap();
     db.put_cf(family, meta::SCHEMA, bytes).unwrap();
 }

@@ -81,7 +81,7 @@ fn apply(engines: &Engines, index: u64) {
     let key = key(index);
     let sealed = engines.db.sealer().seal(&[b"obj", &key], b"", &data(index));
     let mut changes = engines.db.changes();
-    changes.put(Family::Obj, &key, &sealed.unwrap());
+    changes.put(ColumnFamily::Obj, &key, &sealed.unwrap());
     let applied = Applied { index, term: 1 };
     changes.put_record(meta::APPLIED, &applied).unwrap();
     changes.commit().unwrap();
@@ -168,7 +168,7 @@ fn log_files(path: &Path) -> Vec<PathBuf> {
 fn check_rows(engines: &Engines) {
     for index in 1..=engines.applied.index {
         let key = key(index);
-        let Ok(value) = engines.db.get(Family::Obj, &key) else {
+        let Ok(value) = engines.db.get(ColumnFamily::Obj, &key) else {
             continue;
         };
         let value = value.unwrap_or_else(|| panic!("row {index} is gone"));
@@ -286,7 +286,7 @@ fn the_watermark_notices_a_lost_end_that_was_not_applied() {
         matches!(
             &error,
             OpenError::Refused {
-                refusal: Refusal::TailLost {
+                refusal: ValidationError::TailLost {
                     last: 5,
                     expected: 6,
                     ..
@@ -324,7 +324,7 @@ fn data_of_another_cluster_or_format_is_refused() {
             matches!(
                 &error,
                 OpenError::Refused {
-                    refusal: Refusal::Format(_),
+                    refusal: ValidationError::Format(_),
                     ..
                 }
             ),
@@ -430,7 +430,7 @@ fn reading_changes_nothing() {
             .db
             .as_ref()
             .unwrap()
-            .get(Family::Obj, &key(300))
+            .get(ColumnFamily::Obj, &key(300))
             .unwrap()
             .is_some()
     );
