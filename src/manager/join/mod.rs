@@ -38,7 +38,7 @@ use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
 use crate::raft::transport::handshake::Capabilities;
-use crate::raft::transport::server::{METADATA_FINAL, PeerService};
+use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
 use crate::raft::{Handle, RaftError};
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
@@ -116,7 +116,7 @@ impl JoinGroupError {
     pub fn is_final(&self) -> bool {
         match self {
             JoinGroupError::Refused { status, .. } => {
-                status.metadata().contains_key(METADATA_FINAL)
+                status.metadata().contains_key(METADATA_NO_RETRY)
             }
             JoinGroupError::Stopped => true,
             _ => false,

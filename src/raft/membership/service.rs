@@ -29,7 +29,7 @@ use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{RaftRpc, plain};
 
 /// Metadata of a refusal: the same request will be refused again.
-pub const METADATA_FINAL: &str = "swarm-final";
+pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
 /// Longest wait for a newcomer to answer (spec 03 section 1).
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member is looked for at the address that it is said to have left.
@@ -74,7 +74,7 @@ fn refusal(error: RaftError) -> Status {
 fn final_refusal(text: String) -> Status {
     let mut status = Status::failed_precondition(text);
     let yes = MetadataValue::from_static("yes");
-    status.metadata_mut().insert(METADATA_FINAL, yes);
+    status.metadata_mut().insert(METADATA_NO_RETRY, yes);
     status
 }
 

@@ -17,7 +17,7 @@ use crate::api::types::{
 use crate::raft::testutil::Notes;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{
-    DialBack, MESSAGE_BYTES_MAX, METADATA_FINAL, PeerService, RaftRpc,
+    DialBack, MESSAGE_BYTES_MAX, METADATA_NO_RETRY, PeerService, RaftRpc,
 };
 
 /// At 10.0.0.N answers node N, which has no raft data, with a few exceptions by port.
@@ -469,7 +469,7 @@ async fn addresses_and_membership() {
         let addr = addr.to_owned();
         let refused = membership.join(JoinRequest { addr }).await.unwrap_err();
         assert_eq!((refused.code(), refused.message()), (code, text));
-        assert_eq!(refused.metadata().contains_key(METADATA_FINAL), is_final);
+        assert_eq!(refused.metadata().contains_key(METADATA_NO_RETRY), is_final);
     }
     // P017: a copy of a member that is alive.
     let addr = "10.0.0.1:5".to_owned();
@@ -477,7 +477,7 @@ async fn addresses_and_membership() {
     let node_id = tonic::metadata::MetadataValue::from_static("node1");
     copy.metadata_mut().insert("by-node", node_id);
     let refused = membership.join(copy).await.unwrap_err();
-    assert!(refused.metadata().contains_key(METADATA_FINAL));
+    assert!(refused.metadata().contains_key(METADATA_NO_RETRY));
     let text = refused.message();
     assert!(
         text.starts_with("node node1 runs at 10.0.0.1:2377: a copy"),
@@ -489,7 +489,7 @@ async fn addresses_and_membership() {
     let node_id = tonic::metadata::MetadataValue::from_static("removed");
     removed.metadata_mut().insert("by-node", node_id);
     let refused = membership.join(removed).await.unwrap_err();
-    assert!(refused.metadata().contains_key(METADATA_FINAL));
+    assert!(refused.metadata().contains_key(METADATA_NO_RETRY));
     assert!(refused.message().contains("it was removed"), "{refused}");
     assert_eq!(served.subject.member.book().len(), 1);
 

@@ -41,7 +41,7 @@ use crate::raft::handle::Handle;
 use crate::raft::membership::Members;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
-pub use crate::raft::membership::service::{DialBack, METADATA_FINAL, SecureDialBack};
+pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
 /// Largest message or chunk, the peer's limit (spec 03 section 1).
 pub const MESSAGE_BYTES_MAX: usize = 4_194_304;

@@ -13,7 +13,7 @@ use super::filter::{NameFilters, first_of, labels_match};
 use super::node::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
-    ControlService, METADATA_ABORT_ROTATION, METADATA_INSIST, fetch_mut, present, required,
+    ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_mut, present, required,
     set_version,
 };
 use crate::api::time;
@@ -83,7 +83,7 @@ impl ControlService {
         request: Request<UpdateClusterRequest>,
     ) -> ControlResult<Response<UpdateClusterResponse>> {
         let aborts = request.metadata().contains_key(METADATA_ABORT_ROTATION);
-        let insists = request.metadata().contains_key(METADATA_INSIST);
+        let insists = request.metadata().contains_key(METADATA_FORCE);
         let request = request.into_inner();
         required(&request.cluster_id)?;
         let version = present(request.cluster_version)?;

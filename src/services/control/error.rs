@@ -18,7 +18,7 @@ pub const METADATA_VERSION_STORED: &str = "swarm-version-stored";
 
 /// Response metadata of a write that was not even begun, because this manager does not lead: whoever asks
 /// the leader instead does it once.
-pub const METADATA_NOT_DONE: &str = "swarm-not-done";
+pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
 
 /// Why a call was refused.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -132,7 +132,7 @@ impl From<ControlError> for Status {
         let mut status = Status::new(error.code(), error.to_string());
         if let ControlError::Store(StoreError::Propose(ProposeError::NotLeader)) = error {
             let metadata = status.metadata_mut();
-            metadata.insert(METADATA_NOT_DONE, MetadataValue::from_static("true"));
+            metadata.insert(METADATA_RETRY_SAFE, MetadataValue::from_static("true"));
         }
         if let ControlError::Store(StoreError::SequenceConflict { given, stored }) = error {
             let metadata = status.metadata_mut();

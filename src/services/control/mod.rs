@@ -42,7 +42,7 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use error::{ControlError, ControlResult};
 pub use members::{Member, MembershipView, ReadFrom, check_removal};
-pub use node::gc::{PRUNE_LABEL, UnfinishedJoins};
+pub use node::gc::{DOWN_NODE_RETENTION_LABEL, UnfinishedJoins};
 pub use node::orphans::OrphanSweep;
 
 /// Response metadata of reads: index of the log entry that the answer shows.
@@ -51,7 +51,7 @@ pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 pub const METADATA_READ: &str = "swarm-read";
 /// Request metadata, with any value: what would be refused for the caller's good is done all the same. Of `UpdateNode`: a
 /// demotion that leaves too few managers; of `UpdateCluster`: a rotation of the root CA that some nodes cannot follow.
-pub const METADATA_INSIST: &str = "swarm-insist";
+pub const METADATA_FORCE: &str = "swarm-force";
 
 /// Request metadata of `UpdateCluster`, with any value: a rotation of the root CA that is under way is given up.
 /// The interface has no words for it that do not need the key of the present root, which no caller has.

@@ -22,7 +22,7 @@ const HEARTBEAT_PERIOD_BOUNDS: (Duration, Duration) =
 
 /// Label of a node that says how much longer than others it may be silent before it is down and its tasks are
 /// replaced, such as `2m`: for machines on poor links.
-pub const PATIENCE_LABEL: &str = "swarmmanager.patience";
+pub const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
 /// Bytes of an encoded task status. Engines report a few hundred; anything near the limit of one
 /// log entry (1.5 MiB) could never be stored together with its task.
@@ -108,7 +108,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
 pub fn patience(node: &Node) -> Duration {
     let spec = node.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    time::labelled(annotations, PATIENCE_LABEL).unwrap_or_default()
+    time::labelled(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 
 /// The shortest period that a node may still go by. It hears of another one only with its next beat.

@@ -19,7 +19,7 @@ use swarm_manager::identity::enroll::token::sha256;
 use swarm_manager::identity::pki::cert::Certificate as Parsed;
 use swarm_manager::identity::pki::pem::normalize_bundle;
 use swarm_manager::services::ca::progress::{Left, Progress as Rotation};
-use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_INSIST};
+use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
 /// How often the manager is asked how far a rotation is. Nodes are told every three seconds.
 const POLL: Duration = Duration::from_secs(1);
@@ -203,7 +203,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
         }
         Ok(())
     };
-    update(context, args.force.then_some(METADATA_INSIST), edit).await?;
+    update(context, args.force.then_some(METADATA_FORCE), edit).await?;
     if args.detach {
         print_text("The root CA is being replaced; `swarmctl ca show` tells how far it is.\n")?;
         return Ok(());

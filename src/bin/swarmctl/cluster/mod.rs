@@ -20,8 +20,8 @@ use swarm_manager::cli::output::{
     self, Format, Row, message_json, print_json, print_rows, print_text,
 };
 use swarm_manager::cli::units::{parse_duration, show_duration};
-use swarm_manager::services::control::PRUNE_LABEL;
-use swarm_manager::services::orchestrator::reaper::REMOVED_KEPT_LABEL;
+use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
+use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -62,10 +62,10 @@ pub enum Command {
         taskhistory: Option<i64>,
         /// How long tasks can be looked at that failed in a slot which their service has given up (5m unless set)
         #[arg(long, value_parser = humantime::parse_duration)]
-        keep_removed: Option<std::time::Duration>,
+        failed_task_retention: Option<std::time::Duration>,
         /// Remove workers that have been down for so long and have no tasks, such as 720h; 0s leaves it to `node prune`
         #[arg(long, value_parser = humantime::parse_duration)]
-        prune_down: Option<std::time::Duration>,
+        down_node_retention: Option<std::time::Duration>,
         /// Life of node certificates, such as 2160h
         #[arg(long, value_parser = parse_duration)]
         certexpiry: Option<prost_types::Duration>,
@@ -473,8 +473,8 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
     let Command::Update {
         cluster,
         taskhistory,
-        keep_removed,
-        prune_down,
+        failed_task_retention,
+        down_node_retention,
         certexpiry,
         heartbeatperiod,
         snapshot_interval,
@@ -491,8 +491,8 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, &cluster).await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
     for (label, span) in [
-        (REMOVED_KEPT_LABEL, keep_removed),
-        (PRUNE_LABEL, prune_down),
+        (FAILED_TASK_RETENTION_LABEL, failed_task_retention),
+        (DOWN_NODE_RETENTION_LABEL, down_node_retention),
     ] {
         if let Some(span) = span {
             let labels = &mut spec.annotations.get_or_insert_default().labels;

@@ -18,7 +18,7 @@ use swarm_manager::api::admin::StatusRequest;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
-use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_INSIST, METADATA_READ};
+use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_FORCE, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
 /// How often a node is looked at while waiting for its role.
@@ -420,7 +420,7 @@ async fn change_all(
         });
         if insist {
             let yes = MetadataValue::from_static("true");
-            request.metadata_mut().insert(METADATA_INSIST, yes);
+            request.metadata_mut().insert(METADATA_FORCE, yes);
         }
         match context.control.update_node(request).await {
             Ok(_) => return Ok(print_text(&format!("{}\n", node.id))?),

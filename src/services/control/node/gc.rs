@@ -5,7 +5,7 @@
 //! leader removes records of nodes that have not registered within [`REGISTER_WITHIN`], as an operator would: their
 //! certificates are good for nothing afterwards. Members of the raft group stay, whatever their agents do.
 //!
-//! A machine that leaves and joins again is a new node each time. Where the cluster asks for it ([`PRUNE_LABEL`]), the
+//! A machine that leaves and joins again is a new node each time. Where the cluster asks for it ([`DOWN_NODE_RETENTION_LABEL`]), the
 //! records of workers go that have been down for long and have no tasks; otherwise they are left to `node prune`.
 
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::storage::{By, Store, Tx};
 const REGISTER_WITHIN: Duration = Duration::from_secs(3600);
 /// Label of the cluster that says how long a worker without tasks is down until its record is removed, such as `720h`.
 /// Without it that is left to people.
-pub const PRUNE_LABEL: &str = "swarmmanager.prune-down";
+pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
 
@@ -105,7 +105,7 @@ pub(crate) async fn sweep(
 /// How long workers may be down, if the cluster sets a limit.
 fn down_max(cluster: &Cluster) -> Option<Duration> {
     let annotations = cluster.spec.as_ref()?.annotations.as_ref();
-    time::labelled(annotations, PRUNE_LABEL).filter(|limit| !limit.is_zero())
+    time::labelled(annotations, DOWN_NODE_RETENTION_LABEL).filter(|limit| !limit.is_zero())
 }
 
 /// Whether this is a worker that has been down for so long: its record was not changed after it was written as down.

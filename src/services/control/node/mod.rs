@@ -15,7 +15,7 @@ use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
 use super::members::{self, Member};
 use super::{
-    ControlService, METADATA_INSIST, fetch, fetch_mut, known_enum, present, required, set_version,
+    ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
 use crate::api::time;
 use crate::api::types::*;
@@ -88,7 +88,7 @@ impl ControlService {
         &self,
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
-        let insist = request.metadata().contains_key(METADATA_INSIST);
+        let insist = request.metadata().contains_key(METADATA_FORCE);
         let request = request.into_inner();
         required(&request.node_id)?;
         let version = present(request.node_version)?;

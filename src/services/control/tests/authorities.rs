@@ -416,7 +416,7 @@ async fn a_rotation_waits_for_engines_that_are_too_old() {
         rotation: None,
     });
     let yes = MetadataValue::from_static("true");
-    request.metadata_mut().insert(METADATA_INSIST, yes);
+    request.metadata_mut().insert(METADATA_FORCE, yes);
     ok(Control::update_cluster(&bed.control, request).await);
     let cluster = bed.get::<Cluster>("c1").unwrap();
     let nodes = ["old", "new"].map(|id| Node::clone(&bed.get::<Node>(id).unwrap()));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::time;
-use crate::services::control::node::gc::{PRUNE_LABEL, sweep};
+use crate::services::control::node::gc::{DOWN_NODE_RETENTION_LABEL, sweep};
 
 fn node(id: &str, description: Option<NodeDescription>) -> Node {
     Node {
@@ -91,7 +91,7 @@ async fn workers_that_stay_down_are_removed_if_that_is_wanted() {
     assert_eq!(bed.all::<Node>().len(), 4, "nobody has asked for it");
 
     let spec = cluster.spec.get_or_insert_default();
-    spec.annotations = labelled("default", &[(PRUNE_LABEL, "1h")]);
+    spec.annotations = labelled("default", &[(DOWN_NODE_RETENTION_LABEL, "1h")]);
     let stored = bed.get::<Cluster>("cluster").unwrap();
     cluster.meta.clone_from(&stored.meta);
     let labelled: Result<_, StoreError> = bed.store.update(|tx: &mut Tx| tx.update(cluster)).await;

@@ -43,7 +43,7 @@ async fn insist_on_demotion(bed: &Bed, id: &str, version: Option<Version>) -> St
         spec: Some(spec),
     });
     let yes = tonic::metadata::MetadataValue::from_static("true");
-    request.metadata_mut().insert(METADATA_INSIST, yes);
+    request.metadata_mut().insert(METADATA_FORCE, yes);
     seen(&Control::update_node(&bed.control, request).await)
 }
 

@@ -1,7 +1,7 @@
 //! Nodes as the store shows them: ready, unknown, down, and the tasks of those that stay down.
 
 use super::*;
-use crate::services::dispatcher::settings::PATIENCE_LABEL;
+use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::storage::ProposeError;
 
 const UNKNOWN_MESSAGE: &str =
@@ -123,7 +123,7 @@ async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
         .change::<Node>("patient", |node| {
             let spec = node.spec.get_or_insert_default();
             let labels = &mut spec.annotations.get_or_insert_default().labels;
-            labels.insert(PATIENCE_LABEL.to_owned(), "2m".to_owned());
+            labels.insert(HEARTBEAT_GRACE_LABEL.to_owned(), "2m".to_owned());
         })
         .await;
     for _ in 0..2 {

@@ -41,7 +41,7 @@ const BATCH_ENTRIES_MAX: usize = 1000;
 
 /// Label of the cluster that says how long tasks are kept that failed in a slot which its service has given up,
 /// such as `10m`.
-pub const REMOVED_KEPT_LABEL: &str = "swarmmanager.keep-removed";
+pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
 
 /// The same if the cluster does not say: time for a look at a service that was scaled down because it failed.
 const REMOVED_KEPT: Duration = Duration::from_secs(5 * 60);
@@ -298,7 +298,7 @@ fn history_limit(cluster: &Cluster) -> i64 {
 fn removed_kept(cluster: &Cluster) -> Duration {
     let spec = cluster.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    time::labelled(annotations, REMOVED_KEPT_LABEL).unwrap_or(REMOVED_KEPT)
+    time::labelled(annotations, FAILED_TASK_RETENTION_LABEL).unwrap_or(REMOVED_KEPT)
 }
 
 /// How long a task to be removed is still to be looked at: it failed in a slot that its service has given up.

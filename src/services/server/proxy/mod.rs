@@ -41,7 +41,7 @@ use crate::api::roles::{self, MethodAuth, Role};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::forwarded;
 use crate::identity::tls::connect::Connection;
-use crate::services::control::error::METADATA_NOT_DONE;
+use crate::services::control::error::METADATA_RETRY_SAFE;
 use crate::services::control::{METADATA_READ, ReadFrom};
 use body::Relayed;
 use link::{LeaderLink, Sent};
@@ -339,7 +339,7 @@ impl Proxy {
 /// Whether the answer says that the manager does not lead and has done nothing: it would have to pass the
 /// call on a second time, could not begin a write, or has only its own copy to read from.
 fn is_not_the_leader(response: &Response<Body>) -> bool {
-    if response.headers().contains_key(METADATA_NOT_DONE) || is_local(response) {
+    if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local(response) {
         return true;
     }
     Status::from_header_map(response.headers()).is_some_and(|status| {
