@@ -8,7 +8,6 @@
 pub mod addresses;
 mod changes;
 mod erase;
-mod footprint;
 pub mod leave;
 pub mod locked;
 mod remotes;
@@ -225,7 +224,6 @@ impl Node {
         };
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
-        tokio::spawn(footprint::release_after_start(cancel.clone()));
         let dialer = Arc::new(NodeDialer(security.clone()));
         let broker = Broker::new(remotes, dialer, own_channel(seen.clone(), cancel.clone()));
         let agent_settings = AgentSettings {
