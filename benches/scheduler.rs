@@ -1,6 +1,6 @@
 //! Scheduling passes in memory, without a store: so many nodes, so many one-off tasks.
 //!
-//! The cases are those of the peer's own benchmarks (spec 07 section 16), `…Constraints…` being those in
+//! The cases are those of the peer's own benchmarks, `…Constraints…` being those in
 //! which every third node has the network plugin that the tasks need. A case learns of all nodes and tasks,
 //! then passes are run until every task has a node; both are timed apart. The last column tells what a task
 //! of the last tenth cost, compared with one of the first: it should not depend on what is placed already.

@@ -231,7 +231,7 @@ fn operations(store: &Store, tasks: u64) {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), all)
     });
     let node_warm = mean_us(2000, |_| by_node(3 % nodes, all));
-    // 04-A38: exact sets by every index.
+    // Exact sets by every index.
     let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
     let service_id = service_id(0);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! How long to wait before the next try to open a session (spec 08 section 15.2).
+//! How long to wait before the next try to open a session.
 
 use std::time::Duration;
 
@@ -40,7 +40,6 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    // 08-A31
     #[test]
     fn delays() {
         let mut backoff = Backoff::default();

@@ -1,7 +1,7 @@
 //! How the agent gets a connection to a manager.
 //!
 //! A node that is a manager itself uses its own control socket as soon as that serves; every other node
-//! chooses one of the known managers by weight (spec 03 section 13). How a remote manager is dialled (TLS,
+//! chooses one of the known managers by weight. How a remote manager is dialled (TLS,
 //! client certificate) is behind [`Dialer`], so that nothing here knows about certificates.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use super::remotes::{NoRemotes, OBSERVATION, Remote, SharedRemotes};
 
-/// Time for establishing a connection, TLS handshake included (spec 08 section 15.2).
+/// Time for establishing a connection, TLS handshake included.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a manager could not be reached.

@@ -646,7 +646,6 @@ mod tests {
         }
     }
 
-    // 08-A32
     #[tokio::test]
     async fn tasks_and_statuses_survive() {
         let mut bench = Bench::new();

@@ -1,7 +1,6 @@
 //! Secrets, configs and volumes that the managers sent along with tasks. In memory only.
 //!
-//! Tasks see them through [`TaskDependencies`], which hands out only what the task's own spec refers to
-//! (spec 08 section 16.3).
+//! Tasks see them through [`TaskDependencies`], which hands out only what the task's own spec refers to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -256,7 +255,6 @@ mod tests {
         );
     }
 
-    // 08-A32
     #[test]
     fn complete_lists_replace_and_differences_change() {
         use AssignmentAction::{Remove, Update};

@@ -1,4 +1,4 @@
-//! The worker's own data key: seals everything the agent writes about its tasks (settled P10).
+//! The worker's own data key: seals everything the agent writes about its tasks.
 //!
 //! The key is random and lies in `worker/key`, mode 0600, as a small JSON record that names how the key
 //! is wrapped: `none`, the key in clear, on a node that is not locked, and `kek`, sealed with the unlock key, on
@@ -255,7 +255,7 @@ mod tests {
         }
     }
 
-    // Settled P10: whatever the wrapping is changed from and to, it opens with both while it changes.
+    // Whatever the wrapping is changed from and to, it opens with both while it changes.
     #[test]
     fn the_wrapping_follows_the_unlock_key() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The worker: what every node runs to take work from the managers (spec 08 sections 15 and 17).
+//! The worker: what every node runs to take work from the managers.
 //!
 //! ```text
 //!  managers ──Session──▶ view ─────────────▶ node (roles, certificates)

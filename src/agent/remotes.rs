@@ -1,4 +1,4 @@
-//! The managers a node may connect to, with what it has learnt about each (spec 03 section 13).
+//! The managers a node may connect to, with what it has learnt about each.
 //!
 //! [`Remotes`] is a pure weighted set: good experience raises a manager's weight, bad experience lowers
 //! it, and the choice is random in proportion. [`SharedRemotes`] is the one copy of a node, shared by
@@ -303,7 +303,6 @@ mod tests {
         }
     }
 
-    // 03-A32
     #[test]
     fn weights_follow_the_mean_of_old_and_new() {
         let mut remotes = Remotes::default();
@@ -323,7 +322,6 @@ mod tests {
         assert_eq!(remotes.weight(&peer), Some(-2));
     }
 
-    // 03-A32
     #[test]
     fn excluded_by_id_or_address_and_empty() {
         let mut random = StdRng::seed_from_u64(1);

@@ -1,4 +1,4 @@
-//! Tells the managers what became of the tasks (spec 08 section 15.7).
+//! Tells the managers what became of the tasks.
 //!
 //! For each task only the newest status counts; it is sent until a manager has taken it. What was taken is
 //! not sent again, except after a new registration, when the worker hands over the status of every task
@@ -347,7 +347,6 @@ mod tests {
         assert_eq!(taken, 100);
     }
 
-    // 08-A35
     #[test]
     fn every_final_status_is_taken_once_however_often_calls_fail() {
         let mut random = StdRng::seed_from_u64(5);

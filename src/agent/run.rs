@@ -24,7 +24,7 @@ use super::worker::{Left, Worker};
 use crate::api::types::{NodeDescription, NodeTlsInfo};
 use crate::storage::files;
 
-/// Longest wait for the removal of all tasks when the node leaves (spec 08 section 17.1).
+/// Longest wait for the removal of all tasks when the node leaves.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A session that fails sooner than this has not shown that the next one will last.
@@ -105,7 +105,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// The node's complete description (spec 08 section 15.3).
+    /// The node's complete description.
     pub(crate) async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
         let mut description = self.executor.describe().await?;
         if !self.hostname.is_empty() {
@@ -377,7 +377,7 @@ impl AgentHandle {
         NodeChanges::new(self.view.clone())
     }
 
-    /// Ends the session and leaves the tasks running (settled P11). Returns when everything of the agent
+    /// Ends the session and leaves the tasks running. Returns when everything of the agent
     /// has ended.
     pub async fn stop(&self) -> Result<(), AgentError> {
         self.stop.cancel();
@@ -623,7 +623,6 @@ mod tests {
         assert!((21.0..21.5).contains(&waited), "{waited}");
     }
 
-    // 08-A30
     #[tokio::test(start_paused = true)]
     async fn a_new_description_opens_a_session_with_the_same_id() {
         let mut bench = Bench::new();
@@ -664,7 +663,6 @@ mod tests {
         assert!(begin.elapsed() < Duration::from_millis(50));
     }
 
-    // 08-A31
     #[tokio::test(start_paused = true)]
     async fn a_node_comes_back_whatever_its_manager_does() {
         let mut bench = Bench::new();
@@ -706,7 +704,6 @@ mod tests {
         bench.manager.set_logs(Some(Mood::Well));
     }
 
-    // 08-A31
     #[tokio::test(start_paused = true)]
     async fn delays_grow_with_failures_and_start_over_after_success() {
         let mut bench = Bench::new();
@@ -762,7 +759,6 @@ mod tests {
         assert!(took > Duration::from_secs(15), "{took:?}");
     }
 
-    // 08-A31
     #[tokio::test(start_paused = true)]
     async fn a_foreign_manager_ends_only_a_node_that_never_registered() {
         let foreign = || Some(DialError::Untrusted("unknown issuer".to_owned()));

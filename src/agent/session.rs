@@ -1,4 +1,4 @@
-//! One session with a manager: from the registration to the first error (spec 08 section 15.2).
+//! One session with a manager: from the registration to the first error.
 //!
 //! A session is one connection with a `Session` stream, heartbeats, an `Assignments` stream and a
 //! subscription to log requests. Any error of any of them ends all of it; the agent then starts a new one.
@@ -8,7 +8,7 @@
 //! Checks that the lists of one stream of assignments follow each other without a gap.
 //!
 //! A stream begins with a complete list; each further one says which state it applies to and which it
-//! results in (spec 08 section 7.2). After a gap the reference is forgotten, so that the fresh stream
+//! results in. After a gap the reference is forgotten, so that the fresh stream
 //! starts clean ("Do better" 22).
 
 use std::time::Duration;
@@ -31,15 +31,15 @@ use crate::api::types::{
     NodeDescription, SessionMessage, SessionRequest,
 };
 
-/// Time from the call to the first session message (spec 08 section 15.2).
+/// Time from the call to the first session message.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for one heartbeat (spec 08 section 2).
+/// Time for one heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Heartbeat period if the manager names none.
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Shortest heartbeat period that is obeyed: a bound on what a mistaken answer can cost.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
-/// How often the node's description is compared (spec 08 section 15.3).
+/// How often the node's description is compared.
 const DESCRIPTION_PERIOD: Duration = Duration::from_secs(20);
 /// Pause before the stream of assignments is opened again after a gap; twice as long each time.
 const GAP_PAUSE: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ const GAPS_MAX: u32 = 3;
 const REFUSAL_TIME: Duration = Duration::from_secs(1);
 /// How long the worker may take for a list of assignments: it waits for the disk once.
 const TAKING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest message accepted (spec 08 section 1).
+/// Largest message accepted.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// Why a session ended.
@@ -187,7 +187,7 @@ async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage
     }
 }
 
-/// Acts on what a manager says about the node and the cluster (spec 08 section 15.4).
+/// Acts on what a manager says about the node and the cluster.
 async fn take_message(context: &Context, message: SessionMessage) {
     context.remotes.take_list(&message.managers);
     let before = context.view.borrow().clone();

@@ -64,7 +64,7 @@ impl ClusterView {
     }
 }
 
-/// Keys count as new if any of them has a logical time that no known one has (spec 08 section 15.4).
+/// Keys count as new if any of them has a logical time that no known one has.
 fn has_new_key(known: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
     offered
         .iter()
@@ -87,7 +87,7 @@ pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> b
     }
 }
 
-/// One difference that the node has to act on (spec 08 section 15.4).
+/// One difference that the node has to act on.
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeChange {
     /// An operator wants another role.

@@ -1,4 +1,4 @@
-//! Turns assignments into running task drivers (spec 08 sections 15.5, 17.3).
+//! Turns assignments into running task drivers.
 //!
 //! One actor owns the set of tasks. Each assignment message is applied in this order: dependencies, then
 //! the database (one synced write), then the drivers. Nothing begins by a message that is not on the disk; what is
@@ -605,7 +605,6 @@ mod tests {
         )
     }
 
-    // 08-A32
     #[tokio::test]
     async fn complete_lists_replace_everything() {
         let dir = tempfile::tempdir().unwrap();
@@ -638,7 +637,6 @@ mod tests {
         assert!(on_disk(&dir_path).is_empty());
     }
 
-    // 08-A32
     #[tokio::test]
     async fn differences_add_and_remove() {
         let dir = tempfile::tempdir().unwrap();
@@ -683,7 +681,6 @@ mod tests {
         assert_eq!(on_disk(&dir_path), ["a 640 true", "c 512 true"]);
     }
 
-    // 08-A33
     #[tokio::test]
     async fn tasks_go_on_with_their_stored_status() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
 //! Files of the state directory that this room writes: atomically, with their modes, durably.
 //!
 //! A reader sees the old or the new content, never a mix, and after a power loss the file is one of
-//! the two (spec 02 section 6.2).
+//! the two.
 
 use std::fs;
 use std::io::{self, Read as _};

@@ -1,4 +1,4 @@
-//! Another certificate for a stopped manager, made from what lies on its own disk (spec 02 section 20.13).
+//! Another certificate for a stopped manager, made from what lies on its own disk.
 //!
 //! Nobody talks to a node whose certificate has expired. When all managers were off for too long, or their clocks were
 //! wrong, there is nobody who could renew one. But every manager keeps the cluster object, and the key of the root CA in

@@ -291,7 +291,7 @@ impl GroupControl for RaftMembers {
     }
 }
 
-/// Weight of every manager in the list that workers get (spec 08 section 2).
+/// Weight of every manager in the list that workers get.
 const MANAGER_WEIGHT: i64 = 10;
 
 /// Longest wait until a change of the raft group shows in the list of managers that workers get.

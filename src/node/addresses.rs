@@ -206,7 +206,6 @@ mod tests {
         }
     }
 
-    // P073
     #[test]
     fn an_address_of_no_interface_is_told_with_candidates() {
         let all = [on("lo", "127.0.0.1"), on("eth0", "10.0.0.5")];

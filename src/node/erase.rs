@@ -1,4 +1,4 @@
-//! Erasing the raft data of a node that is no longer a manager (spec 02 section 15.5).
+//! Erasing the raft data of a node that is no longer a manager.
 //!
 //! The directory is renamed first, so that a kill leaves either all of it or nothing that a later start
 //! could take for raft data. Then its data key is dropped from the node key file: what may be left on the
@@ -58,7 +58,7 @@ mod tests {
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
 
-    // 03-A29: no raft data and no data key in the key file.
+    // No raft data and no data key in the key file.
     #[test]
     fn nothing_is_left() {
         let node = TestCluster::new().node("node", Role::Worker);

@@ -3,7 +3,7 @@
 //! Whoever may enter the state directory asks over a socket in it, whatever the node's role. A manager first
 //! has itself demoted, which the cluster refuses if too few managers would be left; then the tasks of the
 //! node are removed, which may take a minute; last goes what the node keeps on disk. A kill in between
-//! leaves a node that can be started, and asked to leave, again (settled P11).
+//! leaves a node that can be started, and asked to leave, again.
 //!
 //! The node's object stays in the cluster, as *down*, until somebody removes it.
 

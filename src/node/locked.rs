@@ -2,7 +2,7 @@
 //!
 //! Before anything else is started, [`open`] looks whether the node key is locked. A key that was given and fits
 //! opens it; one that does not fit ends the start with the reason. Without any, the node waits, and says so
-//! wherever it is asked (settled I4): on the control socket every call is answered with the reason but `Status` and
+//! wherever it is asked: on the control socket every call is answered with the reason but `Status` and
 //! `Unlock` of `Admin`, health says NOT_SERVING, the metrics page has a gauge, and the remote port is closed.
 //! What the start was asked for, such as `--force-new-cluster`, is done once it is unlocked.
 //!

@@ -2,7 +2,7 @@
 //!
 //! A worker that gets a manager's certificate becomes a manager: it joins the raft group through a manager
 //! that it knows. A manager that gets a worker's certificate, or that was taken out of the raft group, stops
-//! its manager and erases its raft data (spec 03 section 16); until it is known to be a worker, whoever was taken
+//! its manager and erases its raft data; until it is known to be a worker, whoever was taken
 //! out of the group only moves them aside. The agent and its tasks are not touched by
 //! either: the agent only looks for its managers elsewhere.
 //!
@@ -33,7 +33,7 @@ use crate::storage::Store;
 use crate::storage::state_dir::{self, StateDir};
 
 /// Longest wait for another certificate after a manager was taken out of the group; waited for twice, with
-/// a renewal asked for in between (spec 03 section 1).
+/// a renewal asked for in between.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
 /// After a renewal with the old role: the role manager may be about to write the new one.
 const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@
 //! Applying what a log holds beyond the tables, without a running member.
 //!
 //! For tools that work on a copy of a stopped member's tables. Entries whose outcome is not known are applied
-//! as well: they may have been acknowledged, and a copy only ever becomes a group of its own (settled R4).
+//! as well: they may have been acknowledged, and a copy only ever becomes a group of its own.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! other things, and the two number the kinds of configuration changes differently, so that "update this
 //! member's address" read with the library's types becomes "take this member's vote away".
 //!
-//! Guarantees, in both directions (spec 01 section 4, spec 03 section 19):
+//! Guarantees, in both directions:
 //!
 //! * library extensions (priority, requested snapshot, entry context) are dropped, never sent;
 //! * unknown message types, entry types and kinds of configuration change are errors, never guessed;
@@ -327,7 +327,6 @@ mod tests {
 
     #[test]
     fn zeros_are_written_like_the_peer_writes_them() {
-        // 01-A8
         let bytes = [
             0x08, 0x03, 0x10, 0x01, 0x18, 0x02, 0x20, 0x05, 0x28, 0x00, 0x30, 0x00, 0x3a, 0x0b,
             0x08, 0x00, 0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
@@ -379,7 +378,6 @@ mod tests {
 
     #[test]
     fn configuration_changes_keep_their_meaning() {
-        // 01-A9
         let learner = conf_change_to_library(&conf_change(3, 5)).unwrap();
         assert_eq!(
             learner.get_change_type(),
@@ -403,7 +401,6 @@ mod tests {
 
     #[test]
     fn message_types_that_never_travel_are_refused() {
-        // 01-A10, 03-A36
         for kind in 19..=23 {
             let wire = raftpb::Message {
                 r#type: Some(kind),
@@ -418,7 +415,6 @@ mod tests {
 
     #[test]
     fn a_message_nested_too_deeply_is_a_decoding_error() {
-        // 01-A10
         let mut bytes = raftpb::Message::default().encode_to_vec();
         for _ in 0..200 {
             let mut outer = vec![0x72]; // field 14, responses
@@ -431,7 +427,6 @@ mod tests {
 
     #[test]
     fn library_extensions_are_stripped() {
-        // 03-A36
         let mut message = append();
         message.priority = 3;
         message.deprecated_priority = 3;
@@ -444,7 +439,6 @@ mod tests {
 
     #[test]
     fn entries_we_cannot_apply_are_refused() {
-        // 03-A36
         for kind in [2, 3, -1] {
             assert_eq!(
                 entry_from_wire(entry(kind, Vec::new())),

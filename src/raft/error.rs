@@ -4,7 +4,7 @@ use crate::storage::ProposeError;
 use crate::storage::store::proposal::HistoryError;
 
 /// Errors of membership calls and of the member's own life. `Display` of the variants that name the
-/// group ("raft: …", "membership: …") is part of the wire contract (spec 03 section 2).
+/// group ("raft: …", "membership: …") is part of the wire contract.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// The node has not finished joining, or was removed or stopped.
@@ -13,7 +13,7 @@ pub enum RaftError {
     /// A call that only the leader serves reached another member.
     #[error("raft: failed to process the request: node lost leader status")]
     LostLeadership,
-    /// The quorum rule (spec 03 section 7.4) forbids the removal.
+    /// The quorum rule forbids the removal.
     #[error("raft: member cannot be removed, because removing it may result in loss of quorum")]
     CannotRemoveMember,
     #[error("raft: no elected cluster leader")]

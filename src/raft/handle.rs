@@ -189,7 +189,7 @@ impl Handle {
     }
 
     /// Makes sure that this member leads now, and returns an index: a reader that has applied it sees
-    /// everything acknowledged before the call (settled R7). Alone in the group this costs nothing.
+    /// everything acknowledged before the call. Alone in the group this costs nothing.
     pub async fn confirm_leader(&self) -> Result<u64, ProposeError> {
         let (reply, answer) = tokio::sync::oneshot::channel();
         if !self.is_member() {

@@ -83,7 +83,7 @@ pub trait LogStore: Send + 'static {
     }
     /// Bytes of log files on disk.
     fn size_bytes(&self) -> u64;
-    /// Makes the end of the log known to the next opening, durably (settled S8).
+    /// Makes the end of the log known to the next opening, durably.
     fn mark(&mut self) -> Result<(), DiskError>;
     /// Writes what is still only in memory; the last call.
     fn close(&mut self) -> Result<(), DiskError>;
@@ -92,7 +92,7 @@ pub trait LogStore: Send + 'static {
 /// The reason of a failed read, shared with the thread's supervisor.
 pub type ReadFailure = Arc<Mutex<Option<String>>>;
 
-/// Budget of the entry cache, 16 MiB (settled S2).
+/// Budget of the entry cache, 16 MiB.
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// What an entry costs beside its data: the struct, its allocation, the deque slot.
@@ -232,7 +232,7 @@ impl<L: LogStore> raft::Storage for LogView<L> {
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         // The library needs to know that there is one that reaches to the beginning of the log. The
-        // transport sends the newest state, and its place with it (settled S12).
+        // transport sends the newest state, and its place with it.
         let index = self.log.first_index() - 1;
         if index == 0 {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
@@ -556,7 +556,7 @@ fn watch_retention(store: &Store) -> (Retention, Subscription) {
                 let raft = spec.and_then(|spec| spec.raft.as_ref());
                 raft.map(Retention::from).unwrap_or_default()
             }
-            // Until there is exactly one, the defaults apply (spec 03 section 1).
+            // Until there is exactly one, the defaults apply.
             _ => Retention::default(),
         }
     })

@@ -1,6 +1,6 @@
 //! Records of ours that the swarm API has no table for: resources of kinds that are reserved for them.
 //!
-//! Docker Engines among the managers replicate them like any other resource (settled I5). Each record has an ID, and is
+//! Docker Engines among the managers replicate them like any other resource. Each record has an ID, and is
 //! the payload of the resource with that ID.
 
 use prost::Message;

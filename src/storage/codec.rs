@@ -125,7 +125,6 @@ mod tests {
         }
     }
 
-    // 01-A35
     #[test]
     fn unknown_version_trailing_bytes_and_size_are_errors() {
         let mut bytes = encode(&sample()).unwrap();

@@ -8,7 +8,7 @@ use prometheus::Histogram;
 /// Spans of time, unless they could not be registered.
 pub type Spans = LazyLock<Option<Histogram>>;
 
-/// Transactions that changed something (spec 04 section 17).
+/// Transactions that changed something.
 pub static TRANSACTIONS: Spans = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_store_write_tx_latency_seconds",

@@ -448,7 +448,6 @@ mod tests {
         fs::metadata(path).unwrap().mode() & 0o777
     }
 
-    // 01-A21
     #[test]
     fn directories_and_files_are_the_owners_only() {
         let temp = tempfile::tempdir().unwrap();
@@ -489,7 +488,6 @@ mod tests {
         assert!(error.contains("is not a directory"), "{error}");
     }
 
-    // 01-A22
     #[test]
     fn a_second_opener_is_told_who_holds_the_directory() {
         let temp = tempfile::tempdir().unwrap();

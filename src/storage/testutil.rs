@@ -1,7 +1,7 @@
 //! A store for tests: a database in a temporary directory and a double in place of the raft group.
 //!
 //! The double commits every proposal at once, or holds it back while [`TestStore::hold`] is in force. Its
-//! version starts at 0 and grows by 3 per proposal (spec 04 section 12), so that a test notices when it
+//! version starts at 0 and grows by 3 per proposal, so that a test notices when it
 //! takes the version of an object for the index of its entry.
 
 use std::collections::VecDeque;

@@ -19,7 +19,7 @@ fn addresses(node: &Swarmd) -> Vec<String> {
     found
 }
 
-// P067: all managers are seen as coming from one address that is not theirs; what they advertise stays.
+// All managers are seen as coming from one address that is not theirs; what they advertise stays.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_advertised_is_never_replaced_by_what_is_seen() {
     let mut group = Group::start_apart(3).await;
@@ -33,7 +33,7 @@ async fn what_is_advertised_is_never_replaced_by_what_is_seen() {
     }
 }
 
-// P069: a restored manager on a machine that has not the stored address advertises one that it has, or says which
+// A restored manager on a machine that has not the stored address advertises one that it has, or says which
 // there are to choose from. It never keeps the dead one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_manager_does_not_keep_a_dead_address() {
@@ -90,7 +90,7 @@ async fn a_restored_manager_does_not_keep_a_dead_address() {
     new.extra.clear();
 }
 
-// P071: a worker that joined through a passed-on port is told the advertised addresses; when all was cut it finds
+// A worker that joined through a passed-on port is told the advertised addresses; when all was cut it finds
 // its managers again as soon as one of them can be reached.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_behind_a_passed_on_port_comes_back() {
@@ -136,7 +136,7 @@ async fn a_worker_behind_a_passed_on_port_comes_back() {
     });
 }
 
-// P073: an address that this machine has not is told at the start, with those that it has.
+// An address that this machine has not is told at the start, with those that it has.
 #[test]
 fn an_address_that_is_not_here_is_told() {
     let nobody = format!("192.0.2.1:{}", free_port());

@@ -42,7 +42,6 @@ fn starts(marks: &Path) -> usize {
     std::fs::read_to_string(marks).map_or(0, |text| text.lines().count())
 }
 
-// 08-A33
 #[test]
 fn a_killed_agent_finds_its_tasks_again() {
     let mut node = Swarmd::start(&[]);

@@ -26,12 +26,12 @@ use tonic::{Code, Request, Status};
 
 /// Life of the certificates of the test's CA is 90 days; this is longer ago.
 const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
-/// Clients that connect and say nothing, and what they may cost another client (01-A26).
+/// Clients that connect and say nothing, and what they may cost another client.
 const SILENT_CLIENTS: usize = 100;
 const SILENCE_COST_MAX: Duration = Duration::from_millis(100);
 /// How long a silent client may stay: the deadline of a handshake, and some time to be scheduled.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Wrong tokens from one address before it is not listened to for a minute (settled I6).
+/// Wrong tokens from one address before it is not listened to for a minute.
 const WRONG_TOKENS_MAX: usize = 10;
 
 /// Each version that is spoken, alone.
@@ -113,7 +113,7 @@ fn assert_denied(result: Result<(), Status>, text: &str, what: &str) {
     assert_eq!(seen, (Code::PermissionDenied, text), "{what}");
 }
 
-/// The text for a direct caller (spec 02 section 10.1).
+/// The text for a direct caller.
 fn unauthorized(reason: &str) -> String {
     let nested = format!("rpc error: code = PermissionDenied desc = {reason}");
     format!("Permission denied: unauthorized peer role: {nested}")
@@ -125,7 +125,6 @@ const NOT_A_MANAGER: &str =
 
 #[tokio::test]
 async fn every_method_is_closed_to_those_who_may_not_call_it() {
-    // 01-A23, 02-A8, 02-A9, 05-A1
     let mut manager = Manager::start().await;
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
@@ -205,7 +204,6 @@ async fn nobody_but_a_manager_passes_on_calls_of_others() {
 
 #[tokio::test]
 async fn bad_certificates_end_the_handshake() {
-    // 01-A24, 02-A8
     let manager = Manager::start().await;
     let now = SystemTime::now();
     let own = &manager.authority;
@@ -395,7 +393,6 @@ async fn a_message_that_is_too_large_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_clients_delay_nobody_and_are_dropped() {
-    // 01-A26
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
     let alone = quickest_handshake(&manager, &worker).await;

@@ -391,7 +391,6 @@ fn a_locked_manager_that_is_stopped_leaves_and_can_still_be_opened() {
 
 /// Killed at any moment around a change of its unlock key, a manager opens with exactly one of the two, and goes
 /// over to the new one.
-// P059
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_while_the_unlock_key_changes() {
     let mut nodes = vec![Swarmd::start(IDLE)];

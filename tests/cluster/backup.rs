@@ -307,7 +307,6 @@ fn verify_all(node: &Swarmd, backups: &Path, whole: &BTreeSet<PathBuf>) {
     assert!(complete.is_superset(whole), "{complete:?} {whole:?}");
 }
 
-// P160
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_of_backups_is_told_and_does_not_hurt_the_manager() {
     let node = Swarmd::start(&["--executor", "none"]);
@@ -498,7 +497,6 @@ fn a_restored_manager_that_is_killed_while_it_becomes_a_cluster_of_its_own_tries
     }
 }
 
-// P026
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
     let first = Swarmd::start(&["--executor", "none"]);
@@ -576,7 +574,6 @@ async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
 
 /// The manager keeps earlier states; what was deleted since is looked up in one of them while it runs, and comes
 /// back out of it.
-// P159
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_deleted_by_mistake_is_found_in_a_checkpoint() {
     let node = Swarmd::start(&["--executor", "none"]);

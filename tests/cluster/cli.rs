@@ -89,7 +89,6 @@ fn unknown_objects_and_refused_specs() {
 }
 
 /// Managers write to a service too, which moves its version. Here somebody writes what is there already.
-// P183
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_is_not_refused_because_only_the_version_has_moved() {
     let node = Swarmd::start(&["--executor", "none"]);
@@ -136,7 +135,7 @@ fn lists_are_tables_for_people_and_json_for_programs() {
     }
 }
 
-// P065: told before anybody is asked; nobody answers at this address.
+// Told before anybody is asked; nobody answers at this address.
 #[test]
 fn what_is_no_join_token_is_told_at_once() {
     let node_id = "pvkmaoxxdp1knrp7qhrb1a6cj";

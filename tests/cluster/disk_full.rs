@@ -94,7 +94,6 @@ async fn writes_stop_before_the_disk_is_full_and_come_back_alone() {
     drop(disk);
 }
 
-// P018
 #[tokio::test]
 async fn a_kill_on_a_full_disk_loses_nothing() {
     let Some((mut node, disk)) = prepared() else {

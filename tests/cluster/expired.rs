@@ -23,7 +23,7 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
         .expect("swarm-db runs")
 }
 
-// P048: a locked manager, with a passphrase over the CA key, is off for 120 days. Then its clock turns out to have been
+// A locked manager, with a passphrase over the CA key, is off for 120 days. Then its clock turns out to have been
 // wrong, and in the end its certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_gets_another_certificate_by_itself() {
@@ -83,7 +83,7 @@ async fn a_manager_gets_another_certificate_by_itself() {
     assert_eq!((id_of(&node), config_count(&node).await), (id, 1));
 }
 
-// P175: who was removed by mistake comes back by itself.
+// Who was removed by mistake comes back by itself.
 #[test]
 fn a_removed_worker_is_taken_back_by_the_book() {
     let manager = Swarmd::start(IDLE);
@@ -118,7 +118,7 @@ fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     node
 }
 
-// P172, P174: by the book, see handbook.rs. Nodes keep their IDs, the cluster its root and its tokens; workers join anew.
+// By the book, see handbook.rs. Nodes keep their IDs, the cluster its root and its tokens; workers join anew.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_wakes_up_after_a_year() {
     const OFF: i64 = 400 * DAY;

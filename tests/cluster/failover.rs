@@ -151,7 +151,7 @@ pub async fn next_write(writer: &Writer, begin: Instant, since: Instant) -> Dura
     }
 }
 
-// 03-A4, 04-A32: members are killed under load; nothing that was acknowledged is lost.
+// Members are killed under load; nothing that was acknowledged is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_members_lose_nothing() {
     let mut nodes = three_managers();
@@ -225,7 +225,7 @@ async fn an_orderly_stop_of_the_leader_fails_no_write() {
     }
 }
 
-// 03-A23: without a quorum callers are told at once, and what is missing.
+// Without a quorum callers are told at once, and what is missing.
 #[test]
 fn a_lost_quorum_is_told_with_names_and_numbers() {
     let mut nodes = three_managers();
@@ -283,7 +283,7 @@ fn a_lost_quorum_is_told_with_names_and_numbers() {
     });
 }
 
-// 03-A18, P001, P005: the last survivor goes on alone with everything it knew, its workers find it, and the flag acts
+// The last survivor goes on alone with everything it knew, its workers find it, and the flag acts
 // once.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_survivor_makes_a_new_cluster() {

@@ -119,7 +119,6 @@ pub fn check(node: &Swarmd, when: &str) {
     );
 }
 
-// 03-A37
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_at_any_step_of_a_write_loses_nothing_acknowledged() {
     kill_at_each(&WRITE_POINTS).await;
@@ -131,7 +130,6 @@ async fn a_kill_at_any_step_of_a_rotation_loses_nothing_acknowledged() {
     kill_at_each(&ROTATION_POINTS).await;
 }
 
-// 03-A37
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_at_any_step_of_a_backup_loses_nothing_acknowledged() {
     kill_at_each(&BACKUP_POINTS).await;
@@ -218,7 +216,6 @@ impl Life {
     }
 }
 
-// 03-A37
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_at_any_step_of_an_installation_is_made_good() {
     for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {

@@ -79,7 +79,7 @@ fn freeze(node: &Swarmd, signal: Signal) {
     kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("a signal");
 }
 
-// P001, 03-A18: killed at any step and repeated, with another address, it ends as a cluster of one with
+// Killed at any step and repeated, with another address, it ends as a cluster of one with
 // every object; the flag acts once.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_survivor_goes_on_whatever_happens() {
@@ -196,7 +196,7 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
     }
 }
 
-// P002: with a majority barely there, whoever is needed stays; the numbers are told. It goes if somebody insists.
+// With a majority barely there, whoever is needed stays; the numbers are told. It goes if somebody insists.
 #[test]
 fn managers_that_are_needed_stay() {
     let mut nodes = group(4);
@@ -236,7 +236,7 @@ pub fn refused(node: &mut Swarmd) -> String {
     node.drain().join("\n")
 }
 
-// 02-A35, 03-A19, P174: an expired certificate is good for a recovery, which renews it, and for nothing else; one that is
+// An expired certificate is good for a recovery, which renews it, and for nothing else; one that is
 // not valid yet is good for nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_outlives_its_certificate() {
@@ -310,7 +310,7 @@ async fn a_second_recovery_is_refused_or_told() {
     assert!(nodes[1].state_dir().join("quarantine").exists());
 }
 
-// P006, P008, 03-A10 (the sender): former members that come back with their old data are told that they were struck off, keep these data
+// Former members that come back with their old data are told that they were struck off, keep these data
 // aside and join anew; the flag that is left in place acts once.
 #[tokio::test(flavor = "multi_thread")]
 async fn former_members_come_back_as_new_ones() {

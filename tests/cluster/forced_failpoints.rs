@@ -16,7 +16,7 @@ const POINTS: [&str; 4] = [
 /// Writes until the manager is ready, of the full count.
 const PASSES: usize = 20;
 
-// P001, 03-A18: it is not done or it is; a second start with the flag always succeeds with the same objects.
+// It is not done or it is; a second start with the flag always succeeds with the same objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_that_is_killed_at_any_step_is_done_again() {
     let mut nodes = group(3);

@@ -85,7 +85,7 @@ fn every_recipe_is_tried() {
     }
 }
 
-// P001, P006: the survivor goes on, a former member and a new one complete the group.
+// The survivor goes on, a former member and a new one complete the group.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_majority_is_recovered_by_the_book() {
     let mut nodes = group(3);
@@ -135,7 +135,7 @@ async fn a_lost_majority_is_recovered_by_the_book() {
     wait_whole(&[survivor, new, late]);
 }
 
-// P019, P021: a disk that is gone, and one that holds damaged data.
+// A disk that is gone, and one that holds damaged data.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_and_damaged_disks_are_replaced_by_the_book() {
     let mut nodes = group(3);
@@ -179,7 +179,7 @@ async fn lost_and_damaged_disks_are_replaced_by_the_book() {
     assert_ne!(nodes[1].token("worker"), old);
 }
 
-// P066: one manager after the other gets another address; then all at once.
+// One manager after the other gets another address; then all at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_are_changed_by_the_book() {
     let mut nodes = group(3);
@@ -240,7 +240,7 @@ fn wait_addresses(nodes: &[Swarmd]) {
     });
 }
 
-// P069, P143: a backup becomes a cluster on another machine, at another address.
+// A backup becomes a cluster on another machine, at another address.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_restored_by_the_book() {
     let mut nodes = group(3);

@@ -127,13 +127,11 @@ async fn hangs(point: &str, part: &str) {
     wait_applied(&nodes);
 }
 
-// P040
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_applies_nothing_is_replaced_and_says_so() {
     hangs("db::before_write", "apply").await;
 }
 
-// P040
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_writer_lock_is_held_is_replaced_and_says_so() {
     hangs("store::writing", "store").await;

@@ -19,7 +19,7 @@ fn joiner(group: &Group, point: &str) -> Swarmd {
     node
 }
 
-// P072: without a link nobody gets in, and the stage is in the error. Once it is back the next start does the rest.
+// Without a link nobody gets in, and the stage is in the error. Once it is back the next start does the rest.
 #[tokio::test(flavor = "multi_thread")]
 async fn joining_fails_with_the_name_of_its_stage() {
     const STAGES: [(&str, &str); 3] = [
@@ -47,7 +47,7 @@ async fn joining_fails_with_the_name_of_its_stage() {
     }
 }
 
-// P072: a member whose link is cut goes on by itself, and says meanwhile which stage it hangs in.
+// A member whose link is cut goes on by itself, and says meanwhile which stage it hangs in.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_cannot_catch_up_names_its_stage() {
     for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
@@ -64,7 +64,7 @@ async fn a_member_that_cannot_catch_up_names_its_stage() {
     }
 }
 
-// P072: a group of one lets a second member in, which dies before it has the state. Nobody can be elected without it; its
+// A group of one lets a second member in, which dies before it has the state. Nobody can be elected without it; its
 // next start brings both back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_member_that_dies_at_once_comes_back() {

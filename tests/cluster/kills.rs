@@ -17,7 +17,7 @@ use tonic::Code;
 const CALLERS: usize = 2;
 const PACE: Duration = Duration::from_millis(20);
 
-// 03-A4, 04-A32: nothing acknowledged is lost, and everything told is explained by one order of the calls.
+// Nothing acknowledged is lost, and everything told is explained by one order of the calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
@@ -40,7 +40,7 @@ async fn random_kills_under_load() {
     check(load.finish().await);
 }
 
-// P004: all managers lose their power at once and come back in any order, with pauses. The second one is enough for a
+// All managers lose their power at once and come back in any order, with pauses. The second one is enough for a
 // leader, and every acknowledged write is there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cold_start_in_any_order() {
@@ -76,7 +76,7 @@ async fn a_cold_start_in_any_order() {
     }
 }
 
-// P215: far more callers than can be served: what is refused is refused by name, nobody is elected, and the group is
+// Far more callers than can be served: what is refused is refused by name, nobody is elected, and the group is
 // itself again at once. A follower that was away meanwhile, 100,000 entries at full counts, catches up.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_writes_moves_no_leader() {

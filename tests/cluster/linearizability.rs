@@ -95,7 +95,7 @@ async fn disturbed_group_is_linearizable(members: usize, calls: usize) {
     check(load.finish().await);
 }
 
-// 03-A4: no acknowledged write is lost, no stale read is served as current.
+// No acknowledged write is lost, no stale read is served as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_managers_are_linearizable() {
     disturbed_group_is_linearizable(3, scaled(30_000)).await;

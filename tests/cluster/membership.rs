@@ -81,7 +81,7 @@ fn a_manager_that_cannot_run_tasks_does_not_get_into_the_group() {
     assert_eq!(raft_ids(&first).len(), 1);
 }
 
-// P199: whatever is done to the group, raft's members and the records of the nodes end up the same.
+// Whatever is done to the group, raft's members and the records of the nodes end up the same.
 #[test]
 fn records_and_raft_agree_about_members() {
     let mut nodes = group(3);
@@ -152,7 +152,7 @@ async fn fill(node: &Swarmd, objects: usize) {
     }
 }
 
-// P200: four workers promoted with one command, on a state of some size: all are members soon.
+// Four workers promoted with one command, on a state of some size: all are members soon.
 #[tokio::test(flavor = "multi_thread")]
 async fn four_are_promoted_at_once() {
     let first = Swarmd::start(IDLE);
@@ -179,7 +179,7 @@ async fn four_are_promoted_at_once() {
     }
 }
 
-// P072: a manager is taken out, wiped, and a new one joins in its place, again and again under load.
+// A manager is taken out, wiped, and a new one joins in its place, again and again under load.
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_managers_join_again_under_load() {
     let mut nodes = group(3);
@@ -206,7 +206,7 @@ async fn wiped_managers_join_again_under_load() {
     assert_eq!(config_count(&nodes[2]).await, done.len());
 }
 
-// P204: the disk of a manager is put back to a time before it was taken out and promoted again. It is told that its
+// The disk of a manager is put back to a time before it was taken out and promoted again. It is told that its
 // raft ID is no member's any more and gets a copy; the others neither elect nor wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_is_put_back_disturbs_nobody() {
@@ -255,7 +255,7 @@ async fn a_disk_that_is_put_back_disturbs_nobody() {
     assert_eq!(config_count(&nodes[2]).await, done.len() + 2);
 }
 
-// P164: who was told to join never founds a cluster of its own, and nobody recovers an empty disk.
+// Who was told to join never founds a cluster of its own, and nobody recovers an empty disk.
 #[test]
 fn joining_and_recovering_never_found_a_cluster() {
     let nobody = format!("127.0.0.1:{}", crate::harness::free_port());

@@ -110,7 +110,7 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
     started
 }
 
-// P074: after the death of a leader nobody is down, the state says why it is not known, and all are ready again
+// After the death of a leader nobody is down, the state says why it is not known, and all are ready again
 // within ten seconds of the new leader's beginning.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
@@ -185,7 +185,7 @@ fn a_worker_outlives_the_manager_it_joined_through() {
     worker.restart();
 }
 
-// P075, P039, P036 (with fewer nodes): a leader that was frozen longer than any heartbeat lasts, and leads again
+// A leader that was frozen longer than any heartbeat lasts, and leads again
 // later, calls nobody down for what it did not hear meanwhile, and no task is replaced.
 #[test]
 fn a_leader_that_was_frozen_calls_nobody_down() {
@@ -243,7 +243,7 @@ fn a_leader_that_was_frozen_calls_nobody_down() {
     }
 }
 
-// P077, P078, P079, P083, P206, P082: tasks of a node that is down are marked, replaced and not counted; its record can be found
+// Tasks of a node that is down are marked, replaced and not counted; its record can be found
 // by the beginning of its ID, is told to be a former life of its host, and goes when it is wished.
 #[test]
 fn a_dead_node_is_told_from_the_living() {
@@ -336,7 +336,7 @@ fn a_dead_node_is_told_from_the_living() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-// P146: a link that falters for less than three heartbeats costs nobody a task. With the default period of 5 s that
+// A link that falters for less than three heartbeats costs nobody a task. With the default period of 5 s that
 // is 8 s; here all is two and a half times as fast, which leaves a busy machine most of a second.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_cut_replaces_no_task() {

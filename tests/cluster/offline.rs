@@ -147,7 +147,6 @@ async fn no_verb_changes_a_byte_of_what_a_kill_has_left() {
     node.wait_ready();
 }
 
-// P189
 #[test]
 fn a_running_node_is_left_alone() {
     let node = Swarmd::start(&["--executor", "none"]);

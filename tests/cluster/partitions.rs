@@ -68,7 +68,7 @@ fn others(at: usize) -> [usize; 2] {
     [(at + 1) % 3, (at + 2) % 3]
 }
 
-// 03-A4: the one that is cut off gives up leadership and answers nothing old as current.
+// The one that is cut off gives up leadership and answers nothing old as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_cut_off_serves_nothing_stale() {
     let group = Group::start_apart(3).await;
@@ -114,7 +114,7 @@ async fn wait_reaches_nobody(group: &Group, at: usize) {
     }
 }
 
-// P013: the leader speaks and does not hear, or hears and does not speak. The others elect one whom they hear, and the old
+// The leader speaks and does not hear, or hears and does not speak. The others elect one whom they hear, and the old
 // one sees that nobody follows it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_deaf_or_mute_makes_way() {
@@ -141,7 +141,7 @@ async fn a_leader_that_is_deaf_or_mute_makes_way() {
     }
 }
 
-// P148: with the ticks of a Docker Engine a network may freeze for two seconds, again and again.
+// With the ticks of a Docker Engine a network may freeze for two seconds, again and again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_network_is_no_reason_for_an_election() {
     let group = Group::start_slow(3).await;
@@ -219,7 +219,7 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
     group.wait_whole().await;
 }
 
-// P043: a link that comes and goes: no write is lost, and a flapping follower causes no elections.
+// A link that comes and goes: no write is lost, and a flapping follower causes no elections.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_follower_causes_no_election() {
     let group = Group::start_apart(3).await;

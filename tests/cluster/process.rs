@@ -59,7 +59,6 @@ fn a_node_offers_the_generic_resources_that_it_is_given() {
 
 #[test]
 fn a_second_process_on_the_same_directory_is_refused() {
-    // 01-A22
     let node = Swarmd::start(&["--executor", "none"]);
     let refuse = |_| {
         let begin = Instant::now();
@@ -82,7 +81,6 @@ fn a_second_process_on_the_same_directory_is_refused() {
 
 #[test]
 fn nobody_else_may_read_the_state() {
-    // 01-A21
     let node = Swarmd::start(&["--executor", "none"]);
     let mode = |path: &std::path::Path| {
         std::fs::metadata(path)

@@ -14,7 +14,7 @@ fn worker(manager: &Swarmd, more: &[&str]) -> Swarmd {
     Swarmd::start(&flags)
 }
 
-// P169, P203: whoever can be reached becomes a manager, one after the other; the others stay out, which is told, and
+// Whoever can be reached becomes a manager, one after the other; the others stay out, which is told, and
 // cost nobody the quorum. Writes never stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_cannot_be_reached_stay_out() {
@@ -86,7 +86,7 @@ async fn a_taken_metrics_port_costs_nobody_the_quorum() {
     wait_whole(&[first, second]);
 }
 
-// 03-A16: a member that was away hears from a leader that came meanwhile, whom it has not read of.
+// A member that was away hears from a leader that came meanwhile, whom it has not read of.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_came_while_a_member_was_away_is_found() {
     let mut nodes = group(3);

@@ -38,7 +38,7 @@ fn refused(node: &Swarmd, flags: &[&str]) -> String {
     text
 }
 
-// P017: the directory of a manager, copied and started elsewhere while the original lives, is refused; the original is
+// The directory of a manager, copied and started elsewhere while the original lives, is refused; the original is
 // not affected. When the original is gone the copy takes its place: as another member, because it has less than the
 // original has acknowledged.
 #[tokio::test(flavor = "multi_thread")]
@@ -69,7 +69,7 @@ async fn a_copy_of_a_living_manager_is_refused() {
     assert_eq!(config_count(&nodes[2]).await, 2);
 }
 
-// P017: the same when the leader that knew what the original had acknowledged leads no more.
+// The same when the leader that knew what the original had acknowledged leads no more.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
     let mut nodes = group(3);
@@ -103,7 +103,7 @@ async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
-// P019, P021, 03-A12 (with the flag): a damaged member gets a fresh copy under another raft ID.
+// A damaged member gets a fresh copy under another raft ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_member_joins_again() {
     let mut nodes = group(3);
@@ -115,7 +115,7 @@ async fn a_damaged_member_joins_again() {
     nodes[2].kill();
     damage(&nodes[2]);
     let damaged = content(&nodes[2].state_dir().join("raft/log"));
-    // 01-A12: the process says why and ends in order.
+    // The process says why and ends in order.
     let text = refused(&nodes[2], &[]);
     assert!(text.contains("--rejoin"), "{text}");
     assert!(!text.contains("panicked"), "{text}");
@@ -162,7 +162,7 @@ async fn a_damaged_member_joins_again() {
     assert_eq!(config_count(&nodes[0]).await, 21);
 }
 
-// 03-A38: on a disk that was put back to an earlier moment a manager lacks what it has acknowledged since. It says so
+// On a disk that was put back to an earlier moment a manager lacks what it has acknowledged since. It says so
 // and stays up; with the flag it gets a copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_whose_disk_was_put_back_says_so() {
@@ -195,7 +195,7 @@ async fn a_manager_whose_disk_was_put_back_says_so() {
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
-// 03-A12: a member whose raft directory is gone joins by itself; the group is not harmed.
+// A member whose raft directory is gone joins by itself; the group is not harmed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_an_empty_disk_comes_back() {
     let mut nodes = group(3);

@@ -175,7 +175,7 @@ async fn managers_join_and_pass_calls_on() {
     assert_eq!(id_of(&second), id);
 }
 
-// 03-A29: a worker with a running task becomes a manager and a worker again, twice; its task stays.
+// A worker with a running task becomes a manager and a worker again, twice; its task stays.
 #[test]
 fn promotion_and_demotion_leave_tasks_alone() {
     let first = Swarmd::start(IDLE);
@@ -214,7 +214,7 @@ fn promotion_and_demotion_leave_tasks_alone() {
     assert!(is_alive(&pid_file));
 }
 
-// 03-A29: the leader, and a manager that is down.
+// The leader, and a manager that is down.
 #[test]
 fn the_leader_and_a_stopped_manager_are_demoted() {
     let mut managers = three_managers();
@@ -234,7 +234,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     first_promoted(&second, &first, &first_id);
     third.kill();
     wait_manager_status(&second, &third_id, "UNREACHABLE");
-    // 05-A6: the other living one must stay, and the refusal says why.
+    // The other living one must stay, and the refusal says why.
     let refused = second.ctl_output(&["node", "demote", &first_id]);
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success());
@@ -266,7 +266,7 @@ fn wait_address(node: &Swarmd, of: &Swarmd) {
     });
 }
 
-// 03-A7: a manager that comes back at another address is found there, with the raft ID that it had; whoever starts
+// A manager that comes back at another address is found there, with the raft ID that it had; whoever starts
 // again still knows it.
 #[test]
 fn a_manager_that_moves_is_found_again() {
@@ -370,7 +370,7 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     }
 }
 
-// 03-A17: the log no longer reaches back to where a member stands.
+// The log no longer reaches back to where a member stands.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_are_far_behind_get_the_whole_state() {
     let first = Swarmd::start(IDLE);

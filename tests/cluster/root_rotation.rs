@@ -41,7 +41,7 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
     });
 }
 
-// 02-A27, 02-A28, 02-A38, P054. A rotation goes on under the next leader, waits for who is away, and may be given up;
+// A rotation goes on under the next leader, waits for who is away, and may be given up;
 // a node that was away when it ended still finds its way.
 #[test]
 fn the_root_is_replaced_under_way() {

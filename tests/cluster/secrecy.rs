@@ -26,7 +26,6 @@ fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
 
 #[tokio::test]
 async fn a_byte_search_of_the_state_directory_finds_nothing() {
-    // 01-A30, 04-A35
     let mut node = Swarmd::start(&[]);
     let mut secret = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")

@@ -42,7 +42,6 @@ fn locked() -> BTreeMap<String, Vec<String>> {
 
 #[test]
 fn one_of_each_and_no_second_crypto_library() {
-    // 01-A3, 01-A4
     let packages = locked();
     for unwanted in ["aws-lc-sys", "openssl-sys", "native-tls"] {
         assert!(!packages.contains_key(unwanted), "{unwanted}");
@@ -65,7 +64,6 @@ fn one_of_each_and_no_second_crypto_library() {
 
 #[test]
 fn rocksdb_is_the_systems_unless_bundled() {
-    // 01-A5
     let output = Command::new("ldd")
         .arg(env!("CARGO_BIN_EXE_swarmd"))
         .output()
@@ -77,7 +75,6 @@ fn rocksdb_is_the_systems_unless_bundled() {
 
 #[test]
 fn one_page_shows_all_metrics() {
-    // 01-A34
     let address = format!("127.0.0.1:{}", free_port());
     let node = Swarmd::start(&["--executor", "none", "--listen-metrics", &address]);
     let page = wait_for("the page shows the first write", SOON, || {
@@ -179,7 +176,6 @@ fn secret(name: String) -> CreateSecretRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_network_thread_waits_for_the_disk() {
-    // 01-A19
     let node = Swarmd::start(&["--executor", "none"]);
     let control = node.control().await;
     let done = Arc::new(AtomicBool::new(false));

@@ -62,7 +62,7 @@ async fn agree(group: &Group, seen: &mut BTreeSet<u32>) -> (u32, Duration) {
     }
 }
 
-// P165: two managers are new and one is old, under load and with one leader after another. Nobody goes beyond what the
+// Two managers are new and one is old, under load and with one leader after another. Nobody goes beyond what the
 // old one understands until it is new as well.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oldest_release_decides_until_it_is_upgraded() {

@@ -142,7 +142,7 @@ fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
     key
 }
 
-// 02-A11, 02-A37, V8: tokens, the unlock key, certificates and the root, each with the death of the leader in the
+// Tokens, the unlock key, certificates and the root, each with the death of the leader in the
 // middle.
 #[test]
 fn engines_go_through_every_rotation() {

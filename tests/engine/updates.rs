@@ -82,7 +82,7 @@ fn containers_are_updated_and_rolled_back() {
         "--wait",
     ]);
 
-    // 06-A22: the old container has stopped before the new one starts.
+    // The old container has stopped before the new one starts.
     let update = |flags: &[&str]| {
         let mut args = vec!["service", "update", "web", "--wait"];
         args.extend_from_slice(flags);
@@ -92,14 +92,14 @@ fn containers_are_updated_and_rolled_back() {
     assert!(fewest >= 1 && most == 2, "{fewest} to {most} ran");
     assert_eq!(images(&engine), [NEXT_IMAGE, NEXT_IMAGE]);
 
-    // 06-A23: the new container runs before the old one stops.
+    // The new container runs before the old one stops.
     let (fewest, most) = watched(&engine, || {
         update(&["--image", IMAGE, "--update-order=start-first"]);
     });
     assert!(fewest == 2 && most >= 3, "{fewest} to {most} ran");
     only_two_run(&engine);
 
-    // 06-A27: an image that cannot be had brings the old one back. P108: the reason is told.
+    // An image that cannot be had brings the old one back. P108: the reason is told.
     let before = engine.running();
     let missing = "127.0.0.1:1/missing:1";
     let flags = ["--image", missing, "--update-on-failure=rollback"];

@@ -47,7 +47,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     }
     let manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
-    // P064: a token for one node, which gives it a label.
+    // A token for one node, which gives it a label.
     let made = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
     let token = made["text"].as_str().expect("a token");
     let took = join_with(token, &manager, &engine);

@@ -111,7 +111,6 @@ fn every_acknowledged_entry_survives_a_kill() {
     }
 }
 
-// 01-A22
 #[test]
 fn a_second_process_is_refused_at_once() {
     let temp = tempfile::tempdir().expect("a directory");

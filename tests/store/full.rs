@@ -119,7 +119,6 @@ fn filling_child() {
 
 /// Space runs out somewhere in writes, flushes, merges and purges, and the process ends: the next one, with
 /// space, finds everything that was acknowledged.
-// P194
 #[test]
 fn no_full_disk_costs_the_state() {
     let temp = tempfile::tempdir().expect("a directory");

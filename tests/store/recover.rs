@@ -49,7 +49,7 @@ fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
     member.engines.log.mark().expect("a mark");
 }
 
-// P015, P010, P012: the longest log is named, with what the others would lose; directories that do not belong together
+// The longest log is named, with what the others would lose; directories that do not belong together
 // are refused; nothing is changed.
 #[test]
 fn the_survivor_with_the_longest_log_is_named() {

@@ -247,7 +247,6 @@ fn a_kill_at_any_step_loses_nothing_and_ends_with_one_key() {
 }
 
 /// Everything is readable at every moment of an exchange, through old and new views.
-// 04-A36
 #[test]
 fn rows_are_readable_throughout() {
     let temp = tempfile::tempdir().expect("a directory");

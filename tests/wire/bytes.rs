@@ -5,7 +5,7 @@ use prost::Message;
 use swarm_manager::api::types::{Annotations, ClusterSnapshot, JoinResponse};
 use swarm_manager::api::{raftpb, types};
 
-// 01-A7: the names exist in Rust, as client and as server.
+// The names exist in Rust, as client and as server.
 #[test]
 fn every_service_is_generated() {
     use types::*;
@@ -63,7 +63,6 @@ const APPEND_BYTES: [u8; 27] = [
     0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
 ];
 
-// 01-A8
 #[test]
 fn explicit_zeros_are_written() {
     assert_eq!(append_message().encode_to_vec(), APPEND_BYTES);
@@ -110,7 +109,7 @@ fn nested(depth: usize) -> Vec<u8> {
     })
 }
 
-// 01-A10: the part about nesting.
+// The part about nesting.
 #[test]
 fn messages_nested_too_deep_are_refused() {
     assert!(raftpb::Message::decode(&nested(50)[..]).is_ok());

@@ -234,7 +234,6 @@ fn method_line(
     )
 }
 
-// 01-A7
 #[test]
 fn services_and_methods_are_the_recorded_ones() {
     let facts = facts();

@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 
 use crate::api::types::{ContainerStatus, EncryptionKey, Node, NodeDescription, PortStatus, Task};
 
-/// How a step of a task ended if not simply well (spec 08 section 17.2).
+/// How a step of a task ended if not simply well.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TaskError {
     /// May succeed later: the step is tried again with growing delay.

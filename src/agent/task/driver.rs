@@ -18,7 +18,7 @@ use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{ContainerStatus, Task, TaskState, TaskStatus};
 
-/// First delay before a failed step is tried again (spec 08 section 17.2); doubles each time.
+/// First delay before a failed step is tried again; doubles each time.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Longest delay before a failed step is tried again.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -518,7 +518,6 @@ mod tests {
         (TaskState::Complete, "finished"),
     ];
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn a_task_runs_to_its_end() {
         let mut bench = Bench::new(
@@ -533,7 +532,6 @@ mod tests {
         assert_eq!(bench.script.calls().last(), Some(&"close"));
     }
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn a_task_pauses_when_ready_until_it_shall_run() {
         let script = Script::new(&[("wait", Act::Hang)]);
@@ -550,7 +548,6 @@ mod tests {
         assert_eq!(bench.script.calls(), ["prepare", "update", "start", "wait"]);
     }
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn failures_end_the_task() {
         let fatal = Act::Return(Err(TaskError::fatal("no such user")));
@@ -593,7 +590,6 @@ mod tests {
         bench.expect_rest().await;
     }
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn interrupted_and_temporary_failures_are_tried_again() {
         let script = Script::new(&[
@@ -620,7 +616,6 @@ mod tests {
         );
     }
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn wanted_removed_means_one_shutdown() {
         let script = Script::new(&[("wait", Act::Hang)]);
@@ -637,7 +632,6 @@ mod tests {
         );
     }
 
-    // 08-A34
     #[tokio::test(start_paused = true)]
     async fn ended_tasks_are_left_alone() {
         for state in [

@@ -1,4 +1,4 @@
-//! The life of a task on its node, as a pure function (spec 08 section 15.6).
+//! The life of a task on its node, as a pure function.
 //!
 //! Two questions are answered here and nowhere else: given where the managers want a task to be and where
 //! it is, which step is due ([`next`]); and given how a step ended, what is the task's new status
@@ -182,7 +182,7 @@ pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Opti
     Some(after)
 }
 
-/// The same task, bookkeeping and status aside (spec 08 section 7.3).
+/// The same task, bookkeeping and status aside.
 pub fn same(one: &Task, other: &Task) -> bool {
     let bare = |task: &Task| Task {
         meta: None,
@@ -214,7 +214,6 @@ mod tests {
     }
 
     /// The table of spec 08 section 15.6 in full: rows are states, columns desired states.
-    // 08-A34
     #[test]
     fn step_table() {
         const DESIRED: [TaskState; 5] = [Ready, Running, Complete, Shutdown, Remove];
@@ -257,7 +256,6 @@ mod tests {
         assert_eq!(next(Running as i32, 300), pause);
     }
 
-    // 08-A34
     #[test]
     fn success_moves_on_and_clears_the_error() {
         let mut before = status(Preparing, "preparing (attempt 3)");
@@ -280,7 +278,6 @@ mod tests {
         assert_eq!(outcome.status, status(Shutdown, "shutdown"));
     }
 
-    // 08-A34
     #[test]
     fn failures_reject_before_the_start_and_fail_after_it() {
         let fatal = || Err(TaskError::fatal("no such thing"));

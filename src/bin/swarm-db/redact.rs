@@ -1,7 +1,7 @@
 //! Objects as JSON, without their secrets.
 //!
 //! Hidden are the content of secrets and configs, keys, join tokens, registry credentials, and the values
-//! of environment variables (spec 04 section 19.8).
+//! of environment variables.
 
 use serde_json::Value;
 

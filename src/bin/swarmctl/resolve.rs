@@ -382,7 +382,6 @@ pub fn version(meta: &Option<types::Meta>) -> Option<Version> {
 mod tests {
     use super::*;
 
-    // P082
     #[test]
     fn an_unknown_node_is_answered_with_near_ones() {
         let node = |id: &str, hostname: &str| Node {

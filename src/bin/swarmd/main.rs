@@ -35,7 +35,7 @@ use swarm_manager::node::locked::{self, Opened};
 use swarm_manager::node::{Node, NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 
-/// The whole orderly stop may take this long; then the process ends anyway (spec 03 section 14.3).
+/// The whole orderly stop may take this long; then the process ends anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shortest time between two backups: each of them is read back.

@@ -3,7 +3,7 @@
 //! A node that has nothing but a token downloads the root certificates over an unverified connection
 //! and compares them with the digest in the token; then it asks for a certificate with the token, over
 //! a verified connection, and waits until it is issued. A node with a certificate renews it the same
-//! way, showing the old one instead of a token (spec 02 sections 7 and 9.7).
+//! way, showing the old one instead of a token.
 //!
 //! Every wait here is bounded; the whole ends when the caller drops it. A request that the manager
 //! declares failed ends with the manager's reason.

@@ -1,7 +1,7 @@
 //! Keeping the own certificate young: when it is renewed, and how failures are retried.
 //!
 //! A certificate is renewed at a random minute between half and four fifths of its life, so that the
-//! nodes of a cluster do not all come at once (spec 02 section 11). An expired one is renewed at once, and so is one
+//! nodes of a cluster do not all come at once. An expired one is renewed at once, and so is one
 //! that is not valid yet: it was made when a clock was wrong. The decision is the pure function [`renewal_time`]; the
 //! loop around it only sleeps and asks.
 //!
@@ -288,7 +288,6 @@ mod tests {
 
     const HOUR: i64 = 3600;
 
-    // 02-A33 (the formula)
     #[test]
     fn between_half_and_four_fifths_of_the_span() {
         let not_before = 1_700_000_000;
@@ -384,7 +383,6 @@ mod tests {
         }
     }
 
-    // 02-A33
     #[tokio::test(start_paused = true)]
     async fn the_first_attempt_is_in_its_window() {
         let mut watched = watched(Duration::ZERO);
@@ -397,7 +395,6 @@ mod tests {
         watched.cancel.cancel();
     }
 
-    // 02-A33
     #[tokio::test(start_paused = true)]
     async fn an_expired_certificate_is_renewed_at_once_and_again() {
         let mut watched = watched(Duration::from_secs(5 * 3600));

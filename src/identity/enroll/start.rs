@@ -420,7 +420,6 @@ mod tests {
         found
     }
 
-    // 02-A1, 02-A17, 01-A21 (the files of this room)
     #[tokio::test]
     async fn a_new_cluster() {
         let outer = tempfile::tempdir().unwrap();
@@ -626,7 +625,6 @@ mod tests {
         assert!(matches!(error, StartError::FipsRequired), "{error}");
     }
 
-    // 02-A5
     #[tokio::test]
     async fn a_bad_token_stops_at_once() {
         let empty = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
 //! Join tokens: what a node shows to become a member, and by which it recognises the right cluster.
 //!
 //! A token carries the digest of the root certificates, so that the joiner can check what it
-//! downloads over an unverified connection, and a secret that the manager checks (spec 02 section 5).
+//! downloads over an unverified connection, and a secret that the manager checks.
 //! Only joiners take tokens apart; a manager compares the whole text with the one it keeps.
 
 use std::fmt;
@@ -169,7 +169,6 @@ mod tests {
         std::array::from_fn(|at| at as u8)
     }
 
-    // 02-A4
     #[test]
     fn known_tokens() {
         let digest = sha256(b"abc");
@@ -205,7 +204,6 @@ mod tests {
         assert!(!format!("{one:?}").contains(one.as_str()));
     }
 
-    // 02-A5
     #[test]
     fn other_texts_are_refused() {
         let digest = "4nb7oofka9ml8nasnokxxc1unhmtpr1wxsuwhpd9km3vt5as31";

@@ -2,7 +2,7 @@
 //!
 //! The CA key lives in the replicated cluster object, so every copy of the state holds it: each manager, each
 //! backup. With a passphrase it is encrypted in there, and only a manager that knows the passphrase can sign.
-//! The form is OpenSSL's traditional one, AES-256-CBC (spec 02 section 16): `openssl ec` opens it. That form
+//! The form is OpenSSL's traditional one, AES-256-CBC: `openssl ec` opens it. That form
 //! does not tell a wrong passphrase, so the one proof that a passphrase fits is that a private key comes out.
 //!
 //! There are two passphrases, the current and the previous one, so that they can be changed manager by manager
@@ -380,7 +380,6 @@ mod tests {
         }
     }
 
-    // 02-A36
     #[test]
     fn openssl_reads_a_protected_key() {
         let dir = tempfile::tempdir().unwrap();
@@ -430,7 +429,7 @@ mod tests {
         }
     }
 
-    // 02-A36: a key whose padding also fits under a wrong passphrase. Only what parses counts, so the wrong
+    // A key whose padding also fits under a wrong passphrase. Only what parses counts, so the wrong
     // passphrase in front does not hide the right one behind it.
     #[test]
     fn padding_that_fits_by_chance_proves_nothing() {

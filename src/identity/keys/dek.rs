@@ -2,16 +2,16 @@
 //!
 //! The current key encrypts everything the manager keeps on disk. Each header value is a record that
 //! is sealed with the key-encryption key (KEK) of the node, or plain if there is none. The seal is
-//! authenticated, which makes these headers the final judge of a KEK (spec 02 section 15.2).
+//! authenticated, which makes these headers the final judge of a KEK.
 //!
 //! The data keys of the node key file as the stores use them, and their exchange.
 //!
 //! Encrypted records: the small envelopes in which the peer keeps data keys and raft data.
 //!
-//! A record names its algorithm and carries ciphertext and nonce (spec 02 section 15.1). We write
+//! A record names its algorithm and carries ciphertext and nonce. We write
 //! NaCl secretbox records and read those and Fernet ones. Whoever reads with a key refuses a record that is
 //! not encrypted. Without a key only such records are accepted: the headers of a node key file that no
-//! unlock key protects are written that way (spec 02 section 15.2).
+//! unlock key protects are written that way.
 
 use std::fmt;
 
@@ -131,7 +131,7 @@ impl DekHeaders {
     }
 
     /// A rotation begins: makes a pending key, unless one is there. The mark of a due rotation goes with
-    /// the making; one that finds a pending key stands for yet another rotation (spec 02 section 15.3).
+    /// the making; one that finds a pending key stands for yet another rotation.
     pub fn begin_rotation(&mut self) -> Result<(), DekError> {
         if self.pending.is_none() {
             self.pending = Some(Dek::generate()?);

@@ -1,6 +1,6 @@
 //! Encrypting private keys under a password: PBES2 for PKCS#8, RFC 1423 for the older forms.
 //!
-//! Both shapes are the peer's (spec 02 sections 3.4 and 3.5), because it reads only these: PBKDF2 with
+//! Both shapes are the peer's, because it reads only these: PBKDF2 with
 //! HMAC-SHA-1 and 2048 rounds, and OpenSSL's MD5-based derivation. They are weak against guessing a
 //! human's password; here the password is a random 32-byte key. Neither is authenticated, so a
 //! decryption counts only if what comes out is a private key, and even then the data key in the same

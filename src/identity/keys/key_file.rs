@@ -2,7 +2,7 @@
 //!
 //! One [`KeyFile`] owns the two files `swarm-node.key` and `swarm-node.crt`; all work on them goes
 //! through its lock. The key's PEM headers carry the version of the key-encryption key (KEK) and the
-//! raft data keys, so key, headers and KEK can never get out of step (spec 02 section 6.4).
+//! raft data keys, so key, headers and KEK can never get out of step.
 //!
 //! The pair is replaced so that a crash at any point leaves a pair: the new certificate is put beside
 //! the old one under another name, then the key is replaced, then the certificate is moved into
@@ -256,7 +256,7 @@ impl KeyFile {
     }
 
     /// Goes over to the KEK that the cluster has for its managers, if it is newer than the present one and
-    /// another (spec 02 section 14.3). Nothing changes in memory if the write fails.
+    /// another. Nothing changes in memory if the write fails.
     pub fn follow_kek(&self, new: Kek) -> Result<KekChange, KeyFileError> {
         let mut state = self.state.lock();
         let is_same = new.key() == state.kek.key();
@@ -563,7 +563,6 @@ mod tests {
         file.write(&pair.certificate_pem, &pair.key, kek).unwrap();
     }
 
-    // 02-A17
     #[test]
     fn the_file_of_an_unlocked_manager() {
         let place = Place::new();
@@ -602,7 +601,6 @@ mod tests {
         assert_eq!(again.dek(), Some(dek));
     }
 
-    // 02-A18
     #[test]
     fn a_locked_file() {
         let place = Place::new();
@@ -637,7 +635,7 @@ mod tests {
         assert_eq!(place.file(Kek::default()).read().unwrap(), pair);
     }
 
-    // 02-A18: a wrong key may unpad the older form by chance, and what comes out may even look like a
+    // A wrong key may unpad the older form by chance, and what comes out may even look like a
     // key; the sealed data key has the last word.
     #[test]
     fn a_key_that_only_seems_to_open() {
@@ -684,7 +682,6 @@ mod tests {
         assert_eq!(read.deks(), file.deks());
     }
 
-    // 02-A19
     #[test]
     fn a_crash_between_key_and_certificate() {
         let place = Place::new();
@@ -707,7 +704,6 @@ mod tests {
         assert_eq!(stored, new.certificate_pem);
     }
 
-    // 02-A19
     #[test]
     fn a_foreign_temporary_certificate_is_removed() {
         let place = Place::new();

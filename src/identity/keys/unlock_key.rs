@@ -1,6 +1,6 @@
 //! The unlock key of locked managers: the key that wraps a manager's own keys, as people handle it.
 //!
-//! Its text is `SWMKEY-1-` and the key in base64 without padding (spec 02 section 14.2). Who keeps it in a file
+//! Its text is `SWMKEY-1-` and the key in base64 without padding. Who keeps it in a file
 //! may keep several there, one per line: while a key is being replaced, each manager opens with the old or the
 //! new one, and a start with both never fails.
 

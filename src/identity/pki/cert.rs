@@ -3,7 +3,7 @@
 //! [`Certificate`] keeps the parts that matter as raw bytes, because issuers are compared byte by
 //! byte. Path building and signature checks are left to the webpki and x509-parser libraries; what is
 //! added here are the rules of the peer that those do not have: each certificate of a bundle is signed
-//! by the next one, and a chain may be judged at the last time it was valid (spec 02 section 4.5).
+//! by the next one, and a chain may be judged at the last time it was valid.
 
 use std::time::{Duration, SystemTime};
 

@@ -3,7 +3,7 @@
 //! A cross-signed certificate has the name, the key and all properties of the new root, but is signed by the
 //! old one. Whoever trusts only the old root accepts what the new key has issued, if this certificate comes
 //! along; whoever trusts the new root does not need it. That is what lets the nodes of a cluster go over to
-//! another root one by one (spec 02 section 4.3).
+//! another root one by one.
 //!
 //! Generated roots all have the same name. The certificate therefore always says by the identifier of its key
 //! which root signed it: Go and webpki find the way without that, OpenSSL takes it for self-signed.
@@ -130,7 +130,7 @@ mod tests {
         RootCa::new(parts, SystemTime::now()).unwrap()
     }
 
-    // 02-A27, 02-A28: a node's certificate passes under the old root with the cross-signed one, and under the new root.
+    // A node's certificate passes under the old root with the cross-signed one, and under the new root.
     #[test]
     fn openssl_follows_every_chain() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Certificate authorities outside of the cluster, asked over the CFSSL protocol (spec 02 section 13).
+//! Certificate authorities outside of the cluster, asked over the CFSSL protocol.
 //!
 //! One HTTPS request per certificate: the manager shows its own certificate, the authority answers with a
 //! signed one. Several addresses stand for the same authority; they are asked in their order until one signs.
@@ -403,7 +403,6 @@ mod tests {
         }
     }
 
-    // 02-A31
     #[tokio::test]
     async fn a_node_is_signed_for() {
         let bed = Bed::new().await;
@@ -428,7 +427,7 @@ mod tests {
         client.reach().await.unwrap();
     }
 
-    // 02-A31: what may pass is tried again later, what is refused is not; each says what happened.
+    // What may pass is tried again later, what is refused is not; each says what happened.
     #[tokio::test]
     async fn every_failure_has_its_reason() {
         let bed = Bed::new().await;
@@ -471,7 +470,7 @@ mod tests {
         }
     }
 
-    // 02-A31: silence costs five seconds; then the next address is asked.
+    // Silence costs five seconds; then the next address is asked.
     #[tokio::test]
     async fn another_address_takes_over() {
         let bed = Bed::new().await;
@@ -521,7 +520,7 @@ mod tests {
         assert!(bed.server.requests().is_empty());
     }
 
-    // 02-A32: the authority of the old root vouches for the new one.
+    // The authority of the old root vouches for the new one.
     #[tokio::test]
     async fn a_root_is_signed_for() {
         let bed = Bed::new().await;

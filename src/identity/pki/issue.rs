@@ -32,7 +32,7 @@ use super::private_key::{KeyError, PrivateKey, SigningKey};
 use crate::api::roles::Role;
 use crate::identity::clock::unix_secs;
 
-/// Common name of a generated root, and DNS name of every manager (spec 02 section 1).
+/// Common name of a generated root, and DNS name of every manager.
 pub const CA_NAME: &str = "swarm-ca";
 
 /// Label of a signing request; the other one is read as well.

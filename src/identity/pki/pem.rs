@@ -1,4 +1,4 @@
-//! PEM text with headers, exactly as both sides of a cluster write and read it (spec 02 section 3.2).
+//! PEM text with headers, exactly as both sides of a cluster write and read it.
 //!
 //! The node key file carries its key-encryption version and the raft data key in PEM headers, which
 //! general PEM readers either refuse or lose. Writing is canonical: line feeds, 64 characters per

@@ -510,7 +510,6 @@ mod tests {
         assert_eq!(PrivateKey::from_der(&cut), Err(KeyError::Malformed));
     }
 
-    // 02-A18
     #[test]
     fn openssl_opens_what_we_encrypt() {
         let dir = tempfile::tempdir().unwrap();
@@ -536,7 +535,6 @@ mod tests {
         }
     }
 
-    // 02-A18, 01-A28
     #[test]
     fn we_open_what_openssl_encrypts() {
         let dir = tempfile::tempdir().unwrap();
@@ -599,7 +597,7 @@ mod tests {
         assert_eq!(key_cipher::decrypt(&block, Some(b"any")), Ok(key));
     }
 
-    // 02-A18: about one wrong password in 255 removes the padding of the older form without complaint; what
+    // About one wrong password in 255 removes the padding of the older form without complaint; what
     // comes out is not a key then.
     #[test]
     fn a_false_positive_of_the_older_form() {

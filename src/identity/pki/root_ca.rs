@@ -1,6 +1,6 @@
 //! The certificate authority of a cluster: which roots are trusted, and who signs for them.
 //!
-//! A [`RootCa`] is immutable. It is checked when it is made (spec 02 section 4.5), so that a value that
+//! A [`RootCa`] is immutable. It is checked when it is made, so that a value that
 //! exists can be used. The trusted bundle is kept as the exact bytes that were received, because its
 //! digest is part of every join token.
 
@@ -431,7 +431,6 @@ mod tests {
         (read("ca.crt"), read("ca.key"))
     }
 
-    // 02-A1
     #[test]
     fn a_generated_root_has_the_peers_profile() {
         let root = RootCa::generate(now()).unwrap();
@@ -474,7 +473,6 @@ mod tests {
         assert!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----\n"));
     }
 
-    // 02-A2
     #[test]
     fn nothing_of_a_request_but_its_key_is_taken() {
         let dir = tempfile::tempdir().unwrap();
@@ -547,7 +545,6 @@ mod tests {
         assert_eq!(text.matches("PRINTABLESTRING").count(), 2, "{text}");
     }
 
-    // 02-A3 (what the signer itself decides)
     #[test]
     fn the_life_of_a_node_certificate() {
         let root = RootCa::generate(now()).unwrap();
@@ -566,7 +563,6 @@ mod tests {
         }
     }
 
-    // 02-A6
     #[test]
     fn a_second_root_changes_the_digest() {
         let one = RootCa::generate(now()).unwrap();
@@ -651,7 +647,6 @@ mod tests {
         }
     }
 
-    // 01-A29
     #[test]
     fn a_p521_root_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();

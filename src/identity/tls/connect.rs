@@ -1,7 +1,6 @@
 //! Dialling managers: TCP with TLS, unix sockets in plain HTTP/2 or with TLS that verifies nothing.
 //!
-//! The name checked in a manager's certificate is its role or `swarm-ca`, never a host name (spec 02
-//! section 8.2). A channel reconnects by itself when its connection ends; each new connection shows
+//! The name checked in a manager's certificate is its role or `swarm-ca`, never a host name. A channel reconnects by itself when its connection ends; each new connection shows
 //! the credentials of that moment. Dialling is bounded by [`DIAL_TIMEOUT`], TLS included.
 //!
 //! What is known about the other end of a connection, before anything is asked over it.
@@ -34,7 +33,7 @@ use crate::identity::clock::Clock;
 use crate::identity::pki::cert::{CertError, Certificate, Subject};
 use crate::identity::tls;
 
-/// Longest wait for a connection (spec 02 section 2).
+/// Longest wait for a connection.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Port of a manager's address that names none.
 pub const DEFAULT_PORT: u16 = 2377;

@@ -8,7 +8,7 @@
 //! A node's credentials while it runs: trusted roots, own certificate, and their replacement.
 //!
 //! Root pool and certificate are held together and swapped as one. New TLS handshakes use the new
-//! values, existing connections are left alone (spec 02 section 8.3). The TLS configurations handed
+//! values, existing connections are left alone. The TLS configurations handed
 //! out here look up the current credentials at each handshake, so they never need to be rebuilt.
 
 pub mod connect;

@@ -1,6 +1,6 @@
 //! Getting into a raft group that exists: the first steps of a manager that has no raft data.
 //!
-//! The leader checks that a newcomer can be reached before it admits it (spec 03 section 8.3), so the
+//! The leader checks that a newcomer can be reached before it admits it, so the
 //! remote port must already answer. Until the raft ID is known there is no member to answer with; a small
 //! server stands in on the same port, says that the node is there, and drops raft messages, as a node does
 //! that is not a member. When the leader has answered it makes room for the real one. Raft repairs what
@@ -49,7 +49,7 @@ use crate::storage::log::{LogError, RaftLog};
 pub(super) const ROUNDS_MAX: usize = 5;
 /// Pause between two rounds.
 pub(super) const ROUND_PAUSE: Duration = Duration::from_secs(2);
-/// Longest wait for the leader's answer: it commits a change of the group (spec 03 section 1).
+/// Longest wait for the leader's answer: it commits a change of the group.
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// Longest wait for the stand-in to let go of its connections.
 const STAND_IN_END_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,5 +1,4 @@
-//! `--rejoin`: a member whose raft data is damaged, or too old to be trusted, gets a fresh copy from its group
-//! (settled S10, R6).
+//! `--rejoin`: a member whose raft data is damaged, or too old to be trusted, gets a fresh copy from its group.
 //!
 //! The node keeps its identity and gets another raft ID: with the old one it would break promises that its
 //! votes were part of. It asks its group first; the leader strikes the old raft ID off and admits a new one.

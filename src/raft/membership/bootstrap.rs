@@ -1,7 +1,7 @@
 //! The first member of a new group.
 //!
 //! What it writes is what any later member replays: one configuration change that adds it, at index 1 of
-//! term 1, already committed (spec 03 section 4).
+//! term 1, already committed.
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
@@ -13,7 +13,7 @@ use crate::raft::convert;
 /// Term of the first entry.
 const FIRST_TERM: u64 = 1;
 
-/// A raft ID: uniformly random in 1 to 2^63 (spec 03 section 1). Drawn again by whoever needs it to
+/// A raft ID: uniformly random in 1 to 2^63. Drawn again by whoever needs it to
 /// differ from others.
 pub fn new_raft_id() -> u64 {
     rand::Rng::random_range(&mut rand::rng(), 1..=1 << 63)
@@ -50,7 +50,6 @@ mod tests {
 
     #[test]
     fn the_first_entry_adds_the_member() {
-        // 03-A1
         let member = RaftMember {
             raft_id: 7,
             node_id: "node".into(),

@@ -7,7 +7,7 @@
 //!
 //! How the leader applies the quorum rule to removals.
 //!
-//! Enough members that can be reached must remain without the one that goes (spec 03 section 7.4), unless somebody
+//! Enough members that can be reached must remain without the one that goes, unless somebody
 //! insists ([`Handle::insist_on_removal`]). The Control API and the role manager ask [`check_removal`] with what is known at that moment, to give an early answer
 //! with numbers. The last word has the leader's raft thread, which believes no older knowledge: it sends
 //! heartbeats, and only members that answer from then on count. So a removal that is asked for right after
@@ -82,7 +82,7 @@ impl Handle {
         self.change(ChangeKind::Update, member).await
     }
 
-    /// Removes a member, unless too few reachable ones would remain (spec 03 section 7.4), which is found
+    /// Removes a member, unless too few reachable ones would remain, which is found
     /// out first; done when that is applied here.
     pub async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {

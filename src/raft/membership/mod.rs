@@ -2,7 +2,7 @@
 //!
 //! The book follows the committed configuration changes in log order. It is pure: deciding what a change
 //! means for the network or for the library is the caller's work. Processing a change twice has the
-//! effect of processing it once, because a member replays its log after a crash (spec 03 section 3).
+//! effect of processing it once, because a member replays its log after a crash.
 //!
 //! The quorum rule: how many members a group needs, and whether a change leaves it enough.
 //!
@@ -210,7 +210,7 @@ pub struct Shortage {
     pub needed: usize,
 }
 
-/// Whether enough reachable members remain without `raft_id` (spec 03 section 7.4). `members` are all members, each
+/// Whether enough reachable members remain without `raft_id`. `members` are all members, each
 /// with whether it can be reached; who asks counts as reachable.
 pub fn check_removal(
     members: impl IntoIterator<Item = (u64, bool)>,
@@ -316,7 +316,6 @@ mod tests {
         assert_eq!(book.member(1), Some(&member(1, "a:1")));
     }
 
-    // 03-A9 (the table)
     #[test]
     fn quorum_rule() {
         // (members, down, removed, allowed).
@@ -345,7 +344,7 @@ mod tests {
         assert_eq!((shortage.reachable, shortage.needed), (1, 2));
     }
 
-    // P171: the rule is exact, for removals and for additions: a majority of those who are members afterwards can be
+    // The rule is exact, for removals and for additions: a majority of those who are members afterwards can be
     // reached.
     #[test]
     fn a_majority_remains_after_every_change_that_is_allowed() {

@@ -1,4 +1,4 @@
-//! Making a group of one out of a member whose fellows are lost (spec 03 section 4.1, settled R4).
+//! Making a group of one out of a member whose fellows are lost.
 //!
 //! The member's log gets entries that remove every other member, and they are taken for committed, with all
 //! that the log held before: an entry whose outcome was not known is kept, because it may have been
@@ -7,9 +7,9 @@
 //!
 //! A member that was restored from a backup becomes another one by the same step: it gets a raft ID that was
 //! never used, and its old self is struck off with the others. Where the old group still lives, the two can
-//! never be taken for each other (settled S18).
+//! never be taken for each other.
 //!
-//! Which of several survivors a lost cluster is made anew from (settled R5).
+//! Which of several survivors a lost cluster is made anew from.
 //!
 //! The one whose log reaches furthest, as in an election: whatever a majority had acknowledged and any survivor
 //! still holds, that one holds. Directories are compared and nothing is changed.
@@ -415,7 +415,6 @@ mod tests {
             .collect()
     }
 
-    // 03-A18 (the entries)
     #[test]
     fn only_this_member_is_left() {
         let (add, remove, update) = (0, 1, 2);
@@ -524,7 +523,7 @@ mod tests {
         force_new_cluster(log, &Membership::default(), 0, options).unwrap()
     }
 
-    // 03-A18: the log only, a member that was removed before, an uncommitted tail, repeated, killed before
+    // The log only, a member that was removed before, an uncommitted tail, repeated, killed before
     // and after the one write.
     #[test]
     fn a_whole_log_is_made_a_group_of_one() {
@@ -610,7 +609,7 @@ mod tests {
         assert!(matches!(refused, Err(ForceError::NoData)), "{refused:?}");
     }
 
-    // P197: the log ends with changes of the group, of which the hard state on the disk knows some to be committed.
+    // The log ends with changes of the group, of which the hard state on the disk knows some to be committed.
     #[test]
     fn changes_at_the_end_of_the_log_leave_exactly_one_member() {
         let everything = std::env::var("SWARM_TEST_SCALE").is_ok_and(|scale| scale == "1");

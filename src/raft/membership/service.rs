@@ -1,13 +1,12 @@
-//! `RaftMembership`: who comes into the group and who goes, on its leader (spec 03 section 8.3, 8.4).
+//! `RaftMembership`: who comes into the group and who goes, on its leader.
 //!
 //! A newcomer is dialled before it is admitted, because a member that nobody can reach only weakens the group.
 //! Who is asking comes from the certificate, never from the request. The newcomer tells what it has on its disk
 //! ([`handshake`]). A manager that has lost raft data gets another raft ID: with its old one and less than it
-//! once acknowledged it could break promises that its votes were part of (settled R6).
+//! once acknowledged it could break promises that its votes were part of.
 //!
 //! A Docker Engine cannot be told apart by its certificate, but it has nothing to tell. It is
-//! refused: its clock runs ten times slower than ours, so it would see its leader deposed again and again
-//! (settled R2). So is a copy of a member that is alive, which would take its place.
+//! refused: its clock runs ten times slower than ours, so it would see its leader deposed again and again. So is a copy of a member that is alive, which would take its place.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -30,7 +29,7 @@ use crate::raft::transport::server::{RaftRpc, plain};
 
 /// Metadata of a refusal: the same request will be refused again.
 pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
-/// Longest wait for a newcomer to answer (spec 03 section 1).
+/// Longest wait for a newcomer to answer.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member is looked for at the address that it is said to have left.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -326,7 +325,6 @@ impl RaftMembership for RaftRpc {
 mod tests {
     use super::*;
 
-    // 03-A5, 03-A6 (the address)
     #[test]
     fn addresses_of_newcomers() {
         let caller: Option<SocketAddr> = Some("192.0.2.7:4000".parse().unwrap());

@@ -17,9 +17,9 @@ use crate::raft::apply::Task;
 use crate::raft::error::Fatal;
 use crate::raft::storage::{DiskError, LogStore};
 
-/// Time between two looks at the log's size, and between two marks (settled S8).
+/// Time between two looks at the log's size, and between two marks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time between two purges of log files (spec 01 section 8).
+/// Time between two purges of log files.
 const PURGE_EVERY: Duration = Duration::from_secs(60);
 
 /// State of the upkeep.
@@ -138,7 +138,7 @@ fn check(result: Result<(), DiskError>) -> Result<(), Fatal> {
     }
 }
 
-/// Applied entries between two compactions when the cluster object does not say (spec 03 section 1).
+/// Applied entries between two compactions when the cluster object does not say.
 pub const SNAPSHOT_INTERVAL: u64 = 10_000;
 /// Entries kept for followers that are slightly behind.
 pub const SLOW_FOLLOWER_ENTRIES: u64 = 500;
@@ -167,7 +167,7 @@ impl Default for Retention {
 }
 
 impl From<&RaftConfig> for Retention {
-    /// A count of 0 for slow followers means the default, an interval of 0 means "never" (settled S19).
+    /// A count of 0 for slow followers means the default, an interval of 0 means "never".
     fn from(config: &RaftConfig) -> Retention {
         let slow = match config.log_entries_for_slow_followers {
             0 => SLOW_FOLLOWER_ENTRIES,

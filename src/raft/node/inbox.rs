@@ -27,7 +27,7 @@ use crate::storage::{Proposal, ProposeError};
 const PROPOSALS_MAX: usize = 8192;
 /// Bytes of proposals that may wait, 48 MiB; also above the store's own limit.
 const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
-/// Proposals taken per turn, so that ticks and heartbeats are not starved (spec 01 section 8).
+/// Proposals taken per turn, so that ticks and heartbeats are not starved.
 const PROPOSALS_PER_TURN: usize = 1024;
 /// Bytes of proposals taken per turn; at least one is.
 const PROPOSAL_BYTES_PER_TURN: usize = 1024 * 1024;

@@ -2,7 +2,7 @@
 //!
 //! Winning is not enough to serve: the new leader first applies its whole log, including the empty entry
 //! that opens its term, then tells the state machine that a term begins, and only then lets the services
-//! know (spec 03 section 5). [`Phase`] is the pure part of that: what the raft thread observes goes in,
+//! know. [`Phase`] is the pure part of that: what the raft thread observes goes in,
 //! what it has to do comes out.
 //!
 //! Elections that do not wait for a timeout: the leader's process has ended, and its closed connections have told

@@ -1,19 +1,18 @@
 //! The raft thread: one turn after another over the consensus library and the log.
 //!
 //! A turn takes everything that waits in the inbox, lets the library process it, and then handles what
-//! the library has ready: one batch for the log with one fsync, messages, committed entries
-//! (spec 03 section 20.8). Only this thread calls the library and the log.
+//! the library has ready: one batch for the log with one fsync, messages, committed entries. Only this thread calls the library and the log.
 //!
 //! The order within a turn matters. Messages are stepped before the clock ticks, so that a member that
 //! was paused hears its leader before it suspects him. Proposals become one library message, so that a
 //! turn costs one append per follower however many transactions it carries.
 //!
 //! Ticks come from deadlines, not from a counter: those missed during a pause or a slow fsync are
-//! dropped, never made up for (settled R1).
+//! dropped, never made up for.
 //!
 //! What the library has ready: entries for the log, messages for others, committed entries.
 //!
-//! The rule is to persist before promising (spec 03 section 20.2, R1): entries and hard state of one
+//! The rule is to persist before promising: entries and hard state of one
 //! turn go into the log as one batch, and answers to other members leave only when it is durable. A
 //! leader's own messages may leave before, because a follower's fsync can then overlap with its own.
 //!
@@ -721,7 +720,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Changes the library's configuration. It never hears of an update: its own change of that number
-    /// would take the member's vote away (spec 03 section 19.2).
+    /// would take the member's vote away.
     fn apply_to_library(
         &mut self,
         entry: &Entry,
@@ -743,7 +742,7 @@ impl<L: LogStore> Node<L> {
 
     /// Publishes where the log stands. This comes before the entries are handed on: whoever sees an
     /// entry applied must see an end of the log that is not before it, because the next transaction is
-    /// stamped with it (settled S13).
+    /// stamped with it.
     pub(super) fn publish_indexes(&self) {
         let log = &self.raw.raft.raft_log;
         self.shared.last.store(log.last_index(), Ordering::Release);

@@ -1,7 +1,7 @@
 //! Starting a member: its two threads, and what happens when one of them ends.
 //!
 //! A manager without its raft thread or its applier must not keep answering. So a panic or an error on
-//! either of them is logged and ends the process at once (settled P2). The threads' state lives outside
+//! either of them is logged and ends the process at once. The threads' state lives outside
 //! of what a panic unwinds: after a failed sync nothing may touch the files again, not even to close
 //! them.
 
@@ -34,7 +34,7 @@ use crate::raft::{convert, logging};
 use crate::storage::Membership;
 use crate::storage::snapshot::Incoming;
 
-/// Bytes of entries per append message; a single larger entry travels alone (spec 03 section 1).
+/// Bytes of entries per append message; a single larger entry travels alone.
 const MESSAGE_BYTES_MAX: u64 = 65_535;
 /// Append messages under way to one follower.
 const INFLIGHT_MAX: usize = 256;
@@ -52,15 +52,15 @@ pub type OnDeath = Arc<dyn Fn(&str) + Send + Sync>;
 pub struct Config {
     /// This member's raft ID, as stored in its log.
     pub raft_id: u64,
-    /// Length of a tick; 100 ms, or 1 s in a group with Docker Engines (settled R1).
+    /// Length of a tick; 100 ms, or 1 s in a group with Docker Engines.
     pub tick: Duration,
     pub heartbeat_ticks: usize,
     pub election_ticks: usize,
     /// Where free disk space is watched.
     pub state_dir: PathBuf,
-    /// Free bytes below which writes are refused: two log files and one memtable (spec 01 section 8).
+    /// Free bytes below which writes are refused: two log files and one memtable.
     pub reserve_bytes: u64,
-    /// Bytes of log files above which the log is compacted before its time (spec 03 section 20.2, R5): with
+    /// Bytes of log files above which the log is compacted before its time: with
     /// it, a state directory at rest has less than 256 MiB beside what its objects take.
     pub log_bytes_max: u64,
     /// Time without progress after which a leader whose tables hang hands over.

@@ -3,7 +3,7 @@
 //! Its heartbeats stop with it, so the others elect another leader. Here nobody else could tell the services: the agents
 //! that came to this manager would stay with it, while the new leader takes their nodes for down and replaces their tasks.
 //!
-//! Notices a state machine that takes nothing any more (spec 03 section 11.4).
+//! Notices a state machine that takes nothing any more.
 //!
 //! A leader whose tables hang keeps its heartbeats up, so nobody would depose it, and every write would wait
 //! for ever. Once committed entries have waited without any progress for the threshold, leadership is to go

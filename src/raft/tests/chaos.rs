@@ -179,7 +179,7 @@ fn endure(count: u64, full: u32, seed: u64) {
     lab.stop();
 }
 
-// 03-A37 (a group): crashes lose neither what was acknowledged nor a vote. P192
+// Crashes lose neither what was acknowledged nor a vote.
 #[test]
 fn three_members_under_random_faults() {
     endure(3, 160, 1);

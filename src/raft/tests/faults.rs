@@ -12,7 +12,6 @@ fn no_space() -> DiskError {
 
 #[test]
 fn a_full_disk_fails_writes_and_nothing_else() {
-    // 01-A17
     let subject = Subject::first();
     let term = subject.leads();
     let before = subject.write(term, b"before");
@@ -194,7 +193,6 @@ fn a_reserve_is_kept_free() {
 
 #[test]
 fn a_panic_of_the_applier_is_reported_as_death() {
-    // 01-A18
     let subject = Subject::first();
     let term = subject.leads();
     subject
@@ -208,7 +206,7 @@ fn a_panic_of_the_applier_is_reported_as_death() {
     assert!(why.contains("poisoned entry"), "{why}");
 }
 
-// P043: a slow disk shows before it costs anybody the lead.
+// A slow disk shows before it costs anybody the lead.
 #[test]
 fn what_writes_to_the_log_take_is_shown() {
     const SLOW: Duration = Duration::from_millis(200);
@@ -324,7 +322,6 @@ fn child_of_a_process_that_dies() {
 
 #[test]
 fn the_process_dies_with_its_raft_member() {
-    // 01-A18
     let program = std::env::current_exe().unwrap();
     let mut child = Command::new(program)
         .args([

@@ -210,7 +210,6 @@ fn reads_are_confirmed_by_a_quorum() {
     group.stop();
 }
 
-// P022
 #[test]
 fn a_full_disk_of_the_leader_moves_leadership() {
     let group = Group::of_three();
@@ -317,7 +316,6 @@ fn acknowledged(subject: &Subject, term: u64, data: &[u8]) -> bool {
 
 /// Cuts of one or two members, lost directions, and healing, one after another without a pause, while every
 /// member that believes to lead is written to: what was acknowledged stays, once, in one order for all.
-// 03-A3, 03-A4
 #[test]
 fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let group = Group::timed(5, 10);
@@ -395,7 +393,6 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
 
 /// Three of five are cut off from each other: nothing is acknowledged, the leader gives up, and the return of
 /// one of them is enough.
-// 03-A3
 #[test]
 fn a_group_without_a_quorum_waits_for_one_member() {
     let group = Group::timed(5, CALM);
@@ -421,7 +418,7 @@ fn a_group_without_a_quorum_waits_for_one_member() {
     group.stop();
 }
 
-// 03-A38: the leader believes that a member holds what it does not have.
+// The leader believes that a member holds what it does not have.
 #[test]
 fn a_commit_beyond_the_log_ends_nobody() {
     let group = Group::of_three();

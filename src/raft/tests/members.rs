@@ -18,7 +18,6 @@ fn wait_members(lab: &Lab, wanted: &[u64]) {
     }
 }
 
-// 03-A3
 #[test]
 fn without_a_quorum_nothing_is_acknowledged() {
     let mut lab = Lab::of(5, 3);
@@ -50,7 +49,6 @@ fn without_a_quorum_nothing_is_acknowledged() {
     lab.stop();
 }
 
-// 03-A8, 03-A9
 #[test]
 fn members_leave_unless_too_few_remain() {
     let mut lab = Lab::of(3, 4);
@@ -123,7 +121,7 @@ fn a_removal_that_is_insisted_on_needs_no_quorum_afterwards() {
     lab.stop();
 }
 
-// 03-A2, 03-A17 (entries): a member with an empty disk gets the whole log.
+// A member with an empty disk gets the whole log.
 #[test]
 fn a_newcomer_gets_everything() {
     let mut lab = Lab::of(3, 5);
@@ -154,7 +152,7 @@ fn a_newcomer_gets_everything() {
     lab.stop();
 }
 
-// P044: hundreds of changes of leadership; writes go on after each, and none is lost. All are counted.
+// Hundreds of changes of leadership; writes go on after each, and none is lost. All are counted.
 #[test]
 fn leadership_is_handed_over_and_no_write_is_lost() {
     let lab = Lab::of(3, 6);
@@ -198,7 +196,7 @@ fn everybody_who_asks_for_a_hand_over_gets_it() {
     lab.stop();
 }
 
-// 03-A22, P040: a leader whose tables take nothing any more hands over.
+// A leader whose tables take nothing any more hands over.
 #[test]
 fn a_wedged_leader_hands_over() {
     let lab = Lab::of(3, 7);

@@ -95,7 +95,6 @@ impl Manager {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_survive_an_orderly_restart() {
-    // 03-A1
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
     assert_eq!(manager.leads().await, 2);
@@ -247,7 +246,6 @@ async fn the_state_directory_stays_small() {
 
 /// Writers, compactions every few entries, purges of small files, and somebody who reads old entries all the
 /// time: what is read is right or known to be gone.
-// P191
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_entries_are_read_beside_purges() {
     let dir = tempfile::tempdir().unwrap();
@@ -330,7 +328,6 @@ fn sample_threads() -> Vec<(String, u64, u64)> {
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 #[test]
 fn no_worker_thread_waits_for_the_disk() {
-    // 01-A19
     const WRITES: [u64; 4] = [1, 18, 20, 296]; // write, pwrite64, writev, pwritev
     const SYNCS: [u64; 3] = [74, 75, 277]; // fsync, fdatasync, sync_file_range
     let dir = tempfile::tempdir().unwrap();
@@ -433,7 +430,6 @@ fn spawn_child(dir: &Path, round: u32) -> Child {
 
 #[test]
 fn acknowledged_writes_survive_sigkill() {
-    // 01-A11, 01-A14
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();
     for round in 0..scaled(20).max(3) {
@@ -482,7 +478,6 @@ fn check_after_kill(dir: &Path, acknowledged: &[String]) {
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_full_disk_on_the_real_log() {
-    // 01-A17
     let scenario = fail::FailScenario::setup();
     let dir = tempfile::tempdir().unwrap();
     block_on(async {

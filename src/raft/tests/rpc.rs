@@ -169,7 +169,6 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
     })
 }
 
-// 03-A10 (the answer)
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn messages_are_checked_before_they_are_stepped() {
     let served = serve().await;
@@ -194,7 +193,6 @@ async fn messages_are_checked_before_they_are_stepped() {
     served.process(Some(foreign)).await.unwrap();
     let own = message(MessageType::MsgHeartbeat, 1);
     served.process(Some(own)).await.unwrap();
-    // 01-A10
     let mut unknown = message(MessageType::MsgHeartbeat, 9);
     unknown.r#type = Some(19);
     let refused = served.process(Some(unknown)).await.unwrap_err();
@@ -257,7 +255,6 @@ impl Outbox for NoContact {
     }
 }
 
-// 03-A11
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
     let unreachable = RaftMember {
@@ -293,7 +290,7 @@ async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
     assert_eq!(outbox.0.wait("a vote", answers), [(3, false)]);
 }
 
-// 03-A38: whoever has lost what it had acknowledged neither elects a leader that lacks it nor becomes one.
+// Whoever has lost what it had acknowledged neither elects a leader that lacks it nor becomes one.
 #[test]
 fn entries_that_a_member_has_lost_are_not_voted_away() {
     let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
@@ -351,7 +348,6 @@ fn entries_that_a_member_has_lost_are_not_voted_away() {
     assert_eq!(appended, None, "it has led");
 }
 
-// 03-A13
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn streams_are_assembled_or_refused() {
     let served = serve().await;
@@ -390,7 +386,7 @@ async fn streams_are_assembled_or_refused() {
     served.subject.member.stop().await.unwrap();
 }
 
-// 03-A6: whoever does not lead lets nobody in, nor out.
+// Whoever does not lead lets nobody in, nor out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_leader_changes_the_group() {
     let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
@@ -429,7 +425,6 @@ async fn addresses_and_membership() {
     );
 
     let mut membership = RaftMembershipClient::new(served.channel.clone());
-    // 03-A6
     for (addr, is_final, code, text) in [
         (
             "bad",
@@ -471,7 +466,7 @@ async fn addresses_and_membership() {
         assert_eq!((refused.code(), refused.message()), (code, text));
         assert_eq!(refused.metadata().contains_key(METADATA_NO_RETRY), is_final);
     }
-    // P017: a copy of a member that is alive.
+    // A copy of a member that is alive.
     let addr = "10.0.0.1:5".to_owned();
     let mut copy = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("node1");

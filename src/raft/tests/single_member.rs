@@ -12,7 +12,6 @@ use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 
 #[test]
 fn a_new_group_gets_a_leader_that_has_applied_everything() {
-    // 03-A1
     let subject = Subject::first();
     let term = subject.leads();
     assert_eq!(term, 2);

@@ -1,4 +1,4 @@
-//! What managers that run this product tell each other of themselves (settled P12).
+//! What managers that run this product tell each other of themselves.
 //!
 //! A Docker Engine does not know the question; that is how it is told apart.
 //!

@@ -1,7 +1,6 @@
 //! Carries messages between the members of the group, over mutual TLS.
 //!
-//! Each other member has a bounded queue and a connection of its own over which one message follows another (spec
-//! 03 section 9), so that a slow or dead member delays nobody else. What cannot be delivered is dropped and
+//! Each other member has a bounded queue and a connection of its own over which one message follows another, so that a slow or dead member delays nobody else. What cannot be delivered is dropped and
 //! reported to the library, which then probes instead of streaming. A member to which nothing was sent
 //! for a moment is asked for a sign of life, so that every member knows whom it could reach, not only the leader.
 //!

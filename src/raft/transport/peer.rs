@@ -25,7 +25,7 @@ use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
 use crate::raft::error::RaftError;
 
-/// Longest time for sending one message, connecting included (spec 03 section 1).
+/// Longest time for sending one message, connecting included.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it is looked whether what was sent has arrived.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,8 +1,7 @@
 //! Answers to members that this one has not read of yet, or not of their new address.
 //!
 //! A member that was away may hear from one that came or moved meanwhile, and which may lead: without its answer the
-//! leader would never send it the entries that tell who and where it is. Its address is asked of the other members
-//! (spec 03 section 8.5), and kept until the configuration names it.
+//! leader would never send it the entries that tell who and where it is. Its address is asked of the other members, and kept until the configuration names it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use crate::api::types::ResolveAddressRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
 
-/// Longest wait for one member's answer (spec 03 section 9).
+/// Longest wait for one member's answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after an attempt: messages come several times a second.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::api::raftpb::{Message, MessageType};
 
-/// Messages that may wait for one member (spec 03 section 1).
+/// Messages that may wait for one member.
 const QUEUE_MAX: usize = 4096;
 /// How long the news that entries are committed waits for entries to travel with: a caller that writes again
 /// has done so by then, and nobody waits for a member that is so much behind.

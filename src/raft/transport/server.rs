@@ -1,4 +1,4 @@
-//! The RPCs that members call on each other: `Raft` and `RaftMembership` (spec 03 section 8).
+//! The RPCs that members call on each other: `Raft` and `RaftMembership`.
 //!
 //! A message from another member is checked in a fixed order before it reaches the library; most
 //! failures are answered with success and dropped, because the protocol repairs a lost message and a
@@ -43,7 +43,7 @@ use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
-/// Largest message or chunk, the peer's limit (spec 03 section 1).
+/// Largest message or chunk, the peer's limit.
 pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// Messages assembled from several chunks at a time.
 const ASSEMBLIES_MAX: usize = 4;
@@ -189,7 +189,7 @@ impl RaftRpc {
     }
 
     /// Steps a candidate's request once it is known that the candidate can be reached: one that only sends
-    /// would win the election and lead nobody (settled R3). Contact of late is proof enough; else it is
+    /// would win the election and lead nobody. Contact of late is proof enough; else it is
     /// asked beside this call, so that neither the caller nor the raft thread waits.
     fn step_vote(&self, book: &Members, message: eraftpb::Message) {
         if self.member.reaches(message.from) {
@@ -204,7 +204,7 @@ impl RaftRpc {
             );
         };
         let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
-        // Half an election timeout (settled R3): a later answer would help nobody.
+        // Half an election timeout: a later answer would help nobody.
         let patience = member.shared.election_timeout / 2;
         tokio::spawn(async move {
             let _permit = permit;
@@ -359,7 +359,7 @@ fn chunk_status(error: ChunkError) -> Status {
     }
 }
 
-/// A plain error of the group, which carries no code of its own (spec 03 section 2).
+/// A plain error of the group, which carries no code of its own.
 pub(crate) fn plain(error: RaftError) -> Status {
     Status::unknown(error.to_string())
 }

@@ -1,12 +1,12 @@
 //! Sends the whole state to a member that the log cannot bring up to date.
 //!
 //! The library only says that a snapshot is due. What is sent is the newest state, read piece by piece while
-//! it goes out; the place in the log that it stands for goes with each piece (spec 03 section 9).
+//! it goes out; the place in the log that it stands for goes with each piece.
 //!
 //! Puts a raft message back together that arrives in chunks.
 //!
 //! Only snapshots are cut: each chunk is a whole message of its own that repeats the head and carries a
-//! part of the snapshot's data (spec 03 section 8.2). Memory is bounded per message; how many messages
+//! part of the snapshot's data. Memory is bounded per message; how many messages
 //! are assembled at a time is the caller's to bound.
 
 use std::sync::Arc;
@@ -118,7 +118,7 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     }
 }
 
-/// Sends the state as one message, to a member that knows no streams (spec 03 section 8.2).
+/// Sends the state as one message, to a member that knows no streams.
 async fn deliver_whole(
     shared: &Shared,
     channel: Channel,
@@ -352,7 +352,6 @@ mod tests {
         }
     }
 
-    // 03-A14 (the chunks)
     #[tokio::test]
     async fn twelve_mebibytes_go_in_chunks_that_everybody_takes() {
         let store = store_of(28).await;
@@ -383,7 +382,6 @@ mod tests {
         assert!(data == data_of(&store));
     }
 
-    // 03-A15
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_member_without_streams_gets_one_message() {
         let cluster = TestCluster::new();

@@ -508,7 +508,6 @@ mod tests {
         wrong.map(|member| member.node_id.as_str()).collect()
     }
 
-    // P027
     #[tokio::test]
     async fn a_leader_in_the_minority_steps_down() {
         let group = Group::new().await;
@@ -531,7 +530,6 @@ mod tests {
         group.stop().await;
     }
 
-    // P027
     #[tokio::test]
     async fn a_follower_in_the_minority_is_named_and_the_leader_stays() {
         let group = Group::new().await;

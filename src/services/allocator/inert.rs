@@ -1,6 +1,6 @@
 //! What is allocated while networks are not built: nothing but what needs no network.
 //!
-//! Decides, pure, on services and tasks (spec 09 sections 1, 6.2 and 8.2; settled V4). A service with host-mode
+//! Decides, pure, on services and tasks. A service with host-mode
 //! ports gets them copied into its endpoint, since the node publishes those by itself. Services and tasks
 //! with networks or ingress ports are refused with a reason. The ingress network counts as allocated as it
 //! is, and nodes get no attachments.

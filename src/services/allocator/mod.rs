@@ -1,6 +1,6 @@
 //! Turns declared objects into allocated ones: services get their endpoint, new tasks become pending.
 //!
-//! This is the only way from NEW to PENDING (spec 09). The engine that decides is [`inert`]: networks are not
+//! This is the only way from NEW to PENDING. The engine that decides is [`inert`]: networks are not
 //! built yet. Tasks that need one stay NEW and say so.
 
 pub mod attachments;

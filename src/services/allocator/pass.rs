@@ -11,7 +11,7 @@ use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING};
 use crate::storage::{By, Store, StoreError, Tx};
 
-/// Message of a task that has been allocated (spec 09 section 1).
+/// Message of a task that has been allocated.
 const PENDING_MESSAGE: &str = "pending task scheduling";
 
 /// Allocates what can be allocated. Everything is read again in the transaction that changes it.

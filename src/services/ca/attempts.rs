@@ -1,7 +1,7 @@
 //! How often an address may be wrong about a token.
 //!
 //! Ten failures within a minute, counted from the first, and the address is not listened to until that
-//! minute is over (settled I6). Addresses of one IPv6 network of 64 bits count as one. Only so many
+//! minute is over. Addresses of one IPv6 network of 64 bits count as one. Only so many
 //! addresses are remembered; the one not seen for longest is forgotten first.
 
 use std::net::IpAddr;

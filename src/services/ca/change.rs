@@ -1,4 +1,4 @@
-//! What a changed configuration means for the root of a cluster (spec 02 section 12.2).
+//! What a changed configuration means for the root of a cluster.
 //!
 //! [`decide`] compares what an operator wants with what is stored, and says which root object results: none
 //! (nothing changes), another key for the present root, or a rotation to another root, for which the present one

@@ -1,7 +1,7 @@
 //! The certificate authority: services `CA` and `NodeCA`, and the loop that signs.
 //!
 //! A node asks for a certificate and gets its ID at once; the signing loop, which runs on the leader
-//! only, then issues the certificate, and the node polls or waits for it (spec 02 section 9). The state of
+//! only, then issues the certificate, and the node polls or waits for it. The state of
 //! a request is the node object itself, so a leader that takes over finds all of it in the store.
 //!
 //! - [`issue`]: who may ask for what, inside the transaction that grants it

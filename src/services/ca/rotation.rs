@@ -3,7 +3,7 @@
 //! A rotation is part of the cluster object. While there is one, the next root's key signs, and a certificate by
 //! which the old root vouches for the next one goes along with every certificate. This service tells the nodes,
 //! some at a time, to renew theirs, and watches who their issuers are; when the last one has gone over, the next
-//! root becomes the root, and the join tokens, which name it, are made anew (spec 02 section 12.4).
+//! root becomes the root, and the join tokens, which name it, are made anew.
 //!
 //! Guarantees: everything is decided from what is stored, so another leader goes on where this one was; a node
 //! that is away holds up the end, and nobody else; the end is checked against all nodes in the transaction that
@@ -30,9 +30,9 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 
-/// Between two looks at the nodes that have not gone over (spec 02 section 2).
+/// Between two looks at the nodes that have not gone over.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Nodes that are told to renew their certificates at a time (spec 02 section 2).
+/// Nodes that are told to renew their certificates at a time.
 const TOLD_MAX: usize = 30;
 
 /// Life left to the root below which operators are reminded to replace it: time to do it at leisure.

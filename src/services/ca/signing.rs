@@ -4,7 +4,7 @@
 //! cannot be signed at the moment (no key is known, an authority outside does not answer) waits for the next
 //! tick or for another root; what can never be signed (an unreadable request) is marked as failed with the
 //! reason. Before a certificate is stored the node is looked at again: if it has meanwhile sent another request
-//! or changed its role, the certificate is dropped and the new request is signed instead (spec 02 section 9.6).
+//! or changed its role, the certificate is dropped and the new request is signed instead.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -31,7 +31,7 @@ use crate::storage::{
 
 pub const NAME: &str = "ca";
 
-/// How often requests that could not be signed are tried again (spec 02 section 2).
+/// How often requests that could not be signed are tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Certificates signed in one piece of work: some milliseconds.
 const SIGN_MAX: usize = 64;

@@ -1,7 +1,7 @@
 //! Join tokens beside the two of the cluster: for a time, for a number of nodes, with labels for them.
 //!
 //! Each is a resource of a kind of its own, so Docker Engines among the managers replicate it like anything
-//! else; its payload is a [`StoredJoinToken`] (settled I5). The text has the usual form, because to a joining
+//! else; its payload is a [`StoredJoinToken`]. The text has the usual form, because to a joining
 //! node only the digest in it means something. The cluster keeps a digest of the secret, from which the ID
 //! follows as well, so a wrong token costs one look-up however many there are.
 //!

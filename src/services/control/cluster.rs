@@ -2,7 +2,7 @@
 //!
 //! What an update means for the root CA is decided before the transaction, because an authority outside of the
 //! cluster may have to be reached for it; the version in the request makes sure that the cluster is still the one
-//! that was looked at (spec 05 sections 8.1 to 8.4).
+//! that was looked at.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Configs: like secrets, but what they hold is no secret and is given out (spec 05 section 10).
+//! Configs: like secrets, but what they hold is no secret and is given out.
 
 use std::sync::Arc;
 
@@ -147,7 +147,6 @@ fn name_of(spec: Option<&ConfigSpec>) -> &str {
 mod tests {
     use super::*;
 
-    // 05-A30
     #[test]
     fn specs() {
         for (bytes, valid) in [(0, false), (1, true), (1_023_999, true), (1_024_000, false)] {

@@ -2,7 +2,7 @@
 //!
 //! This is the only place of this room where a code is chosen. Codes and the texts that clients match
 //! are those of spec 05; errors of the store travel with their own text and code Unknown, because
-//! clients match the whole rendering of `update out of sequence` (settled V2).
+//! clients match the whole rendering of `update out of sequence`.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};

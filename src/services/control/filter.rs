@@ -3,7 +3,7 @@
 //! Within one filter the values are alternatives. Different filters of nodes, tasks, services,
 //! networks, clusters and volumes must all hold; the first one that is set chooses the index, which
 //! also decides the order of the result. Names, name prefixes and ID prefixes of secrets, configs and
-//! resources are one union instead, and ignore case (spec 05 section 2.1).
+//! resources are one union instead, and ignore case.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -24,7 +24,7 @@ pub struct Member {
     pub reachable: bool,
 }
 
-/// On whose authority a read is answered (settled R7).
+/// On whose authority a read is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadFrom {
     /// By the leader, which has made sure that it still leads: the answer is current.

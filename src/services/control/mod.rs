@@ -1,4 +1,4 @@
-//! The Control API: what people and tools ask of a cluster (spec 05).
+//! The Control API: what people and tools ask of a cluster.
 //!
 //! One file per kind of object. Each call goes through the same layers: pure checks of the request;
 //! one transaction or one view, in which existence, uniqueness and state rules are checked; shaping of

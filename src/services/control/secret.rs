@@ -1,5 +1,5 @@
 //! Secrets. What a secret holds goes in and is never given out again by this API; tasks get it through
-//! their assignments (spec 05 section 9).
+//! their assignments.
 
 use std::sync::Arc;
 
@@ -218,7 +218,6 @@ fn redacted(secret: &Secret) -> Secret {
 mod tests {
     use super::*;
 
-    // 05-A30
     #[test]
     fn specs() {
         let spec = |bytes: usize, driver: Option<&str>| SecretSpec {

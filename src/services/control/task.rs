@@ -1,4 +1,4 @@
-//! Tasks: reading and deleting. They are made by orchestrators only (spec 05 section 5).
+//! Tasks: reading and deleting. They are made by orchestrators only.
 
 use std::collections::HashMap;
 use std::sync::Arc;

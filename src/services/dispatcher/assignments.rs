@@ -681,7 +681,6 @@ mod tests {
         (TaskState::Assigned..=TaskState::Running).contains(&state)
     }
 
-    // 08-A15
     #[test]
     fn messages_are_chained_by_number_and_the_first_is_complete() {
         let mut set = AssignmentSet::default();
@@ -702,7 +701,6 @@ mod tests {
         }
     }
 
-    // 08-A16
     #[test]
     fn every_state_with_own_and_shared_dependencies() {
         for naming in [Naming::Container, Naming::References, Naming::Both] {
@@ -808,7 +806,6 @@ mod tests {
         assert_eq!(told(&mut set), expected);
     }
 
-    // 08-A17
     #[test]
     fn a_task_whose_secret_and_config_are_missing_is_sent_without_them() {
         let mut set = AssignmentSet::default();

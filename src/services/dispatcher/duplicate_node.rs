@@ -65,7 +65,6 @@ mod tests {
         rival(&sessions, host, now + later)
     }
 
-    // P080
     #[test]
     fn the_second_process_of_a_node_is_recognised() {
         let soon = Duration::from_secs(8);

@@ -1,6 +1,6 @@
 //! Why the dispatcher refuses a call, and the gRPC code and text that tell the agent so.
 //!
-//! Agents and the peer's tests compare these texts, so they are fixed (spec 08 section 3); only the
+//! Agents and the peer's tests compare these texts, so they are fixed; only the
 //! refusals that the peer does not know are worded freely.
 
 use tonic::{Code, Status};

@@ -63,7 +63,7 @@ pub use registry::{NodeReport, SessionRecord};
 pub use session::End;
 pub use settings::Settings;
 
-/// Weight of every manager in the lists that sessions carry (spec 08 section 2).
+/// Weight of every manager in the lists that sessions carry.
 pub const MANAGER_WEIGHT: i64 = 10;
 
 /// The dispatcher of one manager: serves the gRPC service `Dispatcher` all the time, and runs

@@ -89,7 +89,7 @@ pub enum Fired {
     DownTooLong { node_id: Arc<str> },
 }
 
-/// Limit on registrations: this many within this time (spec 08 section 4.3); zero time: no limit.
+/// Limit on registrations: this many within this time; zero time: no limit.
 #[derive(Debug, Clone, Copy)]
 pub struct RateLimit {
     pub count: u32,
@@ -541,7 +541,6 @@ mod tests {
         }
     }
 
-    // 08-A1
     #[test]
     fn two_registrations_get_two_sessions_and_the_first_one_dies() {
         let mut registry = Registry::default();
@@ -560,7 +559,6 @@ mod tests {
         assert_eq!(ends, [Some(End::Replaced), None]);
     }
 
-    // 08-A2
     #[test]
     fn the_fourth_registration_in_quick_succession_is_refused() {
         let mut registry = Registry::default();
@@ -588,7 +586,6 @@ mod tests {
         assert!(arrive(&mut registry, "n2", now, LIMIT).is_ok());
     }
 
-    // 08-A4
     #[test]
     fn each_wrong_session_gets_its_own_answer() {
         let mut registry = Registry::default();

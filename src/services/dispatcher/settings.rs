@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::api::time;
 use crate::api::types::{Cluster, Node};
 
-/// Heartbeat period of a cluster whose object names none (spec 08 section 2).
+/// Heartbeat period of a cluster whose object names none.
 pub const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
 /// How far a chosen period may lie from the configured one, so that beats do not come in step. For

@@ -333,7 +333,6 @@ mod tests {
         assert!(waiting.await.unwrap().is_ok());
     }
 
-    // 08-A24
     #[test]
     fn a_report_replaces_the_status_and_is_signed_by_the_leader() {
         let reported = TaskStatus {
@@ -354,7 +353,6 @@ mod tests {
         assert_eq!(updated.desired_state(), TaskState::Running);
     }
 
-    // 08-A24
     #[test]
     fn a_report_of_an_earlier_state_or_another_node_is_void() {
         let stored = task(TaskState::Shutdown);

@@ -1,7 +1,7 @@
 //! Using nodes evenly: what would have to move, and the first steps.
 //!
 //! Each call plans anew from what is stored and begins no more than may be under way together. Nothing is remembered
-//! between two calls, so whoever asks for the whole may ask any leader for the rest (P098, settled V7). Never begins
+//! between two calls, so whoever asks for the whole may ask any leader for the rest. Never begins
 //! anything for a service whose update is under way or paused, nor anything by itself.
 
 use std::collections::{BTreeMap, HashSet};

@@ -8,7 +8,7 @@
 //! When a manager gets locked, its keys have lain on the disk in clear before. So the data key is exchanged, and
 //! the node gets a new certificate with a new key; both go on in the background.
 //!
-//! The unlock key of managers inside the cluster object (spec 02 section 14.1).
+//! The unlock key of managers inside the cluster object.
 //!
 //! One entry of the object's list belongs to the managers; entries of other subsystems are never touched.
 

@@ -20,7 +20,7 @@ pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
 /// Subsystem of the keys that protect encrypted overlay traffic.
 pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 
-/// Keys an engine demands of each subsystem (spec 08 section 6): the newest is only accepted, the
+/// Keys an engine demands of each subsystem: the newest is only accepted, the
 /// second oldest encrypts, the oldest is on its way out.
 pub const KEYS_PER_SUBSYSTEM: usize = 3;
 

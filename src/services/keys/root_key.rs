@@ -251,7 +251,7 @@ mod tests {
         }
     }
 
-    // 02-A36: one leader after the other, each with other passphrases.
+    // One leader after the other, each with other passphrases.
     #[tokio::test]
     async fn each_leader_applies_its_passphrases() {
         let bed = Bed::new().await;
@@ -282,7 +282,7 @@ mod tests {
         }
     }
 
-    // 02-A36: neither is right.
+    // Neither is right.
     #[tokio::test]
     async fn a_key_that_nothing_opens_stays() {
         let bed = Bed::new().await;

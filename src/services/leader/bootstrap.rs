@@ -23,13 +23,13 @@ pub const DEFAULT_CLUSTER: &str = "default";
 /// Name of the network that carries published ports.
 pub const INGRESS_NETWORK: &str = "ingress";
 
-/// Finished tasks kept per slot (spec 03 section 1).
+/// Finished tasks kept per slot.
 const TASK_HISTORY: i64 = 5;
-/// Heartbeat period of nodes (spec 03 section 1).
+/// Heartbeat period of nodes.
 const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
-/// Life of node certificates: 90 days (spec 03 section 1).
+/// Life of node certificates: 90 days.
 const CERTIFICATE_EXPIRY_SECONDS: i64 = 2160 * 3600;
-/// Log entries between compactions, and entries kept for slow followers (spec 03 section 1).
+/// Log entries between compactions, and entries kept for slow followers.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const SLOW_FOLLOWER_ENTRIES: u64 = 500;
 
@@ -214,7 +214,6 @@ mod tests {
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 
-    // 03-A26
     #[tokio::test]
     async fn a_cluster_is_founded_once() {
         let cluster = TestCluster::new();

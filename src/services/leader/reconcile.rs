@@ -420,8 +420,7 @@ fn settled<R>(
     }
 }
 
-/// Items per batch in [`each_in_batches`]: the number of changes at which the store splits batches
-/// (spec 04 section 6.4).
+/// Items per batch in [`each_in_batches`]: the number of changes at which the store splits batches.
 const ITEMS_PER_BATCH: usize = 200;
 
 /// Batches of [`each_in_batches`] on their way at once.
@@ -714,7 +713,7 @@ mod tests {
         driven.end().await.expect("an orderly end");
     }
 
-    // P040: somebody else is to lead when the work does not end.
+    // Somebody else is to lead when the work does not end.
     #[tokio::test(start_paused = true)]
     async fn work_that_hangs_ends_the_term() {
         let mut driven = start();

@@ -2,7 +2,7 @@
 //!
 //! Promotion: the observed role becomes *manager*, the node gets a manager certificate and joins the raft
 //! group by itself. Demotion: the node is first taken out of the raft group, then its observed role becomes
-//! *worker*. A member whose node object is gone is taken out too (spec 03 section 7.5), and so is a worker that has
+//! *worker*. A member whose node object is gone is taken out too, and so is a worker that has
 //! come into the group with a certificate from before its demotion.
 //!
 //! Guarantees: a member is removed only while enough others are reachable, unless somebody insists; the leader hands leadership over
@@ -29,12 +29,12 @@ use crate::storage::{
 };
 
 const NAME: &str = "role-manager";
-/// Pause before something that could not be done is tried again (spec 03 section 1).
+/// Pause before something that could not be done is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The same the first time; doubles up to the longest pause. A member that has just joined, or whose death is not
 /// noticed yet, is ready a moment later.
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait for one removal to be committed (spec 03 section 1).
+/// Longest wait for one removal to be committed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nodes per pass, so that a pass stays short and new wishes are heard.
 const NODES_PER_PASS_MAX: usize = 64;

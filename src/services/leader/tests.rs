@@ -152,7 +152,7 @@ async fn a_service_that_hangs_is_given_up() {
     assert!(matches!(end, TermEnd::Cancelled));
 }
 
-// 03-A28: whoever stops leading stops everything, and starts everything when it leads again; nothing is left over.
+// Whoever stops leading stops everything, and starts everything when it leads again; nothing is left over.
 #[tokio::test(start_paused = true)]
 async fn a_hundred_terms_leave_nothing_behind() {
     let test = TestStore::new();
@@ -180,7 +180,7 @@ async fn a_hundred_terms_leave_nothing_behind() {
     }
 }
 
-// P045: whichever service hangs while it loads, the term ends within half a minute and the service is named.
+// Whichever service hangs while it loads, the term ends within half a minute and the service is named.
 #[tokio::test(start_paused = true)]
 async fn a_service_that_hangs_at_its_start_ends_the_term_in_time() {
     let test = TestStore::new();

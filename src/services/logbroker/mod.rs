@@ -2,8 +2,7 @@
 //!
 //! It is not built yet, and says so: every call that passes authorization answers `UNIMPLEMENTED`,
 //! on every manager. That code is part of the contract. An engine whose `ListenSubscriptions` fails
-//! with any other code, or ends, gives up its whole session and registers anew, for ever (spec 08
-//! section 14.2); on `UNIMPLEMENTED` it works on without a log broker.
+//! with any other code, or ends, gives up its whole session and registers anew, for ever; on `UNIMPLEMENTED` it works on without a log broker.
 
 use std::pin::Pin;
 

@@ -2,7 +2,7 @@
 //!
 //! A waiting replacement is stored with desired state READY; its agent prepares it meanwhile. When its
 //! time has come it is handed out by [`DelayedStarts::take_due`] to be started. A pure state machine over
-//! virtual time (spec 06 section 6.3). Bounded by the number of stored tasks with desired state READY.
+//! virtual time. Bounded by the number of stored tasks with desired state READY.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::task;
 use crate::api::types::{Node, Task};
 
-/// How long a replacement waits for its predecessor to stop (spec 06 section 13).
+/// How long a replacement waits for its predecessor to stop.
 pub const OLD_TASK_STOP_MAX: Duration = Duration::from_secs(60);
 
 /// The predecessor whose end a replacement waits for.
@@ -261,7 +261,6 @@ mod tests {
         assert_eq!(delays.next_due(), None);
     }
 
-    // 06-A17
     #[test]
     fn an_old_task_that_never_stops_delays_for_a_minute() {
         let now = Instant::now();

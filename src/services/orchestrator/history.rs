@@ -1,7 +1,6 @@
 //! How often the tasks of a slot were restarted, and whether they may be once more.
 //!
-//! Kept in memory only; a new leader rebuilds it from the tasks that the reaper retained for the purpose
-//! (spec 06 sections 3 and 6.2). Bounded: one entry per slot whose service limits its restarts, with at
+//! Kept in memory only; a new leader rebuilds it from the tasks that the reaper retained for the purpose. Bounded: one entry per slot whose service limits its restarts, with at
 //! most [`RESTARTS_MAX`] moments each.
 
 use std::collections::{HashMap, VecDeque};
@@ -254,7 +253,6 @@ mod tests {
         assert!(history.should_restart(&without, &key(), false));
     }
 
-    // 06-A13
     #[test]
     fn attempts_are_counted_per_version() {
         let any = |attempts| policy(RestartCondition::Any, attempts, 0);
@@ -302,7 +300,7 @@ mod tests {
         assert!(!history.should_restart(&task(1, 105, 106, windowed()), &key(), false));
     }
 
-    /// Three restarts in ten minutes; of five tasks one has an old spec and one lies outside of the window. 06-A21
+    /// Three restarts in ten minutes; of five tasks one has an old spec and one lies outside of the window.
     #[test]
     fn a_new_leader_counts_what_it_finds() {
         let windowed = || policy(RestartCondition::Any, 3, 600);

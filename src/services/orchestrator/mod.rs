@@ -1,7 +1,7 @@
 //! From services to tasks: how many there should be, which are replaced, which are forgotten.
 //!
 //! Orchestrators run only on the leader and steer agents in one way alone: they create tasks and raise
-//! the desired state of existing ones (spec 06). Where a task runs is the scheduler's matter, what it is
+//! the desired state of existing ones. Where a task runs is the scheduler's matter, what it is
 //! doing is the agents'.
 //!
 //! - [`task`]: what a task is; the one way to change one

@@ -3,7 +3,7 @@
 //! A task never changes its node: another one is created in its slot, and takes over. Usually it runs first, and then
 //! the old one is told to stop; a service that wants no two tasks in a slot has the old one stopped first. The new task
 //! bears the name of the old one, so any leader can go on from what is stored. A move that fails is given up: the old
-//! task stays (settled V7).
+//! task stays.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a new leader puts right before anything else (spec 06 section 3).
+//! What a new leader puts right before anything else.
 //!
 //! The previous leader may have died between any two of its transactions: replacements may wait for a
 //! start that nobody remembers, tasks may have ended unseen, services may have gone without their tasks.

@@ -1,6 +1,6 @@
 //! Replacing one task: the old one is told to stop, a new one is prepared in its slot and waits its turn.
 //!
-//! Runs inside a store transaction and reads everything it depends on again (spec 06 section 6.1). What
+//! Runs inside a store transaction and reads everything it depends on again. What
 //! has to happen after the commit, the start of the replacement, is returned and not yet armed.
 
 use std::time::Duration;

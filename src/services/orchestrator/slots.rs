@@ -1,6 +1,6 @@
 //! Which slots of a replicated service count as occupied, and which go first when there are too many.
 //!
-//! Pure functions over the tasks of one service (spec 06 sections 4.2 and 6.2).
+//! Pure functions over the tasks of one service.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -186,7 +186,6 @@ mod tests {
         assert_eq!(keep_order(&slots.occupied), [2, 3, 1, 4]);
     }
 
-    // 06-A6
     #[test]
     fn free_numbers_fill_the_gaps() {
         let tasks = vec![

@@ -1,7 +1,7 @@
 //! What a task is: states, slots, ages, creation, and the one way to change a stored task.
 //!
 //! States are compared as numbers, so that a state which a newer agent reports keeps its place in the
-//! order (spec 06 section 1.1). A task's identity (service, slot, spec, version, iteration) never changes
+//! order. A task's identity (service, slot, spec, version, iteration) never changes
 //! after creation; its node is set once; its desired and its observed state only rise.
 
 use std::sync::Arc;
@@ -421,7 +421,6 @@ mod tests {
         })
     }
 
-    // 06-A1
     #[test]
     fn a_new_task_is_a_copy_of_its_service() {
         let cluster = Cluster {

@@ -1,7 +1,7 @@
 //! Writing decisions, each in a transaction that looks at its task and node once more.
 //!
 //! A decision was taken on what the scheduler knew; until it is written the task may have been withdrawn
-//! and the node drained (spec 07 section 12). What no longer fits is refused and handed back with the task
+//! and the node drained. What no longer fits is refused and handed back with the task
 //! as it is now.
 
 use std::sync::Arc;

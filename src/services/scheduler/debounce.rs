@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Quiet time after a change before a pass, and how long a burst is waited out (spec 07 section 3).
+/// Quiet time after a change before a pass, and how long a burst is waited out.
 const QUIET: Duration = Duration::from_millis(50);
 const BURST_MAX: Duration = Duration::from_secs(1);
 
@@ -79,7 +79,6 @@ impl Debounce {
 mod tests {
     use super::*;
 
-    // 07-A18
     #[test]
     fn a_single_change_waits_for_quiet() {
         let start = Instant::now();
@@ -90,7 +89,6 @@ mod tests {
         assert_eq!(debounce.due(), None);
     }
 
-    // 07-A18
     #[test]
     fn a_long_burst_is_cut() {
         let start = Instant::now();

@@ -1,7 +1,7 @@
 //! Which nodes have failed tasks of a service lately.
 //!
 //! A node on which tasks of one version of a service keep failing ranks behind others for that version;
-//! it is never excluded (spec 07 section 6). Bounded: at most [`FAILURES_MAX`] moments per node and
+//! it is never excluded. Bounded: at most [`FAILURES_MAX`] moments per node and
 //! version, none older than [`LOOK_BACK`] for long.
 
 use std::collections::{HashMap, VecDeque};
@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// How long a failure counts (spec 07 section 6).
+/// How long a failure counts.
 const LOOK_BACK: Duration = Duration::from_secs(5 * 60);
 
-/// Failures from which on a node ranks behind others (spec 07 section 6).
+/// Failures from which on a node ranks behind others.
 pub const THRESHOLD: usize = 5;
 
 /// Failures remembered per node and version; nodes with as many are all alike.

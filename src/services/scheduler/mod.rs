@@ -2,7 +2,7 @@
 //!
 //! The scheduler takes tasks that are pending and binds each to a node, for good; a task that came with its
 //! node is confirmed there. A task that no node can take stays pending, says why, and is tried again when
-//! something changes that could help it. The scheduler never moves a task (spec 07).
+//! something changes that could help it. The scheduler never moves a task.
 //!
 //! - [`state`]: what is known of tasks, and how it is learnt
 //! - [`nodes`]: what every node has and what is taken of it

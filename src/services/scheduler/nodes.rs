@@ -2,7 +2,7 @@
 //!
 //! The accounts are kept by adding and removing tasks one by one; they equal what a recount over all tasks
 //! gives (a property test says so). A task holds its reservations and ports until it has ended, even while
-//! it is being stopped, but counts as *active* only as long as it is meant to run (spec 07 section 5).
+//! it is being stopped, but counts as *active* only as long as it is meant to run.
 //!
 //! Tasks may be known before their node is: such an account exists, holds its tasks, and is offered to
 //! nobody.

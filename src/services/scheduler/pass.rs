@@ -2,8 +2,7 @@
 //!
 //! Pure: it reads and changes the [`State`] and nothing else. Preassigned tasks are confirmed first, then the
 //! queue is served group by group; whatever is decided counts for everything decided after it. A pass takes
-//! a bounded number of decisions, and says when the next one is due if there is more (spec 07 sections 9
-//! to 11).
+//! a bounded number of decisions, and says when the next one is due if there is more.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The best node for one task at a time.
 //!
-//! The rule (spec 07 section 9): descend the preference tree, at each level into the branch with the fewest
+//! The rule: descend the preference tree, at each level into the branch with the fewest
 //! tasks of the service among those that can still take one; in the leaf take the best-ranked node that
 //! passes the filters; count the task; repeat. Better ranked is the node with fewer recent failures (once
 //! they are many), then with fewer active tasks of the service, then with fewer at all, then with the lower

@@ -2,7 +2,7 @@
 //!
 //! A group is made of the tasks of one service and version that ask the same of a node. It is placed as a
 //! whole; if no node can take another of its tasks it is *blocked*, and remembers which filter every node
-//! failed at, so that a change of one node costs one look at that node (spec 07 section 10). Groups are
+//! failed at, so that a change of one node costs one look at that node. Groups are
 //! served in the order in which their oldest task arrived.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

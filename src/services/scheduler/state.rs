@@ -3,8 +3,7 @@
 //! Every task in PENDING to RUNNING is known here: as waiting in the queue, as waiting for its preassigned
 //! node to be confirmed, or as holding something of a node. Changes arrive in log order, mixed with the
 //! scheduler's own decisions: a decision counts on the node's account from the moment it is taken, and is
-//! certain once its own change has come by. Until then, older news of the task is not believed
-//! (spec 07 sections 2 to 5).
+//! certain once its own change has come by. Until then, older news of the task is not believed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! Whoever can open the socket acts as this node, so its mode is the protection: 0600, or 0660 for a
 //! group that was named. Missing parents are created 0700, existing directories are left as they are.
-//! A socket file that is already there is replaced only if nobody answers on it (settled P8).
+//! A socket file that is already there is replaced only if nobody answers on it.
 
 use std::fs::Permissions;
 use std::io;

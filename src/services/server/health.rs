@@ -1,7 +1,7 @@
 //! `Health.Check`: is a part of this manager serving?
 //!
 //! Each listener has its own instance and registers what callers of that listener ask for: `Raft` on the
-//! remote port, `ControlAPI` on the control socket (spec 03 section 8.6). A joining member and a voter ask
+//! remote port, `ControlAPI` on the control socket. A joining member and a voter ask
 //! before they rely on a manager, so the answer never waits for anything.
 //!
 //! Whether the parts of this manager make progress, for everybody who asks for its health.
@@ -212,7 +212,6 @@ mod tests {
 
     #[tokio::test]
     async fn answers() {
-        // 03-A25
         let health = HealthService::default();
         health.set_serving(RAFT, false);
         assert_eq!(check(&health, "").await.unwrap(), 1);

@@ -258,7 +258,6 @@ mod tests {
 
     use super::*;
 
-    // P029
     #[test]
     fn the_state_directory_is_measured_for_each_page() {
         let dir = tempfile::tempdir().unwrap();

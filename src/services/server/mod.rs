@@ -1,7 +1,7 @@
 //! Listening for requests: the remote port and the control socket, and how both are served.
 //!
 //! Each accepted connection is prepared in a task of its own with a deadline, so that a client which
-//! connects and says nothing delays nobody (spec 01 section 6). What is ready goes to tonic as one
+//! connects and says nothing delays nobody. What is ready goes to tonic as one
 //! stream. Bounded are: preparations at a time, in all and per address; open connections, with and
 //! without a certificate apart, so that strangers cannot shut members out, and per caller; calls per
 //! connection; and the time a stop may take, after which connections are cut.
@@ -42,9 +42,9 @@ use crate::identity::auth::authorize::{AuthorizeLayer, Authorizer};
 use control_socket::ControlSocket;
 use proxy::{Proxy, ProxyLayer};
 
-/// Largest message a service decodes; services are built with this limit (spec 03 section 14.1).
+/// Largest message a service decodes; services are built with this limit.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a stop waits for running calls before it cuts connections (spec 03 section 14.3).
+/// How long a stop waits for running calls before it cuts connections.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long cut connections may take to notice.
 const CUT_TIMEOUT: Duration = Duration::from_secs(1);

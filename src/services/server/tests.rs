@@ -162,7 +162,6 @@ fn denied(status: Status) -> String {
 const NO_CERTIFICATE: &str = "Permission denied: unauthorized peer role: rpc error: code = \
                               PermissionDenied desc = no client certificates in request";
 
-// 02-A9, 02-A7 and 01-A23 (the transport's part)
 #[tokio::test]
 async fn strangers_reach_open_methods_only() {
     let mut served = served().await;
@@ -194,7 +193,6 @@ async fn strangers_reach_open_methods_only() {
     }
 }
 
-// 01-A27
 #[tokio::test]
 async fn handlers_see_the_certificate_chain() {
     let mut served = served().await;
@@ -213,7 +211,6 @@ async fn handlers_see_the_certificate_chain() {
     assert_eq!(connection.chain[0].as_ref(), leaf.der.as_slice());
 }
 
-// 02-A8
 #[tokio::test]
 async fn foreign_certificates() {
     let mut served = served().await;
@@ -243,7 +240,7 @@ async fn foreign_certificates() {
     assert!(text.ends_with(&inner), "{text}");
 }
 
-// P051: a node whose clock is wrong refuses the manager, and that is known there too.
+// A node whose clock is wrong refuses the manager, and that is known there too.
 #[tokio::test]
 async fn wrong_clocks_are_counted() {
     let served = served().await;
@@ -338,7 +335,6 @@ async fn unknown_methods_are_unimplemented() {
     }
 }
 
-// 01-A24
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_versions() {
     let mut served = served().await;
@@ -386,7 +382,6 @@ async fn tls_versions() {
     );
 }
 
-// 01-A26
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_clients_delay_nobody() {
     let served = served().await;

@@ -167,7 +167,7 @@ fn global_services_of_both_shapes() {
     }
 }
 
-/// A container that ends at once, replaced every second for an hour: its history does not pile up. P093
+/// A container that ends at once, replaced every second for an hour: its history does not pile up.
 #[test]
 fn a_crash_loop_leaves_little_behind() {
     let history = 5;

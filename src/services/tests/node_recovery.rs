@@ -59,7 +59,7 @@ fn running_on(world: &World, id: &str) -> usize {
     there.count()
 }
 
-/// The node that came back empty gets what the next one loses: tasks that have ended there do not count. P100
+/// The node that came back empty gets what the next one loses: tasks that have ended there do not count.
 #[test]
 fn a_returned_node_gets_its_share() {
     let mut world = begin(&["n1", "n2", "n3", "n4"], replicated(16));
@@ -107,7 +107,7 @@ fn told_to_run(world: &World, id: &str) -> BTreeSet<String> {
 }
 
 /// Each time it is cut off for a minute, its tasks are replaced; when it is back, it is told to run none of them, and
-/// nothing piles up. P090
+/// nothing piles up.
 #[test]
 fn a_node_that_comes_and_goes_runs_nothing_twice() {
     let mut world = begin(&["n1", "n2"], replicated(4));
@@ -132,7 +132,7 @@ fn a_node_that_comes_and_goes_runs_nothing_twice() {
     }
 }
 
-/// An update that fails is remembered when the tasks that tell have gone. P111
+/// An update that fails is remembered when the tasks that tell have gone.
 #[test]
 fn why_an_update_was_rolled_back() {
     let mut world = begin(&["n1"], replicated(2));
@@ -184,7 +184,7 @@ fn why_an_update_was_rolled_back() {
     );
 }
 
-/// One processor, and a task that needs it and ends at once: it always finds it free again. P218
+/// One processor, and a task that needs it and ends at once: it always finds it free again.
 #[test]
 fn tasks_that_have_ended_hold_nothing() {
     const CPU: i64 = 1_000_000_000;
@@ -226,7 +226,7 @@ fn tasks_that_have_ended_hold_nothing() {
 }
 
 /// Where the service wants it, a task that fails again and again waits longer each time, also under another leader; one
-/// that has run for long enough begins anew. P093
+/// that has run for long enough begins anew.
 #[test]
 fn a_crash_loop_slows_down() {
     let mut service = replicated(1);

@@ -238,7 +238,7 @@ fn with_room(mut node: Node) -> Node {
     node
 }
 
-/// Ten thousand events at full scale. P100
+/// Ten thousand events at full scale.
 #[test]
 fn counts_equal_a_recount() {
     let mut chance = Chance(StdRng::seed_from_u64(6));

@@ -80,7 +80,7 @@ fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
     panic!("there is no end to it\n{}", world.story);
 }
 
-/// Four moves are planned and nothing happens; then they are made two at a time, whoever leads meanwhile. P098
+/// Four moves are planned and nothing happens; then they are made two at a time, whoever leads meanwhile.
 #[test]
 fn a_new_node_gets_its_share() {
     let stop_first = UpdateConfig {

@@ -195,7 +195,6 @@ mod tests {
     use crate::storage::testutil::{TestStore, ring};
 
     /// A checkpoint is read like a state directory, with what was there when it was made and nothing else.
-    // P159
     #[tokio::test]
     async fn a_deleted_object_is_still_in_the_checkpoint() {
         let temp = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! Sealing a backup with a passphrase.
 //!
-//! The key comes from the passphrase and a random salt of this backup by PBKDF2-HMAC-SHA-256 (settled S18).
+//! The key comes from the passphrase and a random salt of this backup by PBKDF2-HMAC-SHA-256.
 //! Every file is cut into pieces of 1 MiB; each is sealed with AES-256-GCM and bound to the name of its file,
 //! its number, and whether it is the last one. A piece that was changed, left out, moved within its file or
 //! into another one does not open. The list of files is sealed in the same way, together with what stands in
@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use super::BackupError;
 
-/// Rounds of the key derivation (settled S18).
+/// Rounds of the key derivation.
 const ROUNDS: u32 = 600_000;
 /// Bounds of what is accepted from a backup: fewer would be weak, more would keep a restore busy for hours.
 const ROUNDS_MAX: u32 = 20_000_000;

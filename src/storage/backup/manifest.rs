@@ -341,7 +341,6 @@ mod tests {
         }
     }
 
-    // P214
     #[test]
     fn a_newer_format_is_refused_with_both_versions() {
         let text = encode(&label(), &manifest("state.json"), None).unwrap();

@@ -103,7 +103,6 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
-// 03-A39, P157
 #[tokio::test]
 async fn a_backup_holds_what_was_there_and_is_restored_as_that() {
     let temp = tempfile::tempdir().unwrap();
@@ -158,7 +157,6 @@ async fn a_backup_holds_what_was_there_and_is_restored_as_that() {
 }
 
 /// What the store took in, a restore takes in: it needs to know of no limit that was in force.
-// P161
 #[tokio::test]
 async fn the_largest_object_is_restored() {
     let temp = tempfile::tempdir().unwrap();
@@ -187,7 +185,6 @@ async fn the_largest_object_is_restored() {
     assert_eq!(found, Some(created));
 }
 
-// P160
 #[tokio::test]
 async fn every_damaged_or_missing_file_is_named_and_nothing_is_restored() {
     let temp = tempfile::tempdir().unwrap();

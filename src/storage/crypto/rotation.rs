@@ -1,7 +1,7 @@
 //! Exchanging the data key of a running manager.
 //!
 //! From the first moment everything new is sealed with the new key; what is already there is sealed anew
-//! in the background, a few rows at a time, while the manager works on (spec 02 section 15, settled S15):
+//! in the background, a few rows at a time, while the manager works on:
 //!
 //! 1. the new key stands as *pending* in the key file, durably;
 //! 2. database and log switch to it; the entries the log still holds are written again as one batch;

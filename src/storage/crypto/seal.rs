@@ -46,13 +46,13 @@ const FORMAT_PLAIN: u8 = 1;
 const FORMAT_LZ4: u8 = 2;
 /// Format byte, key ID, generation.
 const FIXED_HEADER_BYTES: usize = 1 + 4 + 4;
-/// Shorter bodies are not worth compressing (settled S5).
+/// Shorter bodies are not worth compressing.
 const COMPRESS_ABOVE_BYTES: usize = 1024;
 /// Largest body sealed or opened, 64 MiB: far above any log entry, and a bound on what a damaged or
 /// hostile length can make us allocate.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Values sealed under one derived key before the next is derived: 2^31 random nonces collide with a
-/// probability below 2^-34 (settled S4).
+/// probability below 2^-34.
 const SEALS_PER_GENERATION_MAX: u64 = 1 << 31;
 /// Derived keys kept ready per sealer; one generation is in use per run of the program, so old values
 /// rarely name more than these. Beyond it the cache starts anew.
@@ -664,7 +664,6 @@ mod tests {
         }
     }
 
-    // 01-A31
     #[test]
     fn a_value_opens_only_in_its_own_place() {
         let dek = Dek::generate().unwrap();

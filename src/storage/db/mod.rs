@@ -46,21 +46,20 @@ pub mod meta {
     pub const APPLIED: &[u8] = b"applied";
     /// Members, removed raft IDs and the library's configuration at the applied index.
     pub const MEMBERSHIP: &[u8] = b"membership";
-    /// [`super::Applied`] of a snapshot whose installation has not reached the raft log yet (settled
-    /// S9); absent otherwise.
+    /// [`super::Applied`] of a snapshot whose installation has not reached the raft log yet; absent otherwise.
     pub const INSTALLING: &[u8] = b"installing";
     /// [`super::Schema`]: how rows are laid out.
     pub const SCHEMA: &[u8] = b"schema";
     /// Random public salt of this database, raw bytes.
     pub const SALT: &[u8] = b"salt";
-    /// The sealed key of index hashes (settled S3).
+    /// The sealed key of index hashes.
     pub const INDEX_KEY: &[u8] = b"index-key";
 }
 
 /// Layout of rows and indexes that this program writes; raised with every incompatible change.
 const SCHEMA_VERSION: u32 = 2;
 
-/// A column family (settled S1).
+/// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ColumnFamily {
     /// Local records: applied index, membership, schema. Keys in [`meta`].

@@ -1,4 +1,4 @@
-//! How RocksDB is set up: budgets, families, read options (spec 01 section 10, settled S1, S2, S5).
+//! How RocksDB is set up: budgets, families, read options.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub(super) fn new_cache(path: &Path, options: &DbOptions) -> Result<Cache, DbErr
 /// Disk space that a manifest takes at a time; the engine's default of 4 MiB is for large databases.
 const MANIFEST_STEP_BYTES: usize = 64 << 10;
 
-/// Options of the whole database (spec 01 section 10).
+/// Options of the whole database.
 pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Options, DbError> {
     let mut db = tracking_options(path)?;
     db.set_paranoid_checks(true);
@@ -143,7 +143,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     let mut cf = Options::default();
     let buffer_bytes = match family {
         ColumnFamily::Meta => 1 << 20,
-        // An eighth of all unflushed writes: 8 MiB by default (spec 01 section 10). The engine reserves
+        // An eighth of all unflushed writes: 8 MiB by default. The engine reserves
         // slightly more than this on the disk for its own log, idle or not.
         _ => (options.write_buffer_bytes / 8).max(1 << 20),
     };

@@ -1,4 +1,4 @@
-//! The small records that lie beside the entries in the raft log (spec 03 section 20.1).
+//! The small records that lie beside the entries in the raft log.
 
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,7 @@
 //! that is shortened first.
 //!
 //! What was written over still stands in the log's files. The next start moves the log into a new file and
-//! removes the others ([`RaftLog::leave_old_files`]), so that nothing remains that an exchanged key opens
-//! (settled S15).
+//! removes the others ([`RaftLog::leave_old_files`]), so that nothing remains that an exchanged key opens.
 
 use std::path::Path;
 use std::sync::Arc;

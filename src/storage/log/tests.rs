@@ -267,7 +267,6 @@ fn a_wholly_compacted_log_goes_on() {
     assert!(log.compact(12).is_err());
 }
 
-// 01-A15
 #[test]
 fn after_a_snapshot_the_log_begins_behind_it() {
     for last in [0, 9, 60] {
@@ -299,7 +298,6 @@ fn after_a_snapshot_the_log_begins_behind_it() {
     }
 }
 
-// 01-A31
 #[test]
 fn an_entry_moved_to_another_index_or_term_does_not_open() {
     let fixture = Fixture::new();
@@ -317,7 +315,6 @@ fn an_entry_moved_to_another_index_or_term_does_not_open() {
 }
 
 /// Nothing of an entry's data can be read in the files.
-// 01-A30
 #[test]
 fn entries_are_sealed_on_disk() {
     let fixture = Fixture::new();
@@ -347,7 +344,6 @@ fn entries_count_with_their_full_size() {
     }
 }
 
-// 01-A20
 #[test]
 fn purging_bounds_the_directory() {
     let scale: f64 = std::env::var("SWARM_TEST_SCALE")
@@ -420,7 +416,6 @@ fn resident_bytes() -> u64 {
 }
 
 /// What the log keeps in memory counts entries, not only their bytes.
-// P037
 #[test]
 fn tiny_entries_need_little_memory() {
     let total = scaled(2_000_000);
@@ -454,7 +449,6 @@ fn tiny_entries_need_little_memory() {
 mod failpoints {
     use super::*;
 
-    // 01-A17
     #[test]
     fn a_full_disk_refuses_writes_and_nothing_else() {
         let scenario = fail::FailScenario::setup();
@@ -479,7 +473,6 @@ mod failpoints {
         scenario.teardown();
     }
 
-    // 01-A16
     #[test]
     fn a_failed_sync_ends_the_thread_before_anything_is_acknowledged() {
         let scenario = fail::FailScenario::setup();

@@ -1,4 +1,4 @@
-//! The watermark: a small file that says how far the log is known to reach (settled S8).
+//! The watermark: a small file that says how far the log is known to reach.
 //!
 //! The log engine can lose the end of the log to a single damaged byte and open as if nothing had
 //! happened. The mark is written and synced after the log itself, at most once a second and on an orderly

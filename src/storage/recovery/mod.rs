@@ -209,7 +209,7 @@ fn require_space(dir: &StateDir) -> Result<(), OpenError> {
 }
 
 /// After an exchange of the data key the log moves into a new file, so that the old ones go with what they
-/// hold under the old key (settled S15). Where there is no room for that it waits for another start.
+/// hold under the old key. Where there is no room for that it waits for another start.
 fn leave_old_files(
     dir: &StateDir,
     mut log: RaftLog,

@@ -1,4 +1,4 @@
-//! Looks at the raft data of a stopped node without changing a byte (settled S16).
+//! Looks at the raft data of a stopped node without changing a byte.
 //!
 //! RocksDB is opened read-only, with its own messages in a temporary directory. The log engine has no
 //! such mode; it works in a temporary directory of links, through a file system that keeps every change

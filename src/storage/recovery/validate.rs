@@ -227,7 +227,6 @@ mod tests {
         }
     }
 
-    // 01-A14
     #[test]
     fn a_lagging_commit_index_is_raised_to_the_applied_one() {
         assert_eq!(judge(&healthy()), RecoveryAction::Start { commit: 18 });
@@ -238,7 +237,6 @@ mod tests {
         assert_eq!(judge(&lagging), RecoveryAction::Start { commit: 15 });
     }
 
-    // 01-A13
     #[test]
     fn a_log_that_ends_too_early_is_refused_whatever_proves_it() {
         let expected = |expected, proof| ValidationError::TailLost {

@@ -2,11 +2,11 @@
 //!
 //! The form is the peer's `Snapshot` message, cut into pieces that are each a message of their own: protobuf
 //! merges them, so all pieces after each other are the whole, and neither side ever holds more than one
-//! piece in memory (spec 03 section 10.1, settled S12).
+//! piece in memory.
 //!
 //! An incoming snapshot is first spooled below `raft/incoming`, sealed like everything else. It becomes the
 //! state of this member in one step: a new database is built beside the old one and then becomes the active
-//! one by replacing one small file (settled S11). That happens while the member runs ([`Incoming::install`]);
+//! one by replacing one small file. That happens while the member runs ([`Incoming::install`]);
 //! what a kill has cut short the next start does again or removes ([`install`]). At any point there is the old
 //! state or the new one.
 

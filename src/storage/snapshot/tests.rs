@@ -155,7 +155,6 @@ fn with_membership(store: &TestStore) -> Membership {
     membership
 }
 
-// 04-A23 (with our own bytes)
 #[tokio::test]
 async fn the_state_arrives_as_it_was() {
     let store = source().await;
@@ -230,7 +229,6 @@ async fn a_state_may_have_more_pieces_than_the_log_had_entries() {
 }
 
 /// A member that runs takes the state over: readers and subscribers see what leads from the old one to the new.
-// 04-A22
 #[tokio::test]
 async fn a_running_store_takes_the_state_over_with_events() {
     let node = |id: &str, data: &str| Config {
@@ -406,7 +404,7 @@ fn receive_cut(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot, whole: &[
     assert!(incoming.accept(1000, 3).unwrap());
 }
 
-// 04-A23: the peer encodes the whole and cuts it by size, through objects and lengths.
+// The peer encodes the whole and cuts it by size, through objects and lengths.
 #[tokio::test]
 async fn pieces_may_be_cut_anywhere() {
     let store = source().await;
@@ -439,7 +437,6 @@ async fn pieces_may_be_cut_anywhere() {
 }
 
 /// The peer encodes resources in front of the extensions that register their kinds.
-// 04-A23
 #[tokio::test]
 async fn resources_may_come_before_their_extension() {
     let store = TestStore::new();
@@ -548,7 +545,6 @@ fn of_the_future() -> [(Table, Bytes); 2] {
     [(Table::Config, config.into()), (Table::Task, task.into())]
 }
 
-// 03-A40
 #[tokio::test]
 async fn unknown_fields_survive_byte_for_byte() {
     let store = source().await;

@@ -17,7 +17,7 @@ use super::proposal::{MAX_REQUEST_BYTES, ProposeError, REQUEST_ID_BYTES};
 use super::tx::{Savepoint, Tx};
 use crate::storage::StoreError;
 
-/// Changes after which an open transaction is proposed (spec 04 section 6.4).
+/// Changes after which an open transaction is proposed.
 pub const BATCH_CHANGES_MAX: usize = 200;
 /// Encoded bytes after which an open transaction is proposed: three quarters of the largest request.
 pub const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;

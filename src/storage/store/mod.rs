@@ -42,7 +42,7 @@ use summary::{TaskCounts, TaskDigest};
 pub use batch::Batch;
 pub use tx::Tx;
 
-/// A selector (spec 04 section 4.1). Tables that do not support it answer `InvalidFindBy`.
+/// A selector. Tables that do not support it answer `InvalidFindBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum By {
     All,
@@ -89,7 +89,6 @@ pub struct StoreOptions {
 }
 
 impl Default for StoreOptions {
-    /// Settled S2.
     fn default() -> StoreOptions {
         StoreOptions {
             object_cache_bytes: 128 << 20,

@@ -360,7 +360,7 @@ impl Store {
         let mut head = self.inner.head.lock();
         // The state is loaded under the lock: what is missing in it is still in the overlay.
         let state = self.inner.state.load_full();
-        // The index before the one the entry is expected to get (settled S13). While others are pending
+        // The index before the one the entry is expected to get. While others are pending
         // that is at least one more than theirs; the log may have grown by other entries, too.
         let stamp = position.map(|position| match head.pending.back() {
             Some(newest) => position.last.max(newest.stamp + 1),

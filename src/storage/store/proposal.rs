@@ -31,7 +31,7 @@ pub struct Proposal {
     pub term: u64,
 }
 
-/// Largest encoded request, 1.5 MiB: the limit of the peer's store (spec 04 section 6.4).
+/// Largest encoded request, 1.5 MiB: the limit of the peer's store.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// Where the log stands, as seen by the proposing member.
@@ -69,7 +69,7 @@ pub enum ProposeError {
     DiskFull(String),
 }
 
-/// History requests (spec 04 section 12).
+/// History requests.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum HistoryError {
     #[error("versions are out of order")]
@@ -134,7 +134,7 @@ pub struct RawRequest {
     pub actions: Vec<RawAction>,
 }
 
-/// The field of `StoreAction` that holds objects of a table (spec 04 section 8).
+/// The field of `StoreAction` that holds objects of a table.
 fn target_field(table: Table) -> u32 {
     match table {
         Table::Node => 2,

@@ -3,7 +3,7 @@
 //! Index keys on disk hold only hashes of what people wrote, so a prefix can be looked up in memory
 //! only. The maps are persistent: every published state of the store has its own, at no cost, and a
 //! view therefore finds exactly what it can read. Tasks usually have no name of their own; of them only
-//! explicit names and the names of their services are kept (settled S7), and the reader filters the
+//! explicit names and the names of their services are kept, and the reader filters the
 //! candidates by the full name.
 //!
 //! All of it also stands on disk, in small records that are written with the changes they follow from:
@@ -13,7 +13,7 @@
 //! Small records about tasks, so that a million of them can be counted and looked over without opening
 //! their rows.
 //!
-//! A [`TaskDigest`] stands in `idx` beside each task (settled S6): IDs and numbers only. The tasks of
+//! A [`TaskDigest`] stands in `idx` beside each task: IDs and numbers only. The tasks of
 //! one service are summed up in one [`ServiceTasks`] record, which also holds the names that its tasks
 //! are called after; it is sealed for their sake. Both are written with the tasks they describe, in the
 //! same batch, and a check recounts them.

@@ -98,7 +98,7 @@ impl Tx {
             now,
         } = self.mode
         {
-            // A moment of creation that is given is honoured (spec 04 section 7).
+            // A moment of creation that is given is honoured.
             let meta = object.meta_mut().get_or_insert_default();
             meta.version = Some(Version { index: stamp });
             meta.created_at = meta.created_at.or(Some(now));

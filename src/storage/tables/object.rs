@@ -7,7 +7,7 @@ use crate::api::types::{
     Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task, Volume,
 };
 
-/// A table, numbered in the peer's registration order (spec 04 section 3.1). The number is also the
+/// A table, numbered in the peer's registration order. The number is also the
 /// first byte of every row and index key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]

@@ -11,7 +11,6 @@ use crate::storage::db::{ColumnFamily, keys, rows};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
 
-// 04-A11
 #[tokio::test]
 async fn a_transaction_without_writes_succeeds_on_a_follower() {
     let store = TestStore::new();
@@ -34,7 +33,6 @@ async fn a_transaction_without_writes_succeeds_on_a_follower() {
     assert!(events.try_recv().unwrap().is_none());
 }
 
-// 04-A13
 #[tokio::test]
 async fn without_a_proposer_nothing_is_stamped_or_compared() {
     let store = TestStore::without_proposer();
@@ -47,7 +45,6 @@ async fn without_a_proposer_nothing_is_stamped_or_compared() {
     }
 }
 
-// 04-A19
 #[tokio::test]
 async fn a_change_whose_leader_was_lost_appears_once() {
     let store = TestStore::new();
@@ -71,7 +68,6 @@ async fn a_change_whose_leader_was_lost_appears_once() {
 }
 
 /// An entry of somebody else between two of ours: what we built on top of ours is void.
-// 04-A19
 #[tokio::test]
 async fn transactions_built_on_an_outdated_head_fail() {
     let store = TestStore::new();
@@ -92,7 +88,6 @@ async fn transactions_built_on_an_outdated_head_fail() {
     assert_eq!(store.applied(), 4);
 }
 
-// 04-A20
 #[tokio::test]
 async fn an_entry_that_breaks_a_rule_is_discarded_as_a_whole() {
     let store = TestStore::new();
@@ -135,7 +130,6 @@ fn payload(store: &TestStore, table: Table, id: &str) -> Vec<u8> {
     rows::open(&db, &key, &sealed).unwrap().payload
 }
 
-// 04-A21
 #[tokio::test]
 async fn replicas_hold_the_very_bytes_of_the_leader() {
     let (leader, follower) = (TestStore::new(), TestStore::new());

@@ -27,7 +27,6 @@ fn groups(events: &mut Subscription) -> Vec<(u64, usize)> {
         .collect()
 }
 
-// 04-A14
 #[tokio::test]
 async fn many_creations_become_few_entries() {
     let store = TestStore::new();
@@ -45,7 +44,6 @@ async fn many_creations_become_few_entries() {
     assert_eq!(store.len(Table::Task), 405);
 }
 
-// 04-A15
 #[tokio::test]
 async fn large_changes_are_split_below_the_limit() {
     let store = TestStore::new();
@@ -87,7 +85,6 @@ async fn an_object_has_another_version_in_every_entry_of_a_batch() {
     assert_ne!(changed.version(), created.version());
 }
 
-// 04-A16
 #[tokio::test]
 async fn the_largest_request_passes_and_one_byte_more_does_not() {
     let store = TestStore::new();
@@ -128,7 +125,6 @@ async fn the_largest_request_passes_and_one_byte_more_does_not() {
 }
 
 /// The exact limit, with objects that are not stamped.
-// 04-A16
 #[test]
 fn a_request_is_counted_to_the_byte() {
     for payload in [0usize, 1, 127, 128, 300, 70_000] {
@@ -140,7 +136,6 @@ fn a_request_is_counted_to_the_byte() {
     }
 }
 
-// 04-A17
 #[tokio::test]
 async fn what_a_batch_committed_before_it_failed_stays() {
     let store = TestStore::new();
@@ -170,7 +165,6 @@ async fn what_a_batch_committed_before_it_failed_stays() {
     assert_eq!(groups(&mut events), [(6, 1)]);
 }
 
-// 04-A18
 #[tokio::test]
 async fn a_failing_call_of_a_batch_leaves_nothing_of_itself() {
     let store = TestStore::new();
@@ -202,7 +196,7 @@ async fn a_failing_call_of_a_batch_leaves_nothing_of_itself() {
     assert_eq!(ids::<Service>(&store, crate::storage::By::All), ["a", "d"]);
 }
 
-/// A batch that failed once stays failed: nothing is proposed again (spec 04 section 20).
+/// A batch that failed once stays failed: nothing is proposed again.
 #[tokio::test]
 async fn a_batch_whose_commit_failed_is_over() {
     let store = TestStore::new();

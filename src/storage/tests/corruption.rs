@@ -48,7 +48,6 @@ fn unreadable(store: &TestStore, id: &str) {
     assert!(found && !report.is_clean(), "{report:?}");
 }
 
-// 01-A31
 #[tokio::test]
 async fn exchanged_rows_are_named() {
     let store = damaged(|store| {

@@ -27,7 +27,6 @@ fn small_task(number: u64) -> Task {
 }
 
 /// A status change of a small task writes less than a kilobyte to the tables and to the raft log.
-// P211
 #[tokio::test]
 async fn a_status_change_is_small() {
     const TASKS: u64 = 50;

@@ -269,7 +269,6 @@ async fn round(seed: u64, transactions: u64) {
     }
 }
 
-// 04-A19
 #[tokio::test]
 async fn random_transactions_agree_with_a_plain_map() {
     for seed in 0..scaled(200) {

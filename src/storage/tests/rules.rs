@@ -7,7 +7,6 @@ use crate::storage::{By, StoreError};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-// 04-A1
 #[tokio::test]
 async fn names_belong_to_one_service() {
     let store = TestStore::new();
@@ -25,7 +24,6 @@ async fn names_belong_to_one_service() {
     assert_eq!(store.len(crate::storage::Table::Service), 1);
 }
 
-// 04-A2
 #[tokio::test]
 async fn hostnames_may_collide() {
     let store = TestStore::new();
@@ -44,7 +42,6 @@ async fn hostnames_may_collide() {
     assert_eq!(ids::<Node>(&store, By::All), ["a", "b", "c"]);
 }
 
-// 04-A3
 #[tokio::test]
 async fn renames() {
     let store = TestStore::new();

@@ -26,7 +26,6 @@ fn refused<T: StoreObject>(store: &Store, by: By) {
     }
 }
 
-// 04-A4
 #[tokio::test]
 async fn or_finds_each_object_once() {
     let store = TestStore::new();
@@ -40,7 +39,6 @@ async fn or_finds_each_object_once() {
     assert_eq!(or(vec![name("b"), prefix(), By::All]), ["id-b", "id-a"]);
 }
 
-// 04-A5
 #[tokio::test]
 async fn selectors_of_other_tables_are_refused() {
     let store = TestStore::new();
@@ -53,7 +51,6 @@ async fn selectors_of_other_tables_are_refused() {
     refused::<Task>(&store, By::VolumeGroup("g".into()));
 }
 
-// 04-A6
 #[tokio::test]
 async fn the_old_list_of_networks_counts_only_without_the_new_one() {
     let store = TestStore::new();
@@ -73,7 +70,6 @@ async fn the_old_list_of_networks_counts_only_without_the_new_one() {
     assert_eq!(using("M"), ["s"]);
 }
 
-// 04-A7
 #[tokio::test]
 async fn tasks_are_found_by_the_name_that_is_made_for_them() {
     let store = TestStore::new();
@@ -102,7 +98,6 @@ async fn tasks_are_found_by_the_name_that_is_made_for_them() {
     assert_eq!(ids::<Task>(&store, By::NamePrefix("S.".into())), ["t"]);
 }
 
-// 04-A8
 #[tokio::test]
 async fn slots_and_services_match_as_a_whole() {
     let store = TestStore::new();
@@ -129,7 +124,6 @@ async fn slots_and_services_match_as_a_whole() {
     assert_eq!(ids::<Task>(&store, By::NodeId(String::new())).len(), 5);
 }
 
-// 04-A9
 #[tokio::test]
 async fn custom_entries_are_found_by_value_and_by_prefix() {
     let store = TestStore::new();
@@ -165,7 +159,7 @@ async fn custom_entries_are_found_by_value_and_by_prefix() {
     assert_eq!(prefix("k2", "v"), ["n"]);
 }
 
-/// The runtime of a query is lower-cased, as the stored one is (spec 04 section 20).
+/// The runtime of a query is lower-cased, as the stored one is.
 #[tokio::test]
 async fn runtimes_are_found_in_any_spelling() {
     let store = TestStore::new();
@@ -186,7 +180,6 @@ async fn runtimes_are_found_in_any_spelling() {
 }
 
 /// Many tasks: each index gives exactly its set, also after a part of them has moved on.
-// 04-A38
 #[tokio::test]
 async fn indexes_of_many_tasks_are_exact() {
     const PER_NODE: u64 = 100;

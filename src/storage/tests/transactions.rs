@@ -33,7 +33,6 @@ async fn stamps_and_stale_copies() {
 }
 
 /// A create may say since when the object exists; everything else of its stamp is ours.
-// 04-A12
 #[tokio::test]
 async fn a_given_time_of_creation_is_kept() {
     let store = TestStore::new();
@@ -65,7 +64,6 @@ async fn a_given_time_of_creation_is_kept() {
     assert!(second.version.unwrap().index > first.version.unwrap().index);
 }
 
-// 04-A10
 #[tokio::test]
 async fn a_failing_closure_leaves_nothing() {
     let store = TestStore::new();

@@ -32,7 +32,6 @@ async fn create_pair(store: &Store, number: usize) {
     created.unwrap();
 }
 
-// 04-A24
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_view_and_its_events_make_the_final_state() {
     let store = TestStore::new();
@@ -101,7 +100,6 @@ async fn a_view_and_its_events_make_the_final_state() {
     }
 }
 
-// 04-A25
 #[tokio::test]
 async fn watching_from_a_version_replays_and_goes_on() {
     let store = TestStore::new();
@@ -155,7 +153,6 @@ async fn watching_from_a_version_replays_and_goes_on() {
 
 /// A replayed update carries no old object, a removal the object as it was; what was discarded had no
 /// effect and does not show.
-// 04-A25
 #[tokio::test]
 async fn a_replay_shows_what_took_effect() {
     let store = TestStore::new();
@@ -191,7 +188,6 @@ async fn a_replay_shows_what_took_effect() {
 }
 
 /// A history far longer than any queue is replayed whole, while more is being written.
-// 04-A25
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_history_is_replayed_without_gap() {
     let store = TestStore::new();
@@ -214,7 +210,6 @@ async fn a_long_history_is_replayed_without_gap() {
     assert!(events.is_live());
 }
 
-// 04-A31
 #[tokio::test]
 async fn a_subscriber_that_never_reads_is_ended_and_nobody_else() {
     let store = TestStore::new();

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 
-/// Changes that may wait in one subscriber's queue (spec 04 section 19.7).
+/// Changes that may wait in one subscriber's queue.
 pub const QUEUE_CHANGES_MAX: usize = 10_000;
 
 /// One change of one object. `old` is absent for creates and for updates replayed from history;

@@ -1,6 +1,6 @@
 //! Changes from a past version onwards: first from the log, then live, without gap or duplicate.
 //!
-//! The log is the only history there is (spec 04 section 12), so it reaches as far back as the log was
+//! The log is the only history there is, so it reaches as far back as the log was
 //! kept for slow followers. It is read in small pieces, each only when the subscriber asks for more. The
 //! live subscription starts when little is left to replay, so that its queue cannot overflow while a
 //! long history is read.

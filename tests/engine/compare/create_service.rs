@@ -1,4 +1,4 @@
-//! Creating services: every rule for a spec, in the order in which they are checked (spec 05 section 6.1).
+//! Creating services: every rule for a spec, in the order in which they are checked.
 
 use super::calls::{Known, MISSING, Row, row};
 use super::specs::*;

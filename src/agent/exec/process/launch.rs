@@ -102,7 +102,7 @@ fn reap_later(mut child: Child) {
     });
 }
 
-/// The whole environment of a task's program (spec 08 section 17.4).
+/// The whole environment of a task's program.
 pub(crate) fn environment(
     inner: &Inner,
     site: &Site,

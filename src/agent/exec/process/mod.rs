@@ -1,6 +1,6 @@
 //! The driver `process`: runs tasks as programs of this host, no container engine needed.
 //!
-//! Only tasks whose image is exactly `host` run here (settled P9). Each gets a *shim* ([`shim`]), a small
+//! Only tasks whose image is exactly `host` run here. Each gets a *shim* ([`shim`]), a small
 //! process of its own that outlives the agent: stopping, upgrading or killing `swarmd` does not touch a
 //! task, and the next agent takes up where the last one was.
 //!
@@ -52,10 +52,10 @@ pub use log::{LogEntry, LogFilter};
 pub use plan::{HOST_IMAGE, Strictness};
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
-/// Size of a log file before the next is begun, and files kept (spec 08 section 17.4).
+/// Size of a log file before the next is begun, and files kept.
 pub const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
 pub const LOG_FILES_MAX: u64 = 3;
-/// Below this, as root, lie the directories of tasks (settled P10).
+/// Below this, as root, lie the directories of tasks.
 const RUN_DIR: &str = "/run/swarmd";
 /// File system types that are in memory only, as `statfs` names them.
 const TMPFS_MAGIC: u64 = 0x0102_1994;

@@ -349,7 +349,6 @@ mod tests {
             .unwrap())
     }
 
-    // 08-A36
     #[test]
     fn functions_of_payloads() {
         for (template, text, sensitive) in [
@@ -371,7 +370,6 @@ mod tests {
         assert!(!raw.sensitive);
     }
 
-    // 08-A36
     #[test]
     fn errors_of_payloads() {
         let error =

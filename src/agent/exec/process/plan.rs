@@ -19,9 +19,9 @@ use crate::api::types::{
 };
 use crate::api::{naming, time};
 
-/// The one image name that stands for "a program of this host" (settled P9).
+/// The one image name that stands for "a program of this host".
 pub const HOST_IMAGE: &str = "host";
-/// Time between the polite signal and the kill if a spec names none (spec 08 section 17.2).
+/// Time between the polite signal and the kill if a spec names none.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// How strictly what cannot be given is refused.
@@ -146,7 +146,7 @@ pub(crate) fn plan(
     })
 }
 
-/// The values that the task's templates may ask for (spec 08 section 16.2).
+/// The values that the task's templates may ask for.
 fn context(task: &Task, node: &NodeDescription) -> Context {
     let service = task.service_annotations.clone().unwrap_or_default();
     let platform = node.platform.clone().unwrap_or_default();
@@ -493,7 +493,6 @@ mod tests {
         assert!(plan(&attachment, &node(), Strictness::default()).is_err());
     }
 
-    // 08-A36
     #[test]
     fn templates_expand_in_values_only() {
         let mut spec = container();

@@ -1,4 +1,4 @@
-//! The one place of the program that starts other programs (settled P4).
+//! The one place of the program that starts other programs.
 //!
 //! A child must not inherit what it was not given: the log engine opens its files without close-on-exec,
 //! and a child that kept them open would keep the log of a dead manager, and its disk space, alive. So

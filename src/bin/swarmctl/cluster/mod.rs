@@ -597,7 +597,6 @@ mod tests {
         assert!(follower.contains("known to the leader only"), "{follower}");
     }
 
-    // P148, P165
     #[test]
     fn what_members_do_not_have_in_common_is_told() {
         let mut status = status(&[true, true, false], Some(1));

@@ -96,7 +96,6 @@ mod tests {
         }
     }
 
-    // P154
     #[test]
     fn who_has_reserved_a_node_is_told() {
         let node = Node {

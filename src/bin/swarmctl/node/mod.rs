@@ -447,7 +447,6 @@ pub async fn remove(context: &mut Context, wanted: &[String], force: bool) -> an
 mod tests {
     use super::*;
 
-    // P200, P203
     #[test]
     fn a_promotion_tells_how_far_it_is() {
         let mut node = Node {

@@ -255,7 +255,6 @@ mod tests {
         Some(prost_types::Duration { seconds, nanos: 0 })
     }
 
-    // P107
     #[test]
     fn a_watch_that_ends_before_a_health_check_can_fail() {
         let mut spec = spec();
@@ -279,7 +278,6 @@ mod tests {
         assert_eq!(warnings(&spec, 3), [""; 0]);
     }
 
-    // P103
     #[test]
     fn no_room_for_an_extra_task() {
         let mut spec = spec();

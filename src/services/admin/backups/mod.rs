@@ -417,7 +417,7 @@ impl Shared {
     }
 
     /// Tables, keys and certificates of one moment: nobody exchanges a key meanwhile, or what is sealed with
-    /// the one could not be opened with the other (spec 03 section 20.9).
+    /// the one could not be opened with the other.
     fn take(&self, copy: &Path) -> Result<Taken, BackupError> {
         let parts = &self.parts;
         parts.keys.while_unchanged(|deks, locked| {

@@ -24,7 +24,6 @@ async fn outside() -> (Authority, TestAuthority) {
     (authority, server)
 }
 
-// 02-A31
 #[tokio::test]
 async fn nodes_are_signed_for_outside() {
     // The cluster's own key is not used while there is an authority outside.
@@ -54,7 +53,7 @@ async fn nodes_are_signed_for_outside() {
     assert_eq!(server.requests().len(), 2);
 }
 
-// 02-A31: a failure that may pass leaves the request as it is; it is tried again with the next tick.
+// A failure that may pass leaves the request as it is; it is tried again with the next tick.
 #[tokio::test]
 async fn requests_wait_for_an_authority() {
     let (authority, server) = outside().await;

@@ -153,7 +153,6 @@ async fn a_manager_asks_for_the_unlock_key() {
     assert_eq!(security.key_file().kek().key(), Some(&b"unlock"[..]));
 }
 
-// 02-A5, P052
 #[tokio::test]
 async fn another_clusters_token() {
     let remote = Remote::new().await;
@@ -181,7 +180,7 @@ async fn another_clusters_token() {
     assert!(!dir.path().join("certificates/swarm-root-ca.crt").exists());
 }
 
-// P052: what is left of an attempt to join another cluster is not in the way.
+// What is left of an attempt to join another cluster is not in the way.
 #[tokio::test]
 async fn a_node_turns_to_another_cluster() {
     let (first, second) = (Remote::new().await, Remote::new().await);
@@ -194,7 +193,7 @@ async fn a_node_turns_to_another_cluster() {
     assert_eq!(joined.current().cluster_id(), second.authority.cluster.id);
 }
 
-// P050, P051, P052: what certificates allow for is tolerated; more is told at once, with both times.
+// What certificates allow for is tolerated; more is told at once, with both times.
 #[tokio::test]
 async fn joining_with_a_wrong_clock() {
     let remote = Remote::new().await;
@@ -230,7 +229,6 @@ async fn joining_with_a_wrong_clock() {
     }
 }
 
-// 02-A6
 #[tokio::test]
 async fn a_second_root_makes_old_tokens_useless() {
     let remote = Remote::new().await;
@@ -379,7 +377,7 @@ async fn a_member_renews() {
     running.await.unwrap();
 }
 
-// 02-A33: renewals go on until the managers issue a certificate of the role that is awaited.
+// Renewals go on until the managers issue a certificate of the role that is awaited.
 #[tokio::test]
 async fn another_role_is_awaited() {
     let remote = Remote::new().await;

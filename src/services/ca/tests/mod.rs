@@ -230,7 +230,6 @@ fn state(state: State) -> Option<IssuanceStatus> {
     })
 }
 
-// 02-A10
 #[tokio::test]
 async fn tokens_decide_the_role() {
     let authority = Authority::running().await;
@@ -253,7 +252,6 @@ async fn tokens_decide_the_role() {
     }
 }
 
-// 02-A10
 #[tokio::test]
 async fn requests_that_are_refused() {
     let authority = Authority::running().await;
@@ -279,7 +277,6 @@ async fn requests_that_are_refused() {
     assert_eq!(authority.store.len(Table::Node), before);
 }
 
-// 02-A12
 #[tokio::test]
 async fn renewals_follow_the_record() {
     let authority = Authority::running().await;
@@ -327,7 +324,6 @@ async fn renewals_follow_the_record() {
     assert_eq!(refused.message(), text);
 }
 
-// 02-A13
 #[tokio::test]
 async fn garbage_is_taken_and_then_fails() {
     let authority = Authority::running().await;
@@ -351,7 +347,6 @@ fn root(cluster: &mut Cluster) -> &mut StoredRoot {
     cluster.root_ca.get_or_insert_default()
 }
 
-// 02-A14
 #[tokio::test]
 async fn waiting_for_a_certificate() {
     let authority = Authority::running().await;
@@ -409,7 +404,6 @@ async fn waiting_for_a_certificate() {
 }
 
 // 02 section 9.2
-// 02-A11
 #[tokio::test]
 async fn a_replaced_token_stops_at_once() {
     let authority = Authority::running().await;
@@ -426,7 +420,6 @@ async fn a_replaced_token_stops_at_once() {
     authority.join(MANAGER_TOKEN).await;
 }
 
-// Settled I6
 #[tokio::test]
 async fn guessing_is_slowed_down() {
     let authority = Authority::running().await;
@@ -449,7 +442,6 @@ async fn guessing_is_slowed_down() {
         .unwrap();
 }
 
-// 02-A22
 #[tokio::test]
 async fn the_unlock_key() {
     let authority = Authority::running().await;

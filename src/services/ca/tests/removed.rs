@@ -36,7 +36,6 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
     Ok(answer.await?.into_inner().node.unwrap())
 }
 
-// P175
 #[tokio::test]
 async fn a_removed_node_is_listed_and_taken_back() {
     let remote = Remote::new().await;

@@ -121,7 +121,6 @@ fn certificate_state(node: &Node) -> State {
     certificate.status.unwrap_or_default().state()
 }
 
-// 02-A29
 #[tokio::test]
 async fn thirty_nodes_at_a_time() {
     let authority = Authority::stopped().await;
@@ -217,7 +216,7 @@ fn objects(authority: &Authority) -> (Cluster, Vec<Node>) {
     (Cluster::clone(&cluster.unwrap()), nodes)
 }
 
-// P054: who holds a rotation up, and what helps.
+// Who holds a rotation up, and what helps.
 #[tokio::test]
 async fn a_rotation_tells_what_it_waits_for() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
@@ -356,7 +355,7 @@ async fn root_given_out(remote: &Remote) -> Vec<u8> {
     answer.await.unwrap().into_inner().certificate
 }
 
-// 02-A27, 02-A28, 02-A34, 02-A38, 01-A25: nodes go over, one is away at the end, and nobody is locked out.
+// Nodes go over, one is away at the end, and nobody is locked out.
 #[tokio::test]
 async fn whole_nodes_go_over() {
     let remote = Remote::new().await;
@@ -444,7 +443,7 @@ async fn whole_nodes_go_over() {
         .unwrap();
 }
 
-// 01-A25: who still has a certificate of the old root alone is refused once the new one is in force.
+// Who still has a certificate of the old root alone is refused once the new one is in force.
 #[tokio::test]
 async fn certificates_of_the_old_root_end_with_it() {
     let remote = Remote::new().await;

@@ -59,7 +59,7 @@ async fn the_life_of_the_signer() {
         authority.status("any").await.unwrap_err().code(),
         Code::Aborted
     );
-    // 02-A7: the root is given out whether or not this manager signs.
+    // The root is given out whether or not this manager signs.
     let root = authority
         .service
         .get_root_ca_certificate(Request::new(Default::default()))

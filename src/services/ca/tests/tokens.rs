@@ -107,7 +107,6 @@ impl Bed {
 
 const WRONG: &str = "A valid join token is necessary to join this cluster";
 
-// P064
 #[tokio::test]
 async fn a_token_for_two_nodes_and_a_minute() {
     let bed = Bed::new().await;
@@ -198,7 +197,7 @@ async fn a_token_is_revoked() {
     assert!(bed.join(MANAGER_TOKEN).await.is_ok());
 }
 
-// Settled I5: with the root that their text names, tokens end; they do not come back with it.
+// With the root that their text names, tokens end; they do not come back with it.
 #[tokio::test]
 async fn tokens_end_with_their_root() {
     let bed = Bed::new().await;
@@ -337,7 +336,6 @@ async fn a_foreign_payload_is_no_token() {
     assert_eq!(bed.authority.store.len(Table::Resource), 1);
 }
 
-// P062, 02-A11
 #[tokio::test]
 async fn a_replaced_token_stops_and_the_new_one_works_at_once() {
     let bed = Bed::new().await;

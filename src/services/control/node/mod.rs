@@ -1,7 +1,7 @@
 //! Nodes: reading, changing what is desired of one, removing one.
 //!
 //! Nodes come into being by joining, never here. Changing the role only states the wish; the role
-//! manager carries it out. A wish that would cost the group its quorum is refused (spec 05 section 4).
+//! manager carries it out. A wish that would cost the group its quorum is refused.
 
 pub(super) mod gc;
 pub(super) mod orphans;

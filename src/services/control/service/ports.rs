@@ -2,7 +2,7 @@
 //!
 //! A port that a service publishes through the ingress network belongs to the whole cluster; one in
 //! host mode belongs to the nodes that run the service, and only the scheduler can tell whether two of
-//! those meet. So ingress clashes with both, and host with ingress only (spec 05 section 6.4).
+//! those meet. So ingress clashes with both, and host with ingress only.
 //!
 //! Looking through all services at every create would make creating many of them quadratic. The index
 //! here knows who *may* have a port; each transaction looks at those few services itself. The index is

@@ -1,4 +1,4 @@
-//! Changing a service, or going back to what it was before (spec 05 section 6.3).
+//! Changing a service, or going back to what it was before.
 //!
 //! Only the object is changed here. The orchestrators see the new spec and replace the tasks.
 

@@ -116,7 +116,7 @@ fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
     }
 }
 
-// 05-A28, 02-A30: rows 1 and 7 to 12, and nothing is changed by them.
+// Rows 1 and 7 to 12, and nothing is changed by them.
 #[tokio::test]
 async fn roots_that_are_refused() {
     let bed = bed().await;
@@ -191,7 +191,7 @@ fn assert_vouched_for(root: &RootCa) {
     assert_eq!(cross.public_key_info, first(&next.ca_cert).public_key_info);
 }
 
-// 05-A28, 05-A29, 02-A27, 02-A30: rows 4, 6, 11, 13 and 14.
+// Rows 4, 6, 11, 13 and 14.
 #[tokio::test]
 async fn a_rotation_begins_changes_and_is_given_up() {
     let bed = bed().await;
@@ -298,7 +298,7 @@ async fn a_rotation_under_a_passphrase() {
     assert_eq!(public(&key.unwrap()), public(&given_key));
 }
 
-// 05-A28, 02-A30, 02-A32: rows 2, 3 and 5, and what begins at a root without a key.
+// Rows 2, 3 and 5, and what begins at a root without a key.
 #[tokio::test]
 async fn roots_whose_key_is_elsewhere() {
     let bed = bed().await;
@@ -366,7 +366,7 @@ async fn roots_whose_key_is_elsewhere() {
     );
 }
 
-// P055: a rotation that an old engine could not follow is refused and names it; if somebody insists it begins, and shows
+// A rotation that an old engine could not follow is refused and names it; if somebody insists it begins, and shows
 // that it waits for this node.
 #[tokio::test]
 async fn a_rotation_waits_for_engines_that_are_too_old() {

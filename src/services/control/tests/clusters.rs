@@ -107,7 +107,6 @@ fn assert_redacted(cluster: &Cluster) {
     assert_eq!(cluster.encryption_key_lamport_clock, 0);
 }
 
-// 05-A24
 #[tokio::test]
 async fn nothing_secret_is_given_out() {
     let bed = Bed::new();
@@ -120,7 +119,6 @@ async fn nothing_secret_is_given_out() {
     assert_redacted(&update(&bed, KeyRotation::default(), |_| {}).await.unwrap());
 }
 
-// 05-A24
 #[tokio::test]
 async fn network_defaults_are_shown_and_not_stored() {
     let bed = Bed::new();
@@ -171,7 +169,6 @@ async fn list_filters() {
     assert_eq!(list(|f| f.labels = map(&[("k", "w")])).await, 0);
 }
 
-// 05-A25
 #[tokio::test]
 async fn bad_updates() {
     let bed = Bed::new();
@@ -213,7 +210,6 @@ async fn bad_updates() {
     assert!(update(&bed, none, expiry(3_600)).await.is_ok());
 }
 
-// 05-A25
 #[tokio::test]
 async fn incomplete_and_stale_updates() {
     let bed = Bed::new();
@@ -265,7 +261,6 @@ async fn a_cluster_whose_root_cannot_be_loaded() {
     );
 }
 
-// 05-A26
 #[tokio::test]
 async fn join_tokens_are_rotated_one_by_one() {
     let bed = Bed::new();
@@ -302,7 +297,6 @@ async fn join_tokens_are_rotated_one_by_one() {
     assert_eq!(bed.get::<Cluster>("c1").unwrap().unlock_keys, []);
 }
 
-// 05-A27
 #[tokio::test]
 async fn the_unlock_key_follows_the_lock() {
     let bed = Bed::new();

@@ -35,7 +35,6 @@ async fn nodes(bed: &Bed, f: impl FnOnce(&mut list_nodes_request::Filters)) -> S
         .join(" ")
 }
 
-// 05-A4
 #[tokio::test]
 async fn node_filters() {
     let bed = Bed::new();
@@ -236,7 +235,6 @@ async fn task_filters() {
     assert_eq!(tasks(&bed, |f| f.up_to_date = true).await, "t1 t2");
 }
 
-// 05-A33
 #[tokio::test]
 async fn secrets_are_found_by_a_union() {
     let bed = Bed::new();
@@ -290,7 +288,6 @@ async fn secrets_are_found_by_a_union() {
     assert_eq!(list(restricted).await, "i1 x3");
 }
 
-// 05-A33
 #[tokio::test]
 async fn configs_are_found_by_a_union() {
     let bed = Bed::new();

@@ -16,7 +16,7 @@ fn node(id: &str, description: Option<NodeDescription>) -> Node {
     }
 }
 
-// P206: a join that is given up before the node has registered leaves no record for ever; whoever has registered, or is
+// A join that is given up before the node has registered leaves no record for ever; whoever has registered, or is
 // in the raft group, stays.
 #[tokio::test]
 async fn records_of_unfinished_joins_expire() {
@@ -53,7 +53,7 @@ async fn records_of_unfinished_joins_expire() {
     assert!(cluster.blacklisted_certificates.contains_key("given-up"));
 }
 
-// P078: where the cluster asks for it, workers go that have been down for an hour. Who has work stays, and so does every
+// Where the cluster asks for it, workers go that have been down for an hour. Who has work stays, and so does every
 // manager.
 #[tokio::test]
 async fn workers_that_stay_down_are_removed_if_that_is_wanted() {

@@ -55,7 +55,6 @@ async fn remove(bed: &Bed, id: &str, force: bool) -> String {
     seen(&Control::remove_node(&bed.control, request).await)
 }
 
-// 05-A5
 #[tokio::test]
 async fn managers_show_their_place_in_the_group() {
     let bed = Bed::new();
@@ -94,7 +93,6 @@ async fn managers_show_their_place_in_the_group() {
     );
 }
 
-// 05-A6
 #[tokio::test]
 async fn demotion_keeps_the_quorum() {
     let bed = Bed::new();
@@ -167,7 +165,6 @@ async fn set_role(bed: &Bed, id: &str, role: NodeRole) {
     result.unwrap();
 }
 
-// 05-A6
 #[tokio::test]
 async fn demotion_of_a_node_outside_of_the_group() {
     let bed = Bed::new();
@@ -241,7 +238,6 @@ async fn bad_updates_change_nothing() {
     assert_eq!(bed.get::<Node>("w1").unwrap(), stored);
 }
 
-// 05-A7
 #[tokio::test]
 async fn removal_guards() {
     let bed = Bed::new();
@@ -330,7 +326,6 @@ fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
     (id.to_owned(), BlacklistedCertificate { expiry })
 }
 
-// 05-A8
 #[tokio::test]
 async fn what_becomes_of_a_removed_node() {
     const DAY: i64 = 86_400;
@@ -439,7 +434,6 @@ async fn no_record_stays_of_a_node_whose_certificate_had_ended() {
     }
 }
 
-// 05-A8
 #[tokio::test]
 async fn a_node_with_very_many_tasks() {
     let bed = Bed::new();

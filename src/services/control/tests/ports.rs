@@ -12,7 +12,6 @@ async fn bed() -> Bed {
     bed
 }
 
-// 05-A14
 #[tokio::test]
 async fn the_matrix_on_create() {
     for (existing, new, clash) in [
@@ -41,7 +40,6 @@ async fn the_matrix_on_create() {
     }
 }
 
-// 05-A14
 #[tokio::test]
 async fn what_never_clashes() {
     let bed = bed().await;
@@ -69,7 +67,6 @@ async fn what_never_clashes() {
     }
 }
 
-// 05-A14
 #[tokio::test]
 async fn on_update() {
     let bed = bed().await;

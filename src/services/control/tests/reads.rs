@@ -28,7 +28,6 @@ async fn get_everything(bed: &Bed, id: &str) -> Vec<(&'static str, String)> {
     ]
 }
 
-// 05-A2
 #[tokio::test]
 async fn empty_and_unknown_ids() {
     let bed = Bed::new();
@@ -41,7 +40,6 @@ async fn empty_and_unknown_ids() {
     }
 }
 
-// 05-A2
 #[tokio::test]
 async fn known_ids() {
     let bed = Bed::new();

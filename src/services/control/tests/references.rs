@@ -56,7 +56,6 @@ async fn bed_with_payloads() -> Bed {
     bed
 }
 
-// 05-A12
 #[tokio::test]
 async fn secret_references() {
     fn put(spec: &mut ServiceSpec, references: &[SecretReference]) {
@@ -148,7 +147,6 @@ async fn secret_references() {
     check(&bed, cases).await;
 }
 
-// 05-A12
 #[tokio::test]
 async fn config_references() {
     fn put(spec: &mut ServiceSpec, references: &[ConfigReference]) {
@@ -209,7 +207,6 @@ async fn config_references() {
     check(&bed, cases).await;
 }
 
-// 05-A13
 #[tokio::test]
 async fn credential_specs() {
     fn put(spec: &mut ServiceSpec, references: &[ConfigReference]) {

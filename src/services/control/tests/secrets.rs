@@ -30,7 +30,6 @@ async fn create_config(bed: &Bed, name: &str, bytes: usize) -> Result<Config, St
         .map_err(|_| seen)
 }
 
-// 05-A30, 05-A31
 #[tokio::test]
 async fn creation() {
     let bed = Bed::new();
@@ -81,7 +80,6 @@ async fn creation() {
     );
 }
 
-// 05-A30
 #[tokio::test]
 async fn secret_drivers() {
     let bed = Bed::new();
@@ -106,7 +104,6 @@ async fn secret_drivers() {
     }
 }
 
-// 05-A31
 #[tokio::test]
 async fn secrets_are_never_given_out() {
     let bed = Bed::new();
@@ -148,7 +145,6 @@ async fn secrets_are_never_given_out() {
     assert!(secrets[0].spec.as_ref().unwrap().data.is_empty());
 }
 
-// 05-A31
 #[tokio::test]
 async fn only_labels_of_a_secret_can_be_changed() {
     let bed = Bed::new();
@@ -225,7 +221,6 @@ async fn only_labels_of_a_secret_can_be_changed() {
     }
 }
 
-// 05-A31
 #[tokio::test]
 async fn only_labels_of_a_config_can_be_changed() {
     let bed = Bed::new();
@@ -281,7 +276,6 @@ fn using(name: &str, secret: Option<(&str, &str)>, config: Option<(&str, &str)>)
     spec
 }
 
-// 05-A32
 #[tokio::test]
 async fn removal() {
     let bed = Bed::new();

@@ -119,7 +119,6 @@ async fn a_spec_is_needed() {
     assert_eq!(seen(&result), "InvalidArgument: invalid argument");
 }
 
-// 05-A3
 #[tokio::test]
 async fn names() {
     let bed = Bed::new();
@@ -149,7 +148,6 @@ async fn names() {
     check(&bed, cases).await;
 }
 
-// 05-A10
 #[tokio::test]
 async fn resources_and_policies() {
     let bed = Bed::new();
@@ -262,7 +260,6 @@ async fn resources_and_policies() {
     check(&bed, cases).await;
 }
 
-// 05-A10
 #[tokio::test]
 async fn modes() {
     let bed = Bed::new();
@@ -291,7 +288,6 @@ async fn modes() {
     check(&bed, cases).await;
 }
 
-// 05-A19
 #[tokio::test]
 async fn jobs_have_no_update_config() {
     let bed = Bed::new();
@@ -306,7 +302,6 @@ async fn jobs_have_no_update_config() {
     }
 }
 
-// 05-A10
 #[tokio::test]
 async fn containers() {
     let bed = Bed::new();
@@ -380,7 +375,6 @@ async fn containers() {
     check(&bed, cases).await;
 }
 
-// 05-A11
 #[tokio::test]
 async fn generic_runtimes() {
     let bed = Bed::new();
@@ -418,7 +412,6 @@ async fn generic_runtimes() {
     check(&bed, cases).await;
 }
 
-// 05-A38
 #[tokio::test]
 async fn templates() {
     let bed = Bed::new();
@@ -470,7 +463,6 @@ fn endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: 
     });
 }
 
-// 05-A15
 #[tokio::test]
 async fn endpoints() {
     use endpoint_spec::ResolutionMode::{Dnsrr, Vip};

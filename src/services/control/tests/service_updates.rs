@@ -36,7 +36,6 @@ fn rename(spec: &mut ServiceSpec) {
 
 const STALE: Option<Version> = Some(Version { index: 98_765 });
 
-// 05-A17
 #[tokio::test]
 async fn scaling_keeps_the_previous_spec() {
     let bed = Bed::new();
@@ -75,7 +74,6 @@ async fn scaling_keeps_the_previous_spec() {
     );
 }
 
-// 05-A17
 #[tokio::test]
 async fn what_cannot_be_updated() {
     let bed = Bed::new();
@@ -147,7 +145,6 @@ async fn what_cannot_be_updated() {
     assert_eq!(service.previous_spec, None);
 }
 
-// 05-A17
 #[tokio::test]
 async fn what_can_be_updated() {
     let bed = Bed::new();
@@ -180,7 +177,6 @@ async fn what_can_be_updated() {
     }
 }
 
-// 05-A17
 #[tokio::test]
 #[allow(deprecated)]
 async fn the_deprecated_list_of_networks() {
@@ -206,7 +202,6 @@ async fn the_deprecated_list_of_networks() {
     assert_eq!(update(&bed, moved).await, "OK");
 }
 
-// 05-A18
 #[tokio::test]
 async fn rollback() {
     let bed = Bed::new();
@@ -288,7 +283,6 @@ async fn no_rollback_to_a_secret_that_is_gone() {
     assert_eq!(bed.get::<Service>(&id).unwrap(), before);
 }
 
-// 05-A19
 #[tokio::test]
 async fn every_update_of_a_job_is_a_new_iteration() {
     let bed = Bed::new();

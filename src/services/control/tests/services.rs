@@ -5,7 +5,6 @@ use port_config::PublishMode::Ingress;
 use super::*;
 use crate::api::time;
 
-// 05-A9
 #[tokio::test]
 async fn a_name_can_be_taken_once() {
     let bed = Bed::new();
@@ -33,7 +32,6 @@ async fn a_new_service() {
     assert_eq!(*bed.get::<Service>(&service.id).unwrap(), service);
 }
 
-// 05-A19
 #[tokio::test]
 async fn a_new_job() {
     let bed = Bed::new();
@@ -44,7 +42,6 @@ async fn a_new_job() {
     assert!((before..=time::now().seconds).contains(&executed));
 }
 
-// 05-A16
 #[tokio::test]
 async fn the_ingress_network_is_not_for_attaching() {
     let bed = Bed::new();
@@ -72,7 +69,6 @@ async fn the_ingress_network_is_not_for_attaching() {
     assert_eq!(seen(&update), refused);
 }
 
-// 05-A16
 #[tokio::test]
 async fn ingress_ports_need_the_network() {
     let bed = Bed::new();
@@ -106,7 +102,6 @@ async fn an_ingress_network_of_another_name() {
     );
 }
 
-// 05-A21
 #[tokio::test]
 async fn defaults_are_shown_on_request_only() {
     let bed = Bed::new();

@@ -33,7 +33,6 @@ async fn put_tasks(bed: &Bed, service: &str, tasks: &[(usize, TaskState, TaskSta
     }
 }
 
-// 05-A20
 #[tokio::test]
 async fn pinned_counts() {
     let bed = Bed::new();

@@ -106,7 +106,6 @@ mod tests {
         check_spec(&spec).is_ok()
     }
 
-    // 05-A25
     #[test]
     fn specs() {
         let expiry = |node_cert_expiry| {
@@ -143,7 +142,6 @@ mod tests {
         assert!(!is_valid(rename));
     }
 
-    // 05-A25
     #[test]
     #[allow(deprecated)]
     fn acceptance_policies() {

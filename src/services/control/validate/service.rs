@@ -1,4 +1,4 @@
-//! Checks of a service spec that need nothing but the spec (spec 05 section 6.1).
+//! Checks of a service spec that need nothing but the spec.
 //!
 //! The order of the checks is part of the interface: the first thing that is wrong is reported.
 

@@ -98,7 +98,6 @@ impl World {
     }
 }
 
-// 08-A15
 #[tokio::test(start_paused = true)]
 async fn a_node_without_tasks_gets_an_empty_set_and_then_changes() {
     let world = World::leading(Settings::default(), READY).await;
@@ -149,7 +148,6 @@ async fn secrets_and_configs_travel_with_their_tasks() {
     );
 }
 
-// 08-A18
 #[tokio::test(start_paused = true)]
 async fn changes_that_do_not_concern_the_agent_are_not_told() {
     let world = World::leading(Settings::default(), READY).await;
@@ -177,7 +175,6 @@ async fn changes_that_do_not_concern_the_agent_are_not_told() {
     assert!(silent(&mut feed, millis(250)).await);
 }
 
-// 08-A19
 #[tokio::test(start_paused = true)]
 async fn tasks_that_come_and_go_within_a_batch_are_removed() {
     let world = World::leading(Settings::default(), READY).await;
@@ -191,7 +188,6 @@ async fn tasks_that_come_and_go_within_a_batch_are_removed() {
     assert!(silent(&mut feed, seconds(1)).await);
 }
 
-// 08-A20
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_cut_into_chained_messages() {
     let world = World::leading(Settings::default(), READY).await;
@@ -289,7 +285,6 @@ async fn an_agent_that_reads_too_slowly_is_brought_up_to_date_without_a_gap() {
     assert!(silent(&mut feed, seconds(1)).await);
 }
 
-// 08-A23
 #[tokio::test(start_paused = true)]
 async fn the_older_stream_repeats_the_whole_list() {
     let world = World::leading(Settings::default(), READY).await;

@@ -17,7 +17,6 @@ fn short_period() -> Option<DispatcherConfig> {
     })
 }
 
-// 08-A6
 #[tokio::test(start_paused = true)]
 async fn a_node_that_falls_silent_is_down_within_three_periods() {
     let mut world = World::new(Settings::default(), &[("n1", NodeState::Unknown)]).await;
@@ -111,7 +110,7 @@ async fn a_longer_period_makes_nobody_late() {
     assert!(period > seconds(50), "{period:?}");
 }
 
-// P146: a machine on a poor link gets more time, each time anew.
+// A machine on a poor link gets more time, each time anew.
 #[tokio::test(start_paused = true)]
 async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
     let nodes = [
@@ -139,7 +138,6 @@ async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
     assert_eq!(world.node_status("patient").0, NodeState::Down);
 }
 
-// 08-A7
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
     let nodes = [
@@ -155,7 +153,7 @@ async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
     }
     assert_eq!(world.node_status("down"), (NodeState::Down, String::new()));
 
-    // 08-A4: known, but without a session
+    // Known, but without a session
     let beat = world.beat("ready", "").await;
     refused(beat, Code::InvalidArgument, "session invalid");
     let beat = world.beat("down", "").await;
@@ -208,7 +206,6 @@ async fn nodes_are_not_blamed_for_a_pause_of_the_manager() {
     assert_eq!(world.node_status("n1").0, NodeState::Down);
 }
 
-// 08-A8
 #[tokio::test(start_paused = true)]
 async fn a_session_that_is_taken_up_again_keeps_its_id_and_is_not_counted() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
@@ -233,7 +230,6 @@ async fn a_session_that_is_taken_up_again_keeps_its_id_and_is_not_counted() {
     assert_eq!(report.sessions[0].peer.as_deref(), Some("10.0.0.7:40000"));
 }
 
-// 08-A9
 #[tokio::test(start_paused = true)]
 async fn tasks_of_a_node_that_stays_down_are_orphaned() {
     let settings = Settings {
@@ -367,7 +363,6 @@ async fn a_manager_s_own_node_is_known_by_the_address_of_the_manager() {
     assert_eq!(status.addr, "10.0.0.1");
 }
 
-// P080
 #[tokio::test(start_paused = true)]
 async fn a_node_that_comes_back_by_other_ways_is_not_taken_for_two() {
     let world = World::leading(unlimited(), &[("n1", NodeState::Unknown)]).await;

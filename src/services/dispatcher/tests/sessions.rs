@@ -42,7 +42,6 @@ async fn a_caller_without_certificate_is_refused() {
     assert_eq!(status.code(), Code::Internal);
 }
 
-// 08-A1
 #[tokio::test(start_paused = true)]
 async fn each_registration_gets_a_session_of_its_own() {
     let world = World::leading(unlimited(), READY).await;
@@ -51,7 +50,6 @@ async fn each_registration_gets_a_session_of_its_own() {
     assert!(crate::api::ids::is_valid_id(&first) && first != second);
 }
 
-// 08-A2
 #[tokio::test(start_paused = true)]
 async fn a_node_may_register_three_times_in_eight_seconds() {
     let world = World::leading(Settings::default(), READY).await;
@@ -74,7 +72,6 @@ async fn a_node_the_store_does_not_know_is_refused() {
     assert_eq!(world.dispatcher.node_report("stranger"), None);
 }
 
-// 08-A10
 #[tokio::test(start_paused = true)]
 async fn a_lone_registration_never_waits_for_somebody_else_s_write() {
     let world = World::leading(unlimited(), READY).await;
@@ -86,7 +83,6 @@ async fn a_lone_registration_never_waits_for_somebody_else_s_write() {
     }
 }
 
-// 08-A10
 #[tokio::test(start_paused = true)]
 async fn two_hundred_nodes_register_together() {
     let ids: Vec<String> = (0..200).map(|number| format!("n{number}")).collect();
@@ -153,7 +149,6 @@ async fn the_first_message_is_complete() {
     assert_eq!(message.network_bootstrap_keys.len(), 6);
 }
 
-// 08-A12, 08-A11
 #[tokio::test(start_paused = true)]
 async fn each_change_brings_one_complete_message() {
     let world = World::leading(Settings::default(), READY).await;
@@ -195,7 +190,6 @@ async fn each_change_brings_one_complete_message() {
     assert!(silent(&mut feed, seconds(2)).await);
 }
 
-// 08-A12
 #[tokio::test(start_paused = true)]
 async fn the_list_of_managers_is_never_empty() {
     let world = World::new(Settings::default(), READY).await;
@@ -232,7 +226,6 @@ async fn the_list_of_managers_is_never_empty() {
     assert!(refused_at.elapsed() < seconds(10));
 }
 
-// 08-A13
 #[tokio::test(start_paused = true)]
 async fn stopping_sends_a_last_message_and_ends_everything() {
     let mut world = World::leading(
@@ -275,7 +268,6 @@ async fn stopping_sends_a_last_message_and_ends_everything() {
     assert!(start.elapsed() <= seconds(1));
 }
 
-// 08-A14
 #[tokio::test(start_paused = true)]
 async fn the_streams_of_a_replaced_session_end_at_once() {
     let world = World::leading(Settings::default(), READY).await;

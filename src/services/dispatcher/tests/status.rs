@@ -12,7 +12,6 @@ async fn written() {
     tokio::time::sleep(millis(250)).await;
 }
 
-// 08-A24
 #[tokio::test(start_paused = true)]
 async fn what_is_known_is_written_and_the_rest_passed_over() {
     let world = World::leading(Settings::default(), NODES).await;
@@ -73,7 +72,6 @@ async fn what_is_known_is_written_and_the_rest_passed_over() {
     assert_eq!(world.task_state("t1"), TaskState::Shutdown);
 }
 
-// 08-A25
 #[tokio::test(start_paused = true)]
 async fn repeated_reports_cost_no_write() {
     let world = World::leading(Settings::default(), NODES).await;

@@ -2,7 +2,7 @@
 //!
 //! A scheduler's decision is good for the moment. When a node is relabelled, changes its role or loses
 //! memory afterwards, the tasks that may not stay there are marked REJECTED, as if their agent had refused
-//! them; what becomes of them is then decided by whoever looks after their service (spec 06 section 10).
+//! them; what becomes of them is then decided by whoever looks after their service.
 //! Only nodes that take tasks are looked at, whether they answer or not. Desired states are never touched.
 
 mod eviction;

@@ -43,7 +43,7 @@ fn task(id: &str, created: i64, cpus: i64, given: Vec<GenericResource>) -> Task 
     }
 }
 
-/// The oldest tasks keep their place, and one that does not fit does not keep the rest from being looked at. 06-A41
+/// The oldest tasks keep their place, and one that does not fit does not keep the rest from being looked at.
 #[tokio::test]
 async fn the_youngest_go_first_and_every_task_is_judged() {
     let gpu = |names: &[&str]| -> Vec<GenericResource> {

@@ -1,4 +1,4 @@
-//! Global services and global jobs: one task on every node that suits (spec 06 sections 7 and 8.4).
+//! Global services and global jobs: one task on every node that suits.
 //!
 //! Tasks exist only where they can run: on nodes that satisfy the service's constraints, take tasks and have
 //! an executor for the image. A node that changes gets or loses the tasks of all services; a service that

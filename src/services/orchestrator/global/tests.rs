@@ -22,7 +22,6 @@ fn service(mode: Mode) -> Service {
     service
 }
 
-// 06-A37
 #[test]
 fn jobs_begin_on_ready_nodes_only() {
     use node_status::State::{Disconnected, Down, Ready, Unknown};

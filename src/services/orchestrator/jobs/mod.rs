@@ -1,4 +1,4 @@
-//! Replicated jobs: a number of tasks run to completion, so many at a time (spec 06 section 8).
+//! Replicated jobs: a number of tasks run to completion, so many at a time.
 //!
 //! Every slot of a job is to be completed once per iteration. The family keeps a [`JobProgress`] of each job, which
 //! the changes of its tasks bring up to date slot by slot, so that a job costs the same for each of its

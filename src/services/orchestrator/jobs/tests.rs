@@ -35,7 +35,6 @@ fn filled(tally: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
     tally.free_slots(count)
 }
 
-// 06-A36
 #[test]
 fn a_job_gets_as_many_tasks_as_may_run() {
     let job = job(10, 30);
@@ -62,7 +61,6 @@ fn a_job_gets_as_many_tasks_as_may_run() {
     assert_eq!(filled(&mut tally(complete), &job), slots(25, 30));
 }
 
-// 06-A36
 #[test]
 fn impossible_states_are_told_and_too_many_running_tasks_are_none() {
     let full = || (0..5).map(|slot| (slot, COMPLETE, RUNNING));

@@ -2,7 +2,7 @@
 //!
 //! Two kinds go: tasks that the manager wants removed, as soon as no agent holds them any longer; and the
 //! oldest history of a slot that has more of it than the cluster (or the service's restart policy) wants
-//! kept. Everything else is left alone (spec 06 section 9). Reaping is bundled: a first change is followed
+//! kept. Everything else is left alone. Reaping is bundled: a first change is followed
 //! by a pass a quarter of a second later, or at once when a great deal has come together.
 //!
 //! A service that is removed leaves nothing behind, not even on nodes that are down: when they come back, they are
@@ -33,10 +33,10 @@ use crate::storage::{
 
 const NAME: &str = "task-reaper";
 
-/// How long changes are collected before a pass (spec 06 section 13).
+/// How long changes are collected before a pass.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// More entries than this are not kept waiting (spec 06 section 13).
+/// More entries than this are not kept waiting.
 const BATCH_ENTRIES_MAX: usize = 1000;
 
 /// Label of the cluster that says how long tasks are kept that failed in a slot which its service has given up,

@@ -45,7 +45,6 @@ fn task(slot: u64, observed: i32, desired: i32) -> Task {
     }
 }
 
-// 06-A40
 #[test]
 fn one_event_makes_one_pass_after_a_quarter_of_a_second() {
     let start = Instant::now();
@@ -65,7 +64,6 @@ fn one_event_makes_one_pass_after_a_quarter_of_a_second() {
     assert_eq!(reaper.next_due(), None);
 }
 
-// 06-A40
 #[test]
 fn a_thousand_and_one_entries_are_not_kept_waiting() {
     let start = Instant::now();
@@ -85,7 +83,7 @@ fn a_thousand_and_one_entries_are_not_kept_waiting() {
     assert_eq!(reaper.next_due(), None);
 }
 
-/// With a limit of nothing, which tasks of a slot go: all combinations. 06-A39
+/// With a limit of nothing, which tasks of a slot go: all combinations.
 #[tokio::test]
 async fn whatever_has_ended_or_will_never_run_goes() {
     let states = [

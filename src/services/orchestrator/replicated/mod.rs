@@ -1,6 +1,6 @@
 //! Replicated services: as many slots are kept occupied as each service wants.
 //!
-//! Slots are counted, never tasks (spec 06 section 4). Tasks of an older spec are left to the
+//! Slots are counted, never tasks. Tasks of an older spec are left to the
 //! [`updater`](super::updater); replacements of tasks that have failed are made of the current spec in any case.
 
 mod pass;

@@ -3,7 +3,7 @@
 //! An orchestrator that finds tasks of an older spec does not replace them itself. It shows the slots of
 //! each service that it has reconciled to [`Updated::survey`], and the rest happens here: so many slots
 //! at a time as the service allows, a watch over the new tasks, and a pause or a way back when too many of
-//! them fail (spec 06 section 5). What the user sees of it is the service's `update_status`.
+//! them fail. What the user sees of it is the service's `update_status`.
 //!
 //! [`Updates`] lives in the orchestrator's state machine and is told of every task. With each pass it sends
 //! an [`UpdatePass`] along:

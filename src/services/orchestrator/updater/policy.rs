@@ -7,7 +7,7 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
 
-/// The update or rollback configuration of a service, with defaults filled in (spec 06 section 5.2).
+/// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
     /// Slots under way at once.

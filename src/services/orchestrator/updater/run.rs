@@ -1,4 +1,4 @@
-//! One update of one service, as a state machine over virtual time (spec 06 sections 5.2 to 5.4).
+//! One update of one service, as a state machine over virtual time.
 //!
 //! It hands out slots to be worked on, never more than the policy allows at once, hears how their new
 //! tasks fare, and decides how the update ends. It knows no store: what a slot needs is found out by the

@@ -1,7 +1,7 @@
 //! Replacing the tasks of one slot: a transaction that looks at the slot and does the next thing it needs.
 //!
 //! The transaction relies on nothing that was known before: whoever runs it again, or after another
-//! leader, goes on from what is stored (spec 06 section 5.3).
+//! leader, goes on from what is stored.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What an update writes into its service (spec 06 section 5.5).
+//! What an update writes into its service.
 //!
 //! A status that has gone means that the user has changed the service meanwhile: then nothing is written.
 

@@ -1,7 +1,7 @@
 //! What a task asks of a node, and why a node cannot take it.
 //!
 //! A task's requirements are compiled once for all tasks that ask the same; then node after node is asked by
-//! the filters, in a fixed order, and the first one that says no is blamed (spec 07 section 7). The order
+//! the filters, in a fixed order, and the first one that says no is blamed. The order
 //! is part of the texts that people read. Filters never change anything.
 
 pub mod rejection;
@@ -27,7 +27,7 @@ use crate::api::types::{
 /// Kind of plugin by which a node tells which executor it has.
 const EXECUTOR_PLUGIN: &str = "Executor";
 
-/// The executor that runs tasks as plain processes, and the only image it takes (settled P9).
+/// The executor that runs tasks as plain processes, and the only image it takes.
 const PROCESS_EXECUTOR: &str = "process";
 const PROCESS_IMAGE: &str = "host";
 

@@ -50,7 +50,6 @@ fn refused(task: &Task, node: &Node) -> Option<Filter> {
     Requirements::of(task).refused_by_node(node)
 }
 
-// 07-A8
 #[test]
 fn platforms() {
     let platform = |os: &str, architecture: &str| Platform {

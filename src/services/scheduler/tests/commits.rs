@@ -62,7 +62,6 @@ async fn one_of_each() -> (TestStore, State) {
     (store, state)
 }
 
-// 07-A17
 #[tokio::test]
 async fn a_task_that_changed_in_between_is_assigned_once() {
     let (store, mut state) = one_of_each().await;
@@ -87,7 +86,6 @@ async fn a_task_that_changed_in_between_is_assigned_once() {
     );
 }
 
-// 07-A17
 #[tokio::test]
 async fn a_node_that_was_drained_in_between_gets_nothing() {
     let (store, mut state) = one_of_each().await;
@@ -141,7 +139,6 @@ async fn withdrawn_and_deleted_tasks_give_back_what_they_held() {
     assert_eq!(stored(&store, "t").node_id, "");
 }
 
-// 07-A16
 #[tokio::test]
 async fn the_same_reason_is_written_once() {
     let store = TestStore::new();

@@ -18,7 +18,7 @@ fn reasons(state: &mut State, now: Instant) -> BTreeMap<String, String> {
     told(&state.pass(now).0).1
 }
 
-// The outcomes pinned in spec 07 section 9.4. 07-A3
+// The outcomes pinned in spec 07 section 9.4.
 #[test]
 fn two_services_share_five_nodes() {
     for version in [Some(Version { index: 1 }), None] {
@@ -72,7 +72,6 @@ fn share_five_nodes(spec_version: Option<Version>) {
     assert_eq!(counts(&sixth), on(&[("n1", 1), ("n3", 1)]));
 }
 
-// 07-A1
 #[test]
 fn a_task_that_has_lost_its_node_is_placed_again() {
     let now = Instant::now();
@@ -181,7 +180,6 @@ fn every_filter_has_its_text() {
     assert_eq!(nowhere["t"], "no suitable node");
 }
 
-// 07-A15
 #[test]
 fn tasks_of_removed_services_leave_the_queue() {
     let now = Instant::now();
@@ -249,7 +247,6 @@ fn two_nodes_one_in_use() -> State {
     state(nodes, vec![running(task("first", "web", 1, &[]), "n1")])
 }
 
-// 07-A12
 #[test]
 fn a_node_where_tasks_keep_failing_comes_last() {
     let now = Instant::now();
@@ -267,7 +264,6 @@ fn a_node_where_tasks_keep_failing_comes_last() {
     assert_eq!(failing(&mut state, later, 3, |_| 1), "222");
 }
 
-// 07-A12
 #[test]
 fn failures_of_preassigned_tasks_are_not_the_nodes() {
     let now = Instant::now();
@@ -282,7 +278,6 @@ fn failures_of_preassigned_tasks_are_not_the_nodes() {
     assert_eq!(failing(&mut state, now, 1, |_| 1), "2");
 }
 
-// 07-A19
 #[test]
 fn placing_asks_a_node_once_and_once_per_task() {
     const NODES: usize = 1_000;
@@ -300,7 +295,6 @@ fn placing_asks_a_node_once_and_once_per_task() {
     assert!(asked <= (NODES + TASKS) as u64, "{asked}");
 }
 
-// 07-A19
 #[test]
 fn what_waits_asks_only_nodes_that_have_changed() {
     const NODES: usize = 100;
@@ -324,7 +318,6 @@ fn what_waits_asks_only_nodes_that_have_changed() {
     assert_eq!(asked, UPDATES as u64);
 }
 
-// 07-A24
 #[test]
 fn an_account_forgets_a_task_completely() {
     use crate::api::generic;
@@ -367,7 +360,6 @@ fn an_account_forgets_a_task_completely() {
     assert_eq!(state.nodes.counts(), empty);
 }
 
-// 07-A23
 #[test]
 fn named_resources_are_not_dealt_twice() {
     use crate::api::generic;

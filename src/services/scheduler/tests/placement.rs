@@ -150,7 +150,6 @@ fn waiting(count: usize, spread: &[&str]) -> Vec<Task> {
         .collect()
 }
 
-// 07-A4
 #[test]
 fn uneven_starts_are_evened_out() {
     let mut tasks = waiting(6, &[]);
@@ -166,7 +165,6 @@ fn uneven_starts_are_evened_out() {
     assert_eq!(counts(nodes, tasks), expected([("n2", 4), ("n3", 4)]));
 }
 
-// 07-A3
 #[test]
 fn one_zone_with_one_node_and_one_with_four() {
     let zone = |id: &str| if id == "n1" { "az1" } else { "az2" };
@@ -178,7 +176,6 @@ fn one_zone_with_one_node_and_one_with_four() {
     assert_eq!(counts(nodes, tasks), even);
 }
 
-// 07-A3
 #[test]
 fn two_levels_with_a_node_that_is_too_small() {
     let spread = ["node.labels.az", "node.labels.rack"];
@@ -203,7 +200,6 @@ fn two_levels_with_a_node_that_is_too_small() {
     assert!(found["n3"].abs_diff(found["n4"]) <= 1 && found["n5"].abs_diff(found["n6"]) <= 1);
 }
 
-// 07-A3
 #[test]
 fn resources_beat_spreading() {
     let mut tasks = vec![running(task("a", "web", 1, &[]), "n1")];
@@ -213,7 +209,6 @@ fn resources_beat_spreading() {
     assert_eq!(counts(nodes, tasks), expected([("n1", 1), ("n2", 1)]));
 }
 
-// 07-A3
 #[test]
 fn a_full_rack_beside_an_empty_one() {
     let spread = ["node.labels.dc", "node.labels.rack"];

@@ -335,7 +335,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 100, ..ProptestConfig::default() })]
 
     /// One long life of ten thousand events at full scale. Nodes grow and shrink: what is free is always what a node has
-    /// less what its tasks reserve, negative if it shrank below that, and then it gets nothing that needs any. P155
+    /// less what its tasks reserve, negative if it shrank below that, and then it gets nothing that needs any.
     #[test]
     fn nobody_is_promised_what_is_not_there(
         steps in prop::collection::vec(step(), crate::services::testutil::scaled(10_000))

@@ -35,7 +35,6 @@ fn cluster() -> State {
     state(nodes, tasks.collect())
 }
 
-// P154
 #[test]
 fn every_node_is_asked_once_and_told_by_how_much_it_misses() {
     let (scheduling, knowledge) = knowing(cluster());

@@ -16,9 +16,9 @@ use crate::services::control::Member;
 
 /// The addresses of members and the wait for a lost quorum are looked at this often while waiting.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Shortest time without a leader that counts as a lost quorum; 10 ticks if those are longer (settled R1).
+/// Shortest time without a leader that counts as a lost quorum; 10 ticks if those are longer.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
-/// Ticks without a leader that count as a lost quorum (spec 03 section 1).
+/// Ticks without a leader that count as a lost quorum.
 const LOST_QUORUM_TICKS: u32 = 10;
 
 /// What has to be known of the raft group.

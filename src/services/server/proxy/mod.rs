@@ -1,7 +1,6 @@
 //! Passes calls on to the leader, and their answers back.
 //!
-//! Agents and people may talk to any manager; the services of the leader answer on the leader only (spec
-//! 03 section 12). [`ProxyLayer`] stands before the authorizer of both listeners. For the methods that the
+//! Agents and people may talk to any manager; the services of the leader answer on the leader only. [`ProxyLayer`] stands before the authorizer of both listeners. For the methods that the
 //! table [`crate::api::roles`] marks, and while another member leads, it sends the call on as it came:
 //! bytes of messages are never decoded, so every method and every kind of stream goes the same way. Calls
 //! of the network carry the identity of their caller in metadata, which the leader judges; calls of the
@@ -61,7 +60,7 @@ const FORWARDS_MAX: usize = 65_536;
 const STRANGERS_MAX: usize = 1024;
 
 /// The value of [`METADATA_READ`] in a request on the control socket that asks for an answer from this
-/// manager's own copy, leader or not (settled R7).
+/// manager's own copy, leader or not.
 pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 
 /// Finds the leader and passes calls on to it. See the module's comment.

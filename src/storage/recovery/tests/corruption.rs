@@ -2,7 +2,6 @@
 
 use super::*;
 
-// 01-A12
 #[test]
 fn a_flipped_byte_in_an_entry_is_refused_by_file_and_index() {
     let temp = TempDir::new().unwrap();
@@ -90,7 +89,6 @@ fn unreadable_entries_around_the_applied_one_are_given_up_on_request() {
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
-// 01-A13
 #[test]
 fn a_damaged_footer_that_would_hide_later_entries_is_refused() {
     let temp = TempDir::new().unwrap();

@@ -342,7 +342,6 @@ fn interrupted_installation(path: &Path, snapshot: Applied) {
     changes.commit_synced().unwrap();
 }
 
-// 04-A37
 #[test]
 fn an_interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();

@@ -82,7 +82,6 @@ fn no_power_loss_needs_a_repair() {
 
 /// The end of the log is cut by a few bytes: a write that nobody was told of is dropped, one that the mark
 /// knows is missed by its number.
-// P018
 #[test]
 fn a_log_cut_by_a_few_bytes_starts_or_names_what_is_lost() {
     let temp = TempDir::new().unwrap();

@@ -246,7 +246,6 @@ async fn nothing_of_a_task_is_left() {
     );
 }
 
-// 08-A33
 #[tokio::test]
 async fn another_agent_takes_over_running_tasks() {
     let host = Host::new();
@@ -273,7 +272,6 @@ async fn another_agent_takes_over_running_tasks() {
     assert_eq!(host.lines(LogStream::Stdout), ["started"], "started once");
 }
 
-// 08-A33
 #[tokio::test]
 async fn however_many_start_a_task_it_is_started_once() {
     let host = Host::new();

@@ -1,4 +1,4 @@
-//! Whether a task is still what its service wants (spec 06 section 1.6).
+//! Whether a task is still what its service wants.
 //!
 //! Only what makes up the running task counts: its template and its endpoint. Labels of the service,
 //! replicas, policies and defaults of the cluster do not. A pure function over stored objects.
@@ -151,7 +151,6 @@ mod tests {
         assert!(!is_dirty(&published, &bare, Some(&node)));
     }
 
-    // 06-A25
     #[test]
     fn a_task_may_stay_where_new_constraints_allow_it() {
         let (service, task, node) = running();
@@ -177,7 +176,6 @@ mod tests {
         assert!(is_dirty(&forced, &task, Some(&node)));
     }
 
-    // 06-A24
     #[test]
     fn credentials_matter_only_to_tasks_without_their_image() {
         let (mut service, mut task, node) = running();

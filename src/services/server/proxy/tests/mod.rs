@@ -290,7 +290,7 @@ fn heartbeat() -> HeartbeatRequest {
     }
 }
 
-// 03-A23: a unary call, a server stream and a client stream; the worker stays that worker.
+// A unary call, a server stream and a client stream; the worker stays that worker.
 #[tokio::test]
 async fn every_kind_of_call_is_passed_on_as_its_caller() {
     let (cluster, mut leader, follower) = pair().await;
@@ -324,7 +324,7 @@ async fn every_kind_of_call_is_passed_on_as_its_caller() {
     assert_eq!((seen.caller.node_id.as_str(), seen.bytes), ("worker", 15));
 }
 
-// 02-A15: an anonymous joiner is not taken for the follower that passes its call on.
+// An anonymous joiner is not taken for the follower that passes its call on.
 #[tokio::test]
 async fn a_stranger_stays_a_stranger() {
     let (_cluster, mut leader, follower) = pair().await;
@@ -457,7 +457,7 @@ async fn one_worker_leaves_room_for_the_others() {
     dispatcher.heartbeat(heartbeat()).await.unwrap();
 }
 
-// 03-A24, 02-A15: the leader judges, also what a worker claims to be.
+// The leader judges, also what a worker claims to be.
 #[tokio::test]
 async fn a_worker_gains_nothing_through_a_follower() {
     let (cluster, mut leader, follower) = pair().await;
@@ -493,7 +493,7 @@ async fn a_worker_gains_nothing_through_a_follower() {
     assert_eq!(leader.saw().await.caller.node_id, "worker");
 }
 
-// 02-A16: a removed node is refused on the leader and through a follower.
+// A removed node is refused on the leader and through a follower.
 #[tokio::test]
 async fn a_removed_node_is_refused_through_a_follower() {
     let (cluster, leader, follower) = pair().await;
@@ -509,7 +509,7 @@ async fn a_removed_node_is_refused_through_a_follower() {
     }
 }
 
-// 02-A15, 03-A23, 03-A24: a call is passed on once.
+// A call is passed on once.
 #[tokio::test]
 async fn a_call_is_not_passed_on_twice() {
     let (cluster, mut leader, follower) = pair().await;
@@ -539,7 +539,7 @@ async fn a_call_is_not_passed_on_twice() {
     assert_eq!(seen.caller.node_id, "node3");
 }
 
-// 05-A39: Control calls are local on the remote port and go to the leader from the control socket.
+// Control calls are local on the remote port and go to the leader from the control socket.
 #[tokio::test]
 async fn the_control_socket_speaks_as_its_manager() {
     let (cluster, mut leader, mut follower) = pair().await;
@@ -576,7 +576,7 @@ async fn the_control_socket_speaks_as_its_manager() {
     assert!(!stale("/docker.swarmkit.v1.Control/UpdateNode"));
 }
 
-// 03-A23: the leader is lost while it works on a call.
+// The leader is lost while it works on a call.
 #[tokio::test]
 async fn a_call_whose_leader_dies_is_finished_by_the_next() {
     let (cluster, mut leader, mut follower) = pair().await;
@@ -804,7 +804,7 @@ async fn route_within(lookup: &LeaderLookup, limit: Duration) -> Result<Route, S
     lookup.route(HEARTBEAT, Instant::now() + limit).await
 }
 
-// 03-A23: no leader for long: told at once, with what is missing.
+// No leader for long: told at once, with what is missing.
 #[tokio::test(start_paused = true)]
 async fn a_lost_quorum_is_told_at_once() {
     let group = FakeGroup::new(2);
