@@ -117,8 +117,7 @@ async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
         Engines::open(&state_dir, &ring, &EngineOptions::default()).expect("engines");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
-        None => raft::membership::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377")
-            .expect("a log"),
+        None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377").expect("a log"),
     };
     let store = Store::open(db.clone()).expect("a store");
     let config = raft::Config::new(raft_id, dir.to_owned());

@@ -219,12 +219,12 @@ async fn messages_of_one_call_are_confirmed() {
     let mut receipts = peer.messages(stream).await.unwrap().into_inner();
     let send = async |message| messages.send(PeerMessage { message }).await.unwrap();
     send(None).await;
-    assert_eq!(receipts.message().await.unwrap().unwrap().taken, 1);
+    assert_eq!(receipts.message().await.unwrap().unwrap().received, 1);
     for _ in 0..5 {
         send(Some(message(MessageType::MsgProp, 9))).await;
     }
     let mut count = 0;
-    while receipts.message().await.unwrap().unwrap().taken < 6 {
+    while receipts.message().await.unwrap().unwrap().received < 6 {
         count += 1;
     }
     assert!(count < 5, "a receipt for each");

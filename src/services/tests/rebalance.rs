@@ -62,7 +62,7 @@ fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
             world.start(&ALL_SERVICES);
         }
         let answer = ask(world, 2, false);
-        assert!(answer.under_way <= 2, "{answer:?}");
+        assert!(answer.in_progress <= 2, "{answer:?}");
         let busy = world.turn();
         let running = per_node(world).iter().sum();
         (fewest, most) = (fewest.min(running), most.max(running));
@@ -73,7 +73,7 @@ fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
             Some(due) if due < world.passed + Duration::from_secs(100) => {
                 world.passed = world.passed.max(due);
             }
-            _ if answer.moves.is_empty() && answer.under_way == 0 => return (fewest, most, turn),
+            _ if answer.moves.is_empty() && answer.in_progress == 0 => return (fewest, most, turn),
             _ => {}
         }
     }
@@ -91,7 +91,10 @@ fn a_new_node_gets_its_share() {
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
         let mut world = begin(update);
         let plan = ask(&world, 2, true);
-        assert_eq!((plan.moves.len(), plan.begun, plan.under_way), (4, 0, 0));
+        assert_eq!(
+            (plan.moves.len(), plan.started, plan.in_progress),
+            (4, 0, 0)
+        );
         assert!(plan.moves.iter().all(|planned| planned.to_node == "n3"));
         world.settle();
         assert_eq!(per_node(&world), [6, 6, 0]);
@@ -143,9 +146,9 @@ fn nothing_moves_where_the_service_no_longer_goes() {
 fn a_move_that_fails_is_given_up() {
     let mut world = begin(None);
     world.agents = Agents::Silent;
-    assert_eq!(ask(&world, 1, false).begun, 1);
+    assert_eq!(ask(&world, 1, false).started, 1);
     world.advance(Duration::from_secs(1));
-    assert_eq!(ask(&world, 1, false).begun, 0, "one at a time");
+    assert_eq!(ask(&world, 1, false).started, 0, "one at a time");
     let new = world
         .tasks()
         .into_iter()

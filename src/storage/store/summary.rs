@@ -55,7 +55,7 @@ pub(crate) struct Summary {
 
 /// Records that follow from the changes of a run and have to be written with them.
 #[derive(Default)]
-pub(super) struct Dirty {
+pub(crate) struct Dirty {
     services: BTreeSet<Id>,
     /// Keys of records of names, with the plain keys of the object's names and custom entries.
     names: BTreeMap<Vec<u8>, Vec<Key>>,

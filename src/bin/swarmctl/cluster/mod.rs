@@ -357,7 +357,7 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
 }
 
 fn quorum_needed(status: &StatusResponse) -> usize {
-    swarm_manager::raft::membership(status.members.len())
+    swarm_manager::raft::quorum(status.members.len())
 }
 
 fn quorum_text(status: &StatusResponse) -> String {

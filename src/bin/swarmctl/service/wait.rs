@@ -129,7 +129,7 @@ async fn until_complete(
         }
         let mut trouble = Trouble::default();
         if !is_done && last.1.elapsed() >= JOB_STANDS_STILL {
-            trouble = trouble(context, service_id, &down).await?;
+            trouble = self::trouble(context, service_id, &down).await?;
         }
         progress.show(counts.completed, all, &trouble.text);
         if is_done {

@@ -186,11 +186,11 @@ async fn every_method_and_every_caller() {
     let table = Table { cluster };
     let group = FakeGroup::new(1);
     group.leads();
-    let leader = manager(group, node.security.clone());
+    let leader = self::manager(group, node.security.clone());
     let group = FakeGroup::new(2);
     group.knows(1, "127.0.0.1:1", true);
     group.leader_is(Some(1));
-    let follower = manager(group, node.security.clone());
+    let follower = self::manager(group, node.security.clone());
 
     assert!(roles::all().len() > 60, "{}", roles::all().len());
     for method in roles::all() {
