@@ -33,6 +33,8 @@ mod membership;
 mod modes;
 mod nodes;
 mod offline;
+#[cfg(feature = "failpoints")]
+mod old_versions;
 mod orchestrate;
 mod partitions;
 mod process;
