@@ -9,12 +9,14 @@
 //! - [`services`] – what runs on top of the store
 //! - [`agent`] – the worker side of a node
 //! - [`manager`] – builds one manager and runs it
+//! - [`docker_api`] – the swarm part of the Docker Engine API
 //! - [`node`] – one node, supervising its agent and its manager
 //! - [`cli`] – what the command-line tools share: the control socket, tables, JSON, units
 
 pub mod agent;
 pub mod api;
 pub mod cli;
+pub mod docker_api;
 pub mod identity;
 pub mod manager;
 pub mod node;

@@ -1,0 +1,123 @@
+//! Reads from the manager's Control service, and lookup of objects by ID, name or ID prefix.
+
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::error::{Error, Result};
+use crate::api::ids::is_valid_id;
+use crate::api::types::control_client::ControlClient;
+use crate::api::types::*;
+
+/// A connection to the local manager, which forwards requests to the leader.
+pub struct Client(Channel);
+
+/// Defines the list method and the lookup method for one kind of object.
+macro_rules! readers {
+    ($type:ident, $one:ident, $get:ident($get_request:ident { $id:ident }),
+     $many:ident, $list:ident($list_request:ident, $module:ident)) => {
+        /// Returns the objects that match `filters`.
+        #[allow(clippy::needless_update)]
+        pub async fn $list(&self, filters: $module::Filters) -> Result<Vec<$type>> {
+            let request = $list_request {
+                filters: Some(filters),
+                ..Default::default()
+            };
+            Ok(self.control().$list(request).await?.into_inner().$many)
+        }
+
+        /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
+        /// there is no match and 400 if there are several.
+        #[allow(clippy::needless_update)]
+        pub async fn $one(&self, reference: &str) -> Result<$type> {
+            let mut found = Vec::new();
+            if is_valid_id(reference) {
+                let request = $get_request {
+                    $id: reference.into(),
+                    ..Default::default()
+                };
+                match self.control().$get(request).await {
+                    Ok(response) => found.extend(response.into_inner().$one),
+                    Err(status) if status.code() == Code::NotFound => {}
+                    Err(status) => return Err(status.into()),
+                }
+            }
+            for filters in [
+                $module::Filters {
+                    names: vec![reference.into()],
+                    ..Default::default()
+                },
+                $module::Filters {
+                    id_prefixes: vec![reference.into()],
+                    ..Default::default()
+                },
+            ] {
+                // An empty prefix would match every object.
+                if found.is_empty() && !reference.is_empty() {
+                    found = self.$list(filters).await?;
+                }
+            }
+            only(found, stringify!($one), reference)
+        }
+    };
+}
+
+impl Client {
+    /// Wraps a channel to the control socket.
+    pub fn new(channel: Channel) -> Client {
+        Client(channel)
+    }
+
+    /// Returns the channel, for services other than Control.
+    pub fn channel(&self) -> Channel {
+        self.0.clone()
+    }
+
+    /// Returns a Control client. The manager bounds the size of its responses.
+    pub fn control(&self) -> ControlClient<Channel> {
+        ControlClient::new(self.channel()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns the cluster object.
+    pub async fn cluster(&self) -> Result<Cluster> {
+        let response = self
+            .control()
+            .list_clusters(ListClustersRequest::default())
+            .await?;
+        only(response.into_inner().clusters, "swarm", "default")
+    }
+
+    /// Returns all nodes.
+    pub async fn nodes(&self) -> Result<Vec<Node>> {
+        self.list_nodes(Default::default()).await
+    }
+
+    readers! { Node, node, get_node(GetNodeRequest { node_id }),
+    nodes, list_nodes(ListNodesRequest, list_nodes_request) }
+
+    readers! { Service, service, get_service(GetServiceRequest { service_id }),
+    services, list_services(ListServicesRequest, list_services_request) }
+
+    readers! { Task, task, get_task(GetTaskRequest { task_id }),
+    tasks, list_tasks(ListTasksRequest, list_tasks_request) }
+
+    readers! { Network, network, get_network(GetNetworkRequest { network_id }),
+    networks, list_networks(ListNetworksRequest, list_networks_request) }
+
+    readers! { Secret, secret, get_secret(GetSecretRequest { secret_id }),
+    secrets, list_secrets(ListSecretsRequest, list_secrets_request) }
+
+    readers! { Config, config, get_config(GetConfigRequest { config_id }),
+    configs, list_configs(ListConfigsRequest, list_configs_request) }
+}
+
+fn only<T>(mut found: Vec<T>, kind: &str, reference: &str) -> Result<T> {
+    let count = found.len();
+    if count > 1 {
+        return Err(Error::invalid(format!(
+            "{kind} {reference} is ambiguous ({count} matches found)"
+        )));
+    }
+    found
+        .pop()
+        .ok_or_else(|| Error::not_found(format!("{kind} {reference} not found")))
+}

@@ -1,0 +1,88 @@
+//! Error responses, and the mapping from gRPC codes to HTTP statuses.
+
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use tonic::{Code, Status};
+
+/// The result of a Docker API operation.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// A failed request, sent as `{"message": "..."}`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// The HTTP status.
+    pub status: StatusCode,
+    /// The text that the CLI prints after "Error response from daemon".
+    pub message: String,
+}
+
+impl Error {
+    /// Creates an error with any status.
+    pub fn new(status: StatusCode, message: impl Into<String>) -> Error {
+        let message = message.into();
+        Error { status, message }
+    }
+
+    /// Creates an error with status 400.
+    pub fn invalid(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// Creates an error with status 403.
+    pub fn forbidden(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::FORBIDDEN, message)
+    }
+
+    /// Creates an error with status 404.
+    pub fn not_found(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::NOT_FOUND, message)
+    }
+
+    /// Creates an error with status 500. Docker uses it for some client mistakes too.
+    pub fn internal(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+
+    /// Creates an error with status 501.
+    pub fn unsupported(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::NOT_IMPLEMENTED, message)
+    }
+
+    /// Creates an error with status 503.
+    pub fn unavailable(message: impl Into<String>) -> Error {
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+}
+
+impl From<Status> for Error {
+    /// Formats the status as grpc-go does, because clients match on that text.
+    fn from(status: Status) -> Error {
+        let (code, description) = (status.code(), status.message());
+        let http = match code {
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+                StatusCode::BAD_REQUEST
+            }
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::AlreadyExists => StatusCode::CONFLICT,
+            Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Error::new(
+            http,
+            format!("rpc error: code = {code:?} desc = {description}"),
+        )
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let body = format!("{}\n", serde_json::json!({ "message": self.message }));
+        // The Go client compares the entire header value, so it must not have a charset.
+        (self.status, [(CONTENT_TYPE, "application/json")], body).into_response()
+    }
+}

@@ -1,0 +1,104 @@
+//! The `filters` query parameter.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::error::{Error, Result};
+use super::request::Call;
+
+/// Filter values by key. The values of a key are alternatives, except that all labels must match.
+#[derive(Default)]
+pub struct Filters(BTreeMap<String, Vec<String>>);
+
+impl Filters {
+    /// Parses the filters of a request and rejects keys that are not in `allowed`.
+    pub fn of(call: &Call, allowed: &[&str]) -> Result<Filters> {
+        let filters = Filters::parse(call.param("filters"))?;
+        match filters
+            .0
+            .keys()
+            .find(|key| !allowed.contains(&key.as_str()))
+        {
+            Some(key) => Err(Error::invalid(format!("invalid filter '{key}'"))),
+            None => Ok(filters),
+        }
+    }
+
+    /// Parses either encoding: `{"name":{"web":true}}` or `{"name":["web"]}`.
+    pub fn parse(text: &str) -> Result<Filters> {
+        let mut filters = Filters::default();
+        if matches!(text, "" | "null") {
+            return Ok(filters);
+        }
+        let invalid = || Error::invalid("invalid filter");
+        let Ok(Value::Object(members)) = serde_json::from_str(text) else {
+            return Err(invalid());
+        };
+        for (key, values) in members {
+            let values = match values {
+                Value::Null => Vec::new(),
+                Value::Object(set) => set.into_iter().map(|(value, _)| value).collect(),
+                list => serde_json::from_value(list).map_err(|_| invalid())?,
+            };
+            filters.0.insert(key, values);
+        }
+        Ok(filters)
+    }
+
+    /// Returns the values of a key.
+    pub fn get(&self, key: &str) -> &[String] {
+        self.0.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether the key is unset or has a value that satisfies `test`.
+    pub fn any(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
+        let values = self.get(key);
+        values.is_empty() || values.iter().any(|value| test(value))
+    }
+
+    /// Returns whether the key is unset or lists `actual`.
+    pub fn allows(&self, key: &str, actual: &str) -> bool {
+        self.any(key, |value| value == actual)
+    }
+
+    /// Returns whether objects of the given runtime are listed. By default only containers are.
+    pub fn allows_runtime(&self, runtime: &str) -> bool {
+        if self.get("runtime").is_empty() {
+            runtime == "container"
+        } else {
+            self.allows("runtime", runtime)
+        }
+    }
+
+    /// Returns whether `labels` satisfies every `name` or `name=value` of the key.
+    pub fn labels_match(&self, key: &str, labels: Option<&BTreeMap<String, String>>) -> bool {
+        let get = |name: &str| labels?.get(name);
+        self.get(key)
+            .iter()
+            .all(|wanted| match wanted.split_once('=') {
+                Some((name, value)) => get(name).is_some_and(|actual| actual == value),
+                None => get(wanted).is_some(),
+            })
+    }
+
+    /// Returns the `label` key in the form of the Control API, where an empty value matches any.
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let pairs = self
+            .get("label")
+            .iter()
+            .map(|s| s.split_once('=').unwrap_or((s, "")));
+        pairs
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
+    }
+
+    /// Converts the values of a key to enum numbers.
+    pub fn enums(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
+        let invalid = |value| Error::internal(format!("Invalid {key} filter: '{value}'"));
+        self.get(key)
+            .iter()
+            .map(|value| parse(value).ok_or_else(|| invalid(value)))
+            .collect()
+    }
+}

@@ -1,0 +1,79 @@
+//! The swarm part of the Docker Engine API, versions 1.24 to 1.51.
+//!
+//! This module is a client of the manager's gRPC services. It translates JSON to protobuf messages
+//! and leaves their validation to the manager. Its only state is a buffer of recent events.
+//! Intended differences from Docker Engine are listed in `docs/compatibility.md`.
+//!
+//! Request bodies and headers are never logged: they carry secrets and registry credentials.
+
+mod client;
+mod error;
+mod events;
+mod filters;
+mod models;
+mod registry;
+mod request;
+mod routes;
+mod state;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use http::HeaderValue;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+pub use error::{Error, Result};
+pub use request::ApiVersion;
+pub use state::{LocalNode, NodeState};
+
+use events::EventLog;
+use request::Call;
+use routes::Context;
+
+/// The request handler. Clones share their state.
+#[derive(Clone)]
+pub struct Api {
+    context: Arc<Context>,
+    _event_recorder: Arc<AbortOnDropHandle<()>>,
+}
+
+impl Api {
+    /// Creates a handler for the node described by `node` and starts recording cluster events.
+    /// Must be called within a tokio runtime.
+    pub fn new(node: watch::Receiver<LocalNode>) -> Api {
+        let events = Arc::new(EventLog::new());
+        let recorder = tokio::spawn(events.clone().record(node.clone()));
+        Api {
+            context: Arc::new(Context { node, events }),
+            _event_recorder: Arc::new(AbortOnDropHandle::new(recorder)),
+        }
+    }
+
+    /// Returns a router that passes every request to [`Api::handle`].
+    pub fn router(self) -> Router {
+        Router::new().fallback(move |request: Request| async move { self.handle(request).await })
+    }
+
+    /// Serves one request. Failures become Docker's JSON error responses.
+    pub async fn handle(&self, request: Request) -> Response {
+        let started = Instant::now();
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let mut response = match Call::read(request).await {
+            Ok(call) => routes::dispatch(&self.context, &call).await.into_response(),
+            Err(error) => error.into_response(),
+        };
+        let headers = response.headers_mut();
+        if let Ok(version) = ApiVersion::MAX.to_string().try_into() {
+            headers.insert("api-version", version);
+        }
+        headers.insert("ostype", HeaderValue::from_static("linux"));
+        headers.insert("docker-experimental", HeaderValue::from_static("false"));
+        let (status, elapsed) = (response.status().as_u16(), started.elapsed());
+        tracing::debug!(%method, path = uri.path(), status, ?elapsed, "served Docker API request");
+        response
+    }
+}

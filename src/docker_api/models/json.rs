@@ -1,0 +1,555 @@
+//! JSON encoding with the conventions of Go's `encoding/json`, which Docker clients rely on.
+//!
+//! On input, keys match case-insensitively, unknown keys are ignored and `null` means absent. On
+//! output, empty values are omitted. Durations are nanoseconds, times RFC 3339, bytes base64.
+//!
+//! A row of a `model!` or `output!` table has the form `"Key" => field: CODEC [since N]`. The codec
+//! defaults to [`OmitEmpty`]. With `[since N]`, requests older than API 1.N cannot set the field.
+
+use std::collections::BTreeMap;
+
+use data_encoding::BASE64;
+use prost_types::{Duration, Timestamp};
+use serde_json::Value;
+
+use crate::api::time;
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::request::ApiVersion;
+
+/// A value that can appear in a response.
+pub trait ToJson {
+    /// Appends the value to `out`.
+    fn write_json(&self, out: &mut Vec<u8>);
+
+    /// Returns whether Go's `omitempty` would omit the value.
+    fn is_zero(&self) -> bool {
+        false
+    }
+
+    /// Returns the value as a JSON document.
+    fn to_json(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.write_json(&mut out);
+        out
+    }
+}
+
+/// A value that is written as a JSON object.
+pub trait Fields {
+    /// Writes the members of the object.
+    fn write_fields(&self, w: &mut Writer);
+}
+
+/// A value that can appear in a request.
+pub trait FromJson: Sized {
+    /// Converts `input`, which may be `null`. Invalid input yields status 400.
+    fn from_json(input: Input) -> Result<Self>;
+}
+
+/// A writer for the members of one object. Keys must not need escaping.
+pub struct Writer<'a>(&'a mut Vec<u8>);
+
+impl Writer<'_> {
+    /// Writes a member even if it is empty.
+    pub fn always(&mut self, key: &str, value: &dyn ToJson) {
+        self.key(key);
+        value.write_json(self.0);
+    }
+
+    /// Writes a member unless it is empty.
+    pub fn optional(&mut self, key: &str, value: &dyn ToJson) {
+        if !value.is_zero() {
+            self.always(key, value);
+        }
+    }
+
+    /// Writes a member, as `null` if it is empty.
+    pub fn nullable(&mut self, key: &str, value: &dyn ToJson) {
+        self.always(key, if value.is_zero() { &Value::Null } else { value });
+    }
+
+    /// Writes a nested object.
+    pub fn object(&mut self, key: &str, fields: impl FnOnce(&mut Writer)) {
+        self.key(key);
+        self.0.push(b'{');
+        fields(self);
+        self.0.push(b'}');
+    }
+
+    fn key(&mut self, key: &str) {
+        if self.0.last() != Some(&b'{') {
+            self.0.push(b',');
+        }
+        self.0.push(b'"');
+        self.0.extend_from_slice(key.as_bytes());
+        self.0.extend_from_slice(b"\":");
+    }
+}
+
+/// A position in a request body.
+#[derive(Clone, Copy)]
+pub struct Input<'a> {
+    value: &'a Value,
+    key: &'static str,
+    version: ApiVersion,
+}
+
+impl<'a> Input<'a> {
+    /// Returns the root of a body that was sent with the given API version.
+    pub fn new(value: &'a Value, version: ApiVersion) -> Input<'a> {
+        Input {
+            value,
+            key: "request body",
+            version,
+        }
+    }
+
+    /// Returns a member of this object, or `null` if there is none.
+    pub fn field(self, key: &'static str) -> Input<'a> {
+        let value = self.value.get(key).or_else(|| {
+            let mut members = self.value.as_object()?.iter();
+            Some(members.find(|(name, _)| name.eq_ignore_ascii_case(key))?.1)
+        });
+        Input {
+            value: value.unwrap_or(&Value::Null),
+            key,
+            ..self
+        }
+    }
+
+    /// Returns `null` instead of this value if the request is older than API `1.minor`.
+    pub fn since(self, minor: u32) -> Input<'a> {
+        if self.version.at_least(minor) {
+            self
+        } else {
+            Input {
+                value: &Value::Null,
+                ..self
+            }
+        }
+    }
+
+    /// Returns whether the value is not `null`.
+    pub fn is_set(self) -> bool {
+        !self.value.is_null()
+    }
+
+    /// Checks that the value is an object or `null`.
+    pub fn object(self) -> Result<Input<'a>> {
+        match self.value {
+            Value::Null | Value::Object(_) => Ok(self),
+            _ => Err(self.mismatch("an object")),
+        }
+    }
+
+    /// Converts the value.
+    pub fn decode<T: FromJson>(self) -> Result<T> {
+        T::from_json(self)
+    }
+
+    /// The message names the key but not the value, which may be a secret.
+    fn mismatch(self, expected: &str) -> Error {
+        Error::invalid(format!("invalid JSON: {} must be {expected}", self.key))
+    }
+}
+
+/// Implements [`Fields`] from a table. The optional closure writes members that need code.
+macro_rules! output {
+    ($type:ty { $($key:literal => $field:ident $(: $codec:ident)?),* $(,)? }
+     $(write |$this:ident, $w:ident| $write:block)?) => {
+        impl Fields for $type {
+            fn write_fields(&self, _w: &mut Writer) {
+                $(codec!($($codec)?).write(_w, $key, &self.$field);)*
+                $(let ($this, $w) = (self, _w); $write)?
+            }
+        }
+    };
+}
+
+/// Implements [`Fields`] and [`FromJson`] from a table. The closures run after the table's rows.
+macro_rules! model {
+    ($type:ty {
+        $($key:literal => $field:ident $(: $codec:ident)? $([since $minor:literal])?),* $(,)?
+     }
+     $(write |$source:ident, $w:ident| $write:block)?
+     $(read |$target:ident, $input:ident| $read:block)?) => {
+        output!($type { $($key => $field $(: $codec)?),* } $(write |$source, $w| $write)?);
+
+        impl FromJson for $type {
+            #[allow(clippy::needless_update)]
+            fn from_json(input: Input) -> Result<Self> {
+                input.object()?;
+                let this = Self {
+                    $($field: codec!($($codec)?).read(input $(.since($minor))?, $key)?,)*
+                    ..Default::default()
+                };
+                $(let this = { let (mut $target, $input) = (this, input); $read $target };)?
+                Ok(this)
+            }
+        }
+    };
+}
+
+macro_rules! codec {
+    () => {
+        OmitEmpty
+    };
+    ($codec:ident) => {
+        $codec
+    };
+}
+
+pub(super) use {codec, model, output};
+
+/// The representation of a field of type `T` as a member of an object.
+pub trait Codec<T> {
+    /// Writes `value` under `key`.
+    fn write(&self, w: &mut Writer, key: &str, value: &T);
+
+    /// Reads the member `key` of `parent`.
+    fn read(&self, parent: Input, key: &'static str) -> Result<T>
+    where
+        T: FromJson,
+    {
+        parent.field(key).decode()
+    }
+}
+
+/// A member that is omitted when empty.
+pub struct OmitEmpty;
+
+impl<T: ToJson> Codec<T> for OmitEmpty {
+    fn write(&self, w: &mut Writer, key: &str, value: &T) {
+        w.optional(key, value);
+    }
+}
+
+/// A member that is always present.
+pub struct Always;
+
+impl<T: ToJson> Codec<T> for Always {
+    fn write(&self, w: &mut Writer, key: &str, value: &T) {
+        w.always(key, value);
+    }
+}
+
+/// A member that is `null` when empty.
+pub struct Nullable;
+
+impl<T: ToJson> Codec<T> for Nullable {
+    fn write(&self, w: &mut Writer, key: &str, value: &T) {
+        w.nullable(key, value);
+    }
+}
+
+/// A message that is written with default values when absent.
+pub struct OrDefault;
+
+impl<T: ToJson + Default> Codec<Option<T>> for OrDefault {
+    fn write(&self, w: &mut Writer, key: &str, value: &Option<T>) {
+        match value {
+            Some(value) => w.always(key, value),
+            None => w.always(key, &T::default()),
+        }
+    }
+}
+
+/// A message whose members appear in the enclosing object. The key is unused.
+pub struct Inline;
+
+impl<T: Fields + Default> Codec<Option<T>> for Inline {
+    fn write(&self, w: &mut Writer, _: &str, value: &Option<T>) {
+        match value {
+            Some(value) => value.write_fields(w),
+            None => T::default().write_fields(w),
+        }
+    }
+
+    fn read(&self, parent: Input, _: &'static str) -> Result<Option<T>>
+    where
+        Option<T>: FromJson,
+    {
+        parent.decode()
+    }
+}
+
+/// A duration for which zero means unset.
+pub struct NonZero;
+
+impl Codec<Option<Duration>> for NonZero {
+    fn write(&self, w: &mut Writer, key: &str, value: &Option<Duration>) {
+        w.optional(
+            key,
+            &value.filter(|duration| *duration != Duration::default()),
+        );
+    }
+
+    fn read(&self, parent: Input, key: &'static str) -> Result<Option<Duration>> {
+        let duration: Duration = parent.field(key).decode()?;
+        Ok((duration != Duration::default()).then_some(duration))
+    }
+}
+
+/// Bytes that hold PEM text and are written as a plain string.
+pub struct Pem;
+
+impl Codec<Vec<u8>> for Pem {
+    fn write(&self, w: &mut Writer, key: &str, value: &Vec<u8>) {
+        w.optional(key, &&*String::from_utf8_lossy(value));
+    }
+
+    fn read(&self, parent: Input, key: &'static str) -> Result<Vec<u8>> {
+        parent.field(key).decode().map(String::into_bytes)
+    }
+}
+
+/// The names of a protobuf enum's values.
+pub struct Enum {
+    /// Indexed by enum number. A value with an empty name is omitted from responses.
+    names: &'static [&'static str],
+    /// The value of an empty name; `None` if a name is required.
+    default: Option<i32>,
+    /// The message for an unknown name, which replaces `{}`; `None` to use value 0, as Docker does.
+    error: Option<&'static str>,
+}
+
+impl Enum {
+    /// Creates an enum that reads empty and unknown names as value 0.
+    pub const fn new(names: &'static [&'static str]) -> Enum {
+        Enum {
+            names,
+            default: Some(0),
+            error: None,
+        }
+    }
+
+    /// Rejects unknown names with the given message.
+    pub const fn or_error(self, message: &'static str) -> Enum {
+        Enum {
+            error: Some(message),
+            ..self
+        }
+    }
+
+    /// Sets the value of an empty name. With `None`, it is treated as unknown.
+    pub const fn if_empty(self, default: Option<i32>) -> Enum {
+        Enum { default, ..self }
+    }
+
+    /// Returns the name of a value, or an empty string if it is unknown.
+    pub fn name(&self, value: i32) -> &'static str {
+        let name = usize::try_from(value)
+            .ok()
+            .and_then(|index| self.names.get(index));
+        name.copied().unwrap_or_default()
+    }
+
+    /// Returns the value of a name, ignoring case.
+    pub fn value(&self, name: &str) -> Option<i32> {
+        let index = self
+            .names
+            .iter()
+            .position(|known| known.eq_ignore_ascii_case(name))?;
+        index.try_into().ok()
+    }
+
+    /// Converts a name in a request.
+    pub fn decode(&self, input: Input) -> Result<i32> {
+        let name: String = input.decode()?;
+        let value = if name.is_empty() {
+            self.default
+        } else {
+            self.value(&name)
+        };
+        match (value, self.error) {
+            (None, Some(message)) => Err(Error::invalid(message.replace("{}", &name))),
+            _ => Ok(value.unwrap_or_default()),
+        }
+    }
+}
+
+impl Codec<i32> for Enum {
+    fn write(&self, w: &mut Writer, key: &str, value: &i32) {
+        w.optional(key, &self.name(*value));
+    }
+
+    fn read(&self, parent: Input, key: &'static str) -> Result<i32> {
+        self.decode(parent.field(key))
+    }
+}
+
+/// Implements both directions through serde.
+macro_rules! primitives {
+    ($($type:ty => $expected:literal,)*) => {$(
+        impl ToJson for $type {
+            fn write_json(&self, out: &mut Vec<u8>) {
+                serialize(out, self);
+            }
+
+            fn is_zero(&self) -> bool {
+                *self == <$type>::default()
+            }
+        }
+
+        impl FromJson for $type {
+            fn from_json(input: Input) -> Result<Self> {
+                let value: Option<Self> = serde::Deserialize::deserialize(input.value)
+                    .map_err(|_| input.mismatch($expected))?;
+                Ok(value.unwrap_or_default())
+            }
+        }
+    )*};
+}
+
+primitives! {
+    bool => "a boolean",
+    i32 => "a 32-bit integer",
+    i64 => "a 64-bit integer",
+    u32 => "an unsigned 32-bit integer",
+    u64 => "an unsigned 64-bit integer",
+    f32 => "a number",
+    String => "a string",
+}
+
+fn serialize(out: &mut Vec<u8>, value: &impl serde::Serialize) {
+    // Cannot fail: the target is memory and all map keys are strings.
+    let _ = serde_json::to_writer(out, value);
+}
+
+impl<T: Fields> ToJson for T {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        out.push(b'{');
+        self.write_fields(&mut Writer(out));
+        out.push(b'}');
+    }
+}
+
+impl ToJson for Value {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        serialize(out, self);
+    }
+}
+
+impl ToJson for &str {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        serialize(out, self);
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl ToJson for Timestamp {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        time::rfc3339_nano(self).write_json(out);
+    }
+}
+
+impl ToJson for Duration {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        let nanos = self.seconds.saturating_mul(1_000_000_000);
+        nanos.saturating_add(self.nanos.into()).write_json(out);
+    }
+}
+
+impl FromJson for Duration {
+    fn from_json(input: Input) -> Result<Self> {
+        Ok(time::duration_from_nanos(input.decode::<i64>()?.into()))
+    }
+}
+
+impl ToJson for Vec<u8> {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        BASE64.encode(self).write_json(out);
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl FromJson for Vec<u8> {
+    fn from_json(input: Input) -> Result<Self> {
+        // Go skips line breaks, which base64(1) inserts.
+        let text = input.decode::<String>()?.replace(['\r', '\n'], "");
+        BASE64
+            .decode(text.as_bytes())
+            .map_err(|_| input.mismatch("base64"))
+    }
+}
+
+impl<T: ToJson> ToJson for Option<T> {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        match self {
+            Some(value) => value.write_json(out),
+            None => out.extend_from_slice(b"null"),
+        }
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_none()
+    }
+}
+
+impl<T: FromJson> FromJson for Option<T> {
+    fn from_json(input: Input) -> Result<Self> {
+        Ok(if input.is_set() {
+            Some(input.decode()?)
+        } else {
+            None
+        })
+    }
+}
+
+impl<T: ToJson> ToJson for Vec<T> {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        out.push(b'[');
+        for item in self {
+            if out.last() != Some(&b'[') {
+                out.push(b',');
+            }
+            item.write_json(out);
+        }
+        out.push(b']');
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl<T: FromJson> FromJson for Vec<T> {
+    fn from_json(input: Input) -> Result<Self> {
+        let mut items = Vec::new();
+        if input.is_set() {
+            for value in input
+                .value
+                .as_array()
+                .ok_or_else(|| input.mismatch("an array"))?
+            {
+                items.push(Input { value, ..input }.decode()?);
+            }
+        }
+        Ok(items)
+    }
+}
+
+impl ToJson for BTreeMap<String, String> {
+    fn write_json(&self, out: &mut Vec<u8>) {
+        serialize(out, self);
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+impl FromJson for BTreeMap<String, String> {
+    fn from_json(input: Input) -> Result<Self> {
+        let members = input.object()?.value.as_object().into_iter().flatten();
+        members
+            .map(|(key, value)| Ok((key.clone(), Input { value, ..input }.decode()?)))
+            .collect()
+    }
+}

@@ -1,0 +1,22 @@
+//! The JSON representation of SwarmKit's messages in the Docker Engine API.
+//!
+//! Each message has one table of `"Key" => field` pairs that drives both directions, so a field
+//! cannot be accepted and then missing from responses. Responses are written straight from the
+//! protobuf types. See [`json`] for the table syntax.
+
+mod common;
+mod container;
+mod json;
+mod network;
+mod node;
+mod service;
+mod swarm;
+mod task;
+#[cfg(test)]
+mod tests;
+
+pub use json::{Fields, Input, ToJson, Writer};
+pub use network::{NetworkResource, network_driver};
+pub use node::{AVAILABILITY, MEMBERSHIP, NODE_STATE, REACHABILITY, ROLE};
+pub use service::{ServiceView, UPDATE_STATE, container_of, mode_name, runtime_name};
+pub use swarm::{Swarm, merge_cluster_spec};

@@ -1,0 +1,157 @@
+//! Networks. Docker has two representations: one inside tasks and one for `/networks`.
+
+use ipnet::IpNet;
+
+use super::json::*;
+use crate::api::types::network_spec::ConfigFrom;
+use crate::api::types::*;
+use crate::docker_api::error::Result;
+use crate::docker_api::request::ApiVersion;
+
+output!(Network {
+    "ID" => id,
+    "" => meta: Inline,
+    "Spec" => spec: OrDefault,
+    "DriverState" => driver_state: OrDefault,
+    "IPAMOptions" => ipam,
+});
+
+output!(NetworkSpec {
+    "" => annotations: Inline,
+    "DriverConfiguration" => driver_config,
+    "IPv6Enabled" => ipv6_enabled,
+    "Internal" => internal,
+    "Attachable" => attachable,
+    "Ingress" => ingress,
+    "IPAMOptions" => ipam,
+} write |this, w| {
+    if let Some(ConfigFrom::Network(name)) = &this.config_from {
+        w.object("ConfigFrom", |w| w.always("Network", name));
+    }
+    w.always("Scope", &"swarm");
+});
+
+output!(IpamOptions { "Driver" => driver: OrDefault, "Configs" => configs });
+output!(IpamConfig { "Subnet" => subnet, "Range" => range, "Gateway" => gateway });
+
+/// A network in a response of `/networks` to a client of the given version.
+pub struct NetworkResource(pub Network, pub ApiVersion);
+
+impl Fields for NetworkResource {
+    fn write_fields(&self, w: &mut Writer) {
+        let NetworkResource(network, version) = self;
+        let spec = network.spec.clone().unwrap_or_default();
+        let annotations = spec.annotations.unwrap_or_default();
+        let driver = network_driver(network);
+        w.always("Name", &annotations.name);
+        w.always("Id", &network.id);
+        OrDefault.write(w, "Created", &network.meta.and_then(|meta| meta.created_at));
+        w.always("Scope", &"swarm");
+        w.always("Driver", &driver.name);
+        if version.at_least(48) {
+            w.always("EnableIPv4", &true);
+        }
+        w.always("EnableIPv6", &spec.ipv6_enabled);
+        w.object("IPAM", |w| {
+            let ipam = network.ipam.clone().or(spec.ipam).unwrap_or_default();
+            let driver = ipam.driver.unwrap_or_default();
+            w.always("Driver", &driver.name);
+            w.nullable("Options", &driver.options);
+            w.always(
+                "Config",
+                &ipam.configs.into_iter().map(Pool).collect::<Vec<_>>(),
+            );
+        });
+        w.always("Internal", &spec.internal);
+        w.always("Attachable", &spec.attachable);
+        w.always("Ingress", &spec.ingress);
+        let config_from = spec.config_from.map(|ConfigFrom::Network(name)| name);
+        w.object("ConfigFrom", |w| {
+            OrDefault.write(w, "Network", &config_from)
+        });
+        w.always("ConfigOnly", &false);
+        w.always("Containers", &serde_json::Value::Null);
+        w.nullable("Options", &driver.options);
+        w.nullable("Labels", &annotations.labels);
+    }
+}
+
+/// Returns the allocated driver state, or the requested driver if allocation is still pending.
+pub fn network_driver(network: &Network) -> Driver {
+    let requested = || network.spec.as_ref()?.driver_config.clone();
+    network
+        .driver_state
+        .clone()
+        .or_else(requested)
+        .unwrap_or_default()
+}
+
+/// An entry of `IPAM.Config`.
+struct Pool(IpamConfig);
+
+impl Fields for Pool {
+    fn write_fields(&self, w: &mut Writer) {
+        w.optional("Subnet", &self.0.subnet);
+        w.optional("IPRange", &self.0.range);
+        w.optional("Gateway", &self.0.gateway);
+        w.optional("AuxiliaryAddresses", &self.0.reserved);
+    }
+}
+
+impl FromJson for IpamConfig {
+    fn from_json(input: Input) -> Result<Self> {
+        // Malformed prefixes are passed on for the manager to reject.
+        let masked = |text: String| {
+            text.parse()
+                .map_or(text, |net: IpNet| net.trunc().to_string())
+        };
+        Ok(IpamConfig {
+            subnet: masked(input.object()?.field("Subnet").decode()?),
+            range: masked(input.field("IPRange").decode()?),
+            gateway: input.field("Gateway").decode()?,
+            reserved: input.field("AuxiliaryAddresses").decode()?,
+            ..Default::default()
+        })
+    }
+}
+
+impl FromJson for IpamOptions {
+    fn from_json(input: Input) -> Result<Self> {
+        Ok(IpamOptions {
+            driver: Some(read_driver(input, "default")?),
+            configs: input.field("Config").decode()?,
+        })
+    }
+}
+
+impl FromJson for NetworkSpec {
+    fn from_json(input: Input) -> Result<Self> {
+        let config_from: String = input
+            .field("ConfigFrom")
+            .object()?
+            .field("Network")
+            .decode()?;
+        Ok(NetworkSpec {
+            annotations: input.decode()?,
+            driver_config: Some(read_driver(input, "bridge")?),
+            ipv6_enabled: input.field("EnableIPv6").decode()?,
+            internal: input.field("Internal").decode()?,
+            ipam: input.field("IPAM").decode()?,
+            attachable: input.field("Attachable").decode()?,
+            ingress: input.field("Ingress").decode()?,
+            config_from: (!config_from.is_empty()).then_some(ConfigFrom::Network(config_from)),
+        })
+    }
+}
+
+fn read_driver(input: Input, default: &str) -> Result<Driver> {
+    let name: String = input.object()?.field("Driver").decode()?;
+    Ok(Driver {
+        name: if name.is_empty() {
+            default.into()
+        } else {
+            name
+        },
+        options: input.field("Options").decode()?,
+    })
+}

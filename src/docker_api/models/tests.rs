@@ -1,0 +1,181 @@
+//! Round trips from JSON to protobuf and back.
+
+use std::sync::LazyLock;
+
+use proptest::prelude::*;
+use proptest::strategy::Union;
+use serde_json::{Value, json};
+
+use super::json::FromJson;
+use super::*;
+use crate::api::types::*;
+use crate::docker_api::ApiVersion;
+
+/// Every request field of API 1.51, listed independently of the models.
+static SCHEMAS: LazyLock<Value> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("../../../tests/data/docker-api/schemas.json")).unwrap()
+});
+
+/// Generates documents from a schema. `""` is any text, `"a|b"` a choice and `"$Name"` a reference.
+/// A non-negative integer is a lower bound. Members are optional unless their key ends with `!`.
+fn documents(schema: &Value) -> BoxedStrategy<Value> {
+    if let Some(choices) = schema["$oneOf"].as_array() {
+        return Union::new(choices.iter().map(documents)).boxed();
+    }
+    if let Some(min) = schema.as_u64() {
+        return prop_oneof![Just(min), min..1 << 31]
+            .prop_map(Value::from)
+            .boxed();
+    }
+    match schema {
+        Value::String(text) if text.is_empty() => ".{1,6}".prop_map(Value::from).boxed(),
+        Value::String(text) => match text.strip_prefix('$') {
+            Some(name) => documents(&SCHEMAS[name]),
+            None => Union::new(text.split('|').map(|choice| Just(json!(choice)))).boxed(),
+        },
+        Value::Array(item) => prop::collection::vec(documents(&item[0]), 1..3)
+            .prop_map(Value::from)
+            .boxed(),
+        Value::Object(members) => {
+            let member = |(key, schema): (&String, &Value)| {
+                let pair = (Just(key.replace('!', "")), documents(schema));
+                if key.ends_with('!') {
+                    pair.prop_map(Some).boxed()
+                } else {
+                    prop::option::weighted(0.8, pair).boxed()
+                }
+            };
+            let members: Vec<_> = members.iter().map(member).collect();
+            members
+                .prop_map(|pairs| pairs.into_iter().flatten().collect())
+                .boxed()
+        }
+        constant => Just(constant.clone()).boxed(),
+    }
+}
+
+fn decode<T: FromJson>(body: &Value) -> T {
+    Input::new(body, ApiVersion::MAX).decode().unwrap()
+}
+
+fn encode(value: &dyn ToJson) -> Value {
+    serde_json::from_slice(&value.to_json()).unwrap()
+}
+
+fn assert_preserved(sent: &Value, returned: &Value, path: &str) {
+    match (sent, returned) {
+        (Value::Object(members), Value::Object(_)) => {
+            for (key, value) in members {
+                assert_preserved(value, &returned[key], &format!("{path}.{key}"));
+            }
+        }
+        (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
+            a.iter()
+                .zip(b)
+                .for_each(|(a, b)| assert_preserved(a, b, path));
+        }
+        _ => assert_eq!(sent, returned, "at {path}"),
+    }
+}
+
+/// Also checks that sending the response back changes nothing, as `service update` requires.
+fn assert_round_trip<T: FromJson + ToJson + PartialEq + std::fmt::Debug>(sent: &Value) {
+    let message: T = decode(sent);
+    assert_preserved(sent, &encode(&message), "");
+    assert_eq!(decode::<T>(&encode(&message)), message);
+}
+
+proptest! {
+    #[test]
+    fn service_specs_round_trip(sent in documents(&SCHEMAS["ServiceSpec"])) {
+        assert_round_trip::<ServiceSpec>(&sent);
+    }
+
+    #[test]
+    fn node_secret_and_config_specs_round_trip(
+        node in documents(&SCHEMAS["NodeSpec"]),
+        secret in documents(&SCHEMAS["SecretSpec"]),
+        config in documents(&SCHEMAS["ConfigSpec"]),
+    ) {
+        assert_round_trip::<NodeSpec>(&node);
+        assert_round_trip::<SecretSpec>(&secret);
+        assert_round_trip::<ConfigSpec>(&config);
+    }
+
+    #[test]
+    fn networks_round_trip(sent in documents(&SCHEMAS["Network"])) {
+        let network = Network { spec: decode(&sent), ..Default::default() };
+        assert_preserved(&sent, &encode(&NetworkResource(network, ApiVersion::MAX)), "");
+    }
+
+    #[test]
+    fn swarm_update_applies_every_field(
+        before in documents(&SCHEMAS["SwarmSpec"]),
+        sent in documents(&SCHEMAS["SwarmSpec"]),
+    ) {
+        let mut spec = decode(&before);
+        merge_cluster_spec(&mut spec, Input::new(&sent, ApiVersion::MAX)).unwrap();
+        assert_preserved(&sent, &encode(&spec), "");
+    }
+}
+
+#[test]
+fn secret_material_is_accepted_but_never_returned() {
+    let secret: SecretSpec = decode(&json!({ "Data": "aGV5" }));
+    assert_eq!(secret.data, b"hey");
+    assert_eq!(encode(&secret), json!({ "Labels": {} }));
+
+    let ca: CaConfig = decode(&json!({ "SigningCACert": "cert", "SigningCAKey": "key" }));
+    assert_eq!(ca.signing_ca_key, b"key");
+    assert_eq!(encode(&ca), json!({}));
+}
+
+#[test]
+fn keys_ignore_case_and_null_means_absent() {
+    let lenient = json!({ "image": "a", "ENV": ["b"], "Mounts": null, "Init": null, "Bogus": 1 });
+    let exact = json!({ "Image": "a", "Env": ["b"] });
+    assert_eq!(decode::<ContainerSpec>(&lenient), decode(&exact));
+}
+
+#[test]
+fn type_errors_name_the_key_but_not_the_value() {
+    for (body, reason) in [
+        (json!({ "Env": "hunter2" }), "Env must be an array"),
+        (json!({ "Labels": { "a": 1 } }), "Labels must be a string"),
+        (
+            json!({ "Healthcheck": [] }),
+            "Healthcheck must be an object",
+        ),
+        (
+            json!({ "OomScoreAdj": 1.5 }),
+            "OomScoreAdj must be a 64-bit integer",
+        ),
+    ] {
+        let error = Input::new(&body, ApiVersion::MAX)
+            .decode::<ContainerSpec>()
+            .unwrap_err();
+        assert_eq!(error.message, format!("invalid JSON: {reason}"));
+    }
+}
+
+#[test]
+fn fields_newer_than_the_request_version_are_ignored() {
+    for (minor, body) in [
+        (40, json!({ "Sysctls": { "a": "b" } })),
+        (41, json!({ "CapabilityAdd": ["CAP_CHOWN"] })),
+        (44, json!({ "Privileges": { "NoNewPrivileges": true } })),
+        (44, json!({ "Healthcheck": { "StartInterval": 5 } })),
+        (
+            46,
+            json!({ "Mounts": [{ "TmpfsOptions": { "Options": [["exec"]] } }] }),
+        ),
+    ] {
+        let at = |minor| {
+            Input::new(&body, ApiVersion(1, minor))
+                .decode::<ContainerSpec>()
+                .unwrap()
+        };
+        assert_preserved(&body, &encode(&at(minor)), "");
+        assert_ne!(at(minor - 1), at(minor), "{body}");
+    }
+}

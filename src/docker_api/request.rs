@@ -1,0 +1,168 @@
+//! Request parsing: API version, path, query and JSON body.
+
+use std::fmt;
+use std::time::Duration;
+
+use axum::extract::Request;
+use bytes::Bytes;
+use http::{HeaderMap, Method, StatusCode};
+use prost_types::Timestamp;
+use serde_json::Value;
+
+use super::error::{Error, Result};
+use crate::api::types::Version;
+
+/// Fits the largest config (1000 KiB) in base64.
+const MAX_BODY_BYTES: usize = 4 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An Engine API version: major, minor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ApiVersion(pub u32, pub u32);
+
+impl ApiVersion {
+    /// The oldest supported version.
+    pub const MIN: ApiVersion = ApiVersion(1, 24);
+    /// The newest supported version, assumed for paths without a version.
+    pub const MAX: ApiVersion = ApiVersion(1, 51);
+
+    /// Parses a version such as `1.41`.
+    pub fn parse(text: &str) -> Option<ApiVersion> {
+        let mut parts = text.split('.');
+        let major = parts.next()?.parse().ok()?;
+        Some(ApiVersion(major, parts.next().unwrap_or("0").parse().ok()?))
+    }
+
+    /// Splits `/v1.41/nodes` into the version and `/nodes`.
+    pub fn split_path(path: &str) -> (ApiVersion, &str) {
+        let versioned = path.strip_prefix("/v").and_then(|path| {
+            let (version, rest) = path.split_at(path.find('/')?);
+            Some((ApiVersion::parse(version)?, rest))
+        });
+        versioned.unwrap_or((ApiVersion::MAX, path))
+    }
+
+    /// Returns whether this is version `1.minor` or newer.
+    pub fn at_least(self, minor: u32) -> bool {
+        self >= ApiVersion(1, minor)
+    }
+}
+
+impl fmt::Display for ApiVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0, self.1)
+    }
+}
+
+/// A request that has been read completely.
+pub struct Call {
+    pub method: Method,
+    pub version: ApiVersion,
+    /// The percent-decoded path without the version prefix.
+    pub path: String,
+    query: Vec<(String, String)>,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+impl Call {
+    /// Reads a request. Fails if its body is too large or arrives too slowly.
+    pub async fn read(request: Request) -> Result<Call> {
+        let (head, body) = request.into_parts();
+        let body = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES))
+            .await
+            .map_err(|_| {
+                Error::new(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "timed out reading request body",
+                )
+            })?
+            .map_err(|error| Error::invalid(format!("cannot read request body: {error}")))?;
+        let (version, path) = ApiVersion::split_path(head.uri.path());
+        let query = head.uri.query().unwrap_or_default();
+        Ok(Call {
+            method: head.method,
+            version,
+            path: percent_encoding::percent_decode_str(path)
+                .decode_utf8_lossy()
+                .into_owned(),
+            query: form_urlencoded::parse(query.as_bytes())
+                .into_owned()
+                .collect(),
+            headers: head.headers,
+            body,
+        })
+    }
+
+    /// Returns a header, or an empty string if it is absent.
+    pub fn header(&self, name: &str) -> &str {
+        let value = self.headers.get(name).and_then(|value| value.to_str().ok());
+        value.unwrap_or_default()
+    }
+
+    /// Returns a query parameter, or an empty string if it is absent.
+    pub fn param(&self, name: &str) -> &str {
+        let found = self.query.iter().find(|(key, _)| key == name);
+        found.map_or("", |(_, value)| value)
+    }
+
+    /// Returns a boolean parameter for which Docker treats any unknown value as true.
+    pub fn flag(&self, name: &str) -> bool {
+        let value = self.param(name).trim().to_lowercase();
+        !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
+    }
+
+    /// Returns a boolean parameter for which Docker rejects unknown values.
+    pub fn strict_flag(&self, name: &str) -> Result<bool> {
+        match self.param(name) {
+            "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+            "" | "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+            other => Err(Error::invalid(format!("invalid value for {name}: {other}"))),
+        }
+    }
+
+    /// Returns the `version` parameter of an update to an object of the given kind.
+    pub fn object_version(&self, kind: &str) -> Result<Version> {
+        let text = self.param("version");
+        let invalid = |_| Error::invalid(format!("invalid {kind} version '{text}'"));
+        Ok(Version {
+            index: text.parse().map_err(invalid)?,
+        })
+    }
+
+    /// Returns a parameter in the format of [`parse_unix_time`].
+    pub fn time(&self, name: &str) -> Result<Option<Timestamp>> {
+        let text = self.param(name);
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let invalid = || Error::invalid(format!("could not parse {name} timestamp: {text:?}"));
+        parse_unix_time(text).map(Some).ok_or_else(invalid)
+    }
+
+    /// Parses the body. An empty body is `null`.
+    pub fn json(&self) -> Result<Value> {
+        if self.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        let content_type = self.header("content-type");
+        let media_type = content_type.split(';').next().unwrap_or_default().trim();
+        if !media_type.eq_ignore_ascii_case("application/json") {
+            return Err(Error::invalid(format!(
+                "unsupported Content-Type header ({content_type}): must be 'application/json'"
+            )));
+        }
+        serde_json::from_slice(&self.body)
+            .map_err(|error| Error::invalid(format!("invalid JSON: {error}")))
+    }
+}
+
+/// Parses seconds since 1970 with an optional decimal fraction.
+pub fn parse_unix_time(text: &str) -> Option<Timestamp> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?;
+    Some(Timestamp {
+        seconds: seconds.parse().ok()?,
+        nanos: nanos.try_into().ok()?,
+    })
+}

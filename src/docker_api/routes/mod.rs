@@ -1,0 +1,173 @@
+//! The routing table and the request handlers.
+
+mod logs;
+mod networks;
+mod nodes;
+pub mod response;
+mod secrets;
+mod services;
+mod swarm;
+mod system;
+mod tasks;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use serde_json::json;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::client::Client;
+use super::error::{Error, Result};
+use super::events::EventLog;
+use super::registry;
+use super::request::{ApiVersion, Call};
+use super::state::LocalNode;
+use response::{empty, json};
+
+/// The time allowed until the response headers. Streamed bodies have no deadline.
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// The state shared by all requests.
+pub struct Context {
+    pub node: watch::Receiver<LocalNode>,
+    pub events: Arc<EventLog>,
+}
+
+impl Context {
+    /// Returns a client of the local manager, or status 503 if this node is not a manager.
+    pub fn client(&self) -> Result<Client> {
+        self.node.borrow().state.channel().map(Client::new)
+    }
+}
+
+/// Checks the API version and runs the handler for the request's method and path.
+pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
+    let (version, min, max) = (call.version, ApiVersion::MIN, ApiVersion::MAX);
+    if version > max {
+        return Err(Error::invalid(format!(
+            "client version {version} is too new. Maximum supported API version is {max}"
+        )));
+    }
+    if version < min {
+        // Clients this old cannot read JSON errors.
+        let message = format!(
+            "client version {version} is too old. Minimum supported API version is {min}, please \
+             upgrade your client to a newer version\n"
+        );
+        return Ok((StatusCode::BAD_REQUEST, message).into_response());
+    }
+    let segments: Vec<&str> = call.path.split('/').skip(1).collect();
+    let introduced = match segments[..] {
+        ["secrets", ..] | ["networks", "prune"] => ApiVersion(1, 25),
+        ["configs" | "distribution", ..] => ApiVersion(1, 30),
+        _ => min,
+    };
+    if version < introduced {
+        let Call { method, path, .. } = call;
+        return Err(Error::invalid(format!(
+            "{method} {path} requires minimum API version {introduced}"
+        )));
+    }
+    with_deadline(DEADLINE, Box::pin(route(cx, call, &segments))).await
+}
+
+async fn with_deadline<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(limit, work).await;
+    result.map_err(|_| Status::deadline_exceeded("context deadline exceeded"))?
+}
+
+async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response> {
+    let client = cx.client();
+    match (call.method.as_str(), segments) {
+        ("OPTIONS", _) => Ok(empty()),
+        ("GET" | "HEAD", ["_ping"]) => Ok(system::ping(cx, call)),
+        ("GET", ["version"]) => Ok(system::version()),
+        ("GET", ["info"]) => system::info(cx).await,
+        ("GET", ["events"]) => system::events(cx, call),
+        ("GET", ["distribution", image @ .., "json"]) => Ok(json(
+            &registry::inspect(&image.join("/"), call.header("x-registry-auth")).await?,
+        )),
+
+        ("GET", ["networks"] | ["networks", ""]) => networks::list(client.ok(), call).await,
+        (_, [.., ""]) => Err(page_not_found()),
+        ("GET", ["networks", id @ ..]) => networks::inspect(client.ok(), call, &id.join("/")).await,
+        ("POST", ["networks", "create"]) => networks::create(client, call).await,
+        ("POST", ["networks", "prune"]) => networks::prune(client.ok(), call).await,
+        ("DELETE", ["networks", id @ ..]) => networks::remove(client.ok(), &id.join("/")).await,
+
+        ("GET", ["swarm"]) => swarm::inspect(client?).await,
+        ("GET", ["swarm", "unlockkey"]) => swarm::unlock_key(client?).await,
+        ("POST", ["swarm", "update"]) => swarm::update(client?, call).await,
+
+        ("GET", ["nodes"]) => nodes::list(client?, call).await,
+        ("GET", ["nodes", id]) => Ok(json(&client?.node(id).await?)),
+        ("POST", ["nodes", id, "update"]) => nodes::update(client?, call, id).await,
+        ("DELETE", ["nodes", id]) => nodes::remove(client?, call, id).await,
+
+        ("GET", ["services"]) => services::list(client?, call).await,
+        ("GET", ["services", id]) => services::inspect(client?, call, id).await,
+        ("GET", ["services", id, "logs"]) => logs::of_service(client?, call, id).await,
+        ("POST", ["services", "create"]) => services::create(client?, call).await,
+        ("POST", ["services", id, "update"]) => services::update(client?, call, id).await,
+        ("DELETE", ["services", id]) => services::remove(client?, id).await,
+
+        ("GET", ["tasks"]) => tasks::list(client?, call).await,
+        ("GET", ["tasks", id]) => Ok(json(&client?.task(id).await?)),
+        ("GET", ["tasks", id, "logs"]) => logs::of_task(client?, call, id).await,
+
+        ("GET", ["secrets"]) => secrets::list_secrets(client?, call).await,
+        ("GET", ["secrets", id]) => Ok(json(&client?.secret(id).await?)),
+        ("POST", ["secrets", "create"]) => secrets::create_secret(client?, call).await,
+        ("POST", ["secrets", id, "update"]) => secrets::update_secret(client?, call, id).await,
+        ("DELETE", ["secrets", id]) => secrets::remove_secret(client?, id).await,
+
+        ("GET", ["configs"]) => secrets::list_configs(client?, call).await,
+        ("GET", ["configs", id]) => Ok(json(&client?.config(id).await?)),
+        ("POST", ["configs", "create"]) => secrets::create_config(client?, call).await,
+        ("POST", ["configs", id, "update"]) => secrets::update_config(client?, call, id).await,
+        ("DELETE", ["configs", id]) => secrets::remove_config(client?, id).await,
+
+        _ => engine_only(call, segments),
+    }
+}
+
+/// Serves the routes that need a container runtime. Lists are empty and lookups fail with status
+/// 404, because dashboards and `docker inspect` stop at any other error.
+fn engine_only(call: &Call, segments: &[&str]) -> Result<Response> {
+    let missing = |message: String| Err(Error::not_found(message));
+    match (call.method.as_str(), segments) {
+        ("GET", ["containers" | "images", "json"] | ["plugins"]) => Ok(json(&json!([]))),
+        ("GET", ["volumes"]) => Ok(json(&json!({ "Volumes": [], "Warnings": null }))),
+        ("GET", ["system", "df"]) => Ok(json(&json!({
+            "LayersSize": 0, "Images": [], "Containers": [], "Volumes": [], "BuildCache": [],
+        }))),
+        ("GET", ["containers", name, "json"]) => missing(format!("No such container: {name}")),
+        ("GET", ["images", name @ .., "json"]) => {
+            missing(format!("No such image: {}", name.join("/")))
+        }
+        ("GET", ["plugins", name @ .., "json"]) => {
+            missing(format!("plugin {:?} not found", name.join("/")))
+        }
+        ("GET", ["volumes", name]) => missing(format!("get {name}: no such volume")),
+        (_, ["containers" | "images" | "plugins" | "volumes" | "exec", ..])
+        | ("POST", ["build" | "commit" | "session" | "grpc" | "auth", ..])
+        | ("POST", ["networks", _, "connect" | "disconnect"]) => {
+            Err(needs_engine(&format!("{} {}", call.method, call.path)))
+        }
+        _ => Err(page_not_found()),
+    }
+}
+
+fn needs_engine(operation: &str) -> Error {
+    Error::unsupported(format!(
+        "{operation} is not supported: this manager runs no containers; start swarmd with \
+         --pair-engine"
+    ))
+}
+
+fn page_not_found() -> Error {
+    Error::not_found("page not found")
+}

@@ -1,0 +1,244 @@
+//! Handlers for `/networks`. Only swarm-scoped networks exist here, so a node that is not a manager
+//! has none.
+
+use axum::response::Response;
+use http::StatusCode;
+use regex::RegexSet;
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::needs_engine;
+use super::response::{array, created, json, no_content};
+use crate::api::time;
+use crate::api::types::*;
+use crate::docker_api::client::Client;
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::filters::Filters;
+use crate::docker_api::models::{Input, NetworkResource, network_driver};
+use crate::docker_api::request::Call;
+use crate::docker_api::request::parse_unix_time;
+
+/// Marks the placeholders through which services use each node's `host` and `bridge` networks.
+const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
+const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
+
+pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
+    let filters = Filters::of(
+        call,
+        &["id", "name", "label", "driver", "scope", "type", "dangling"],
+    )?;
+    if let Some(other) = filters
+        .get("type")
+        .iter()
+        .find(|t| *t != "custom" && *t != "builtin")
+    {
+        return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
+    }
+    let dangling = match filters.get("dangling").join(",").as_str() {
+        "" => None,
+        "true" | "1" => Some(true),
+        "false" | "0" => Some(false),
+        other => {
+            return Err(Error::invalid(format!(
+                "invalid filter: 'dangling'='{other}'"
+            )));
+        }
+    };
+    let Some(client) = client else {
+        return Ok(json(&json!([])));
+    };
+    let (id_matches, name_matches) = (matcher(filters.get("id")), matcher(filters.get("name")));
+    let mut networks = client.list_networks(Default::default()).await?;
+    networks.retain(|network| {
+        let Annotations { name, labels, .. } = annotations(network);
+        !labels.contains_key(PREDEFINED_LABEL)
+            && id_matches(&network.id)
+            && name_matches(&name)
+            && filters.labels_match("label", Some(&labels))
+            && filters.allows("driver", &network_driver(network).name)
+            && filters.allows("scope", "swarm")
+            && filters.allows("type", "custom")
+    });
+    if let Some(dangling) = dangling {
+        let services = client.list_services(Default::default()).await?;
+        let templates = services
+            .into_iter()
+            .filter_map(|service| service.spec?.task);
+        let used: std::collections::HashSet<_> = templates
+            .flat_map(|t| t.networks)
+            .map(|n| n.target)
+            .collect();
+        networks.retain(|network| dangling != (is_ingress(network) || used.contains(&network.id)));
+    }
+    Ok(array(
+        networks
+            .into_iter()
+            .map(|network| NetworkResource(network, call.version))
+            .collect(),
+    ))
+}
+
+/// Returns a test for unanchored regular expressions. Invalid expressions match only themselves.
+fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
+    let set = (!patterns.is_empty()).then(|| RegexSet::new(patterns));
+    move |text| match &set {
+        None => true,
+        Some(Ok(set)) if set.is_match(text) => true,
+        Some(_) => patterns.iter().any(|pattern| pattern == text),
+    }
+}
+
+pub async fn inspect(client: Option<Client>, call: &Call, reference: &str) -> Result<Response> {
+    call.strict_flag("verbose")?;
+    let client = client.filter(|_| matches!(call.param("scope"), "" | "swarm"));
+    let network = client
+        .ok_or_else(|| not_found(reference))?
+        .network(reference)
+        .await?;
+    Ok(json(&NetworkResource(network, call.version)))
+}
+
+pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
+    let body = call.json()?;
+    let input = Input::new(&body, call.version);
+    let spec: NetworkSpec = input.decode()?;
+    let name: String = input.field("Name").decode()?;
+    if let Ok(client) = &client {
+        let filters = list_networks_request::Filters {
+            names: vec![name.clone()],
+            ..Default::default()
+        };
+        if !client.list_networks(filters).await?.is_empty() {
+            let message = format!("network with name {name} already exists");
+            return Err(Error::new(StatusCode::CONFLICT, message));
+        }
+    }
+    if matches!(name.as_str(), "none" | "default") {
+        return Err(Error::forbidden(format!(
+            "operation is not permitted on predefined {name} network "
+        )));
+    }
+    check_swarm_scope(&spec, input)?;
+    let client = client.map_err(|error| Error::forbidden(error.message))?;
+    let request = CreateNetworkRequest { spec: Some(spec) };
+    let network = client
+        .control()
+        .create_network(request)
+        .await?
+        .into_inner()
+        .network;
+    Ok(created(
+        &json!({ "Id": network.unwrap_or_default().id, "Warning": "" }),
+    ))
+}
+
+/// Checks the fields of a create request that the manager does not see. Fails with status 501 if
+/// the network would be local to the node.
+fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
+    let scope: String = input.field("Scope").decode()?;
+    let driver = spec
+        .driver_config
+        .as_ref()
+        .map_or("", |driver| &driver.name);
+    let is_local_driver = LOCAL_DRIVERS.contains(&driver);
+    if driver == "overlay" && scope == "local" {
+        return Err(Error::forbidden(
+            "cannot downgrade network scope for overlay networks",
+        ));
+    }
+    if is_local_driver && spec.ingress {
+        return Err(Error::forbidden(
+            "Ingress network can only be global scope network",
+        ));
+    }
+    let config_only: bool = input.field("ConfigOnly").decode()?;
+    if config_only || (driver != "overlay" && scope != "swarm") {
+        return Err(needs_engine("creating a node-local network"));
+    }
+    if input
+        .field("EnableIPv4")
+        .since(48)
+        .decode::<Option<bool>>()?
+        == Some(false)
+    {
+        return Err(Error::invalid(
+            "IPv4 cannot be disabled in a Swarm scoped network",
+        ));
+    }
+    Ok(())
+}
+
+pub async fn remove(client: Option<Client>, reference: &str) -> Result<Response> {
+    let client = client.ok_or_else(|| not_found(reference))?;
+    remove_by_id(&client, client.network(reference).await?.id).await?;
+    Ok(no_content())
+}
+
+pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
+    let filters = Filters::of(call, &["label", "label!", "until"])?;
+    let until = match filters.get("until") {
+        [] => i128::MAX,
+        [text] => parse_until(text)
+            .ok_or_else(|| Error::invalid(format!("invalid filter 'until={text}'")))?,
+        _ => return Err(Error::invalid("more than one until filter specified")),
+    };
+    let mut deleted = Vec::new();
+    if let Some(client) = client {
+        for network in client.list_networks(Default::default()).await? {
+            let Annotations { name, labels, .. } = annotations(&network);
+            let created = network
+                .meta
+                .and_then(|meta| meta.created_at)
+                .unwrap_or_default();
+            let keep = is_ingress(&network)
+                || labels.contains_key(PREDEFINED_LABEL)
+                || time::timestamp_nanos(&created) > until
+                || !filters.labels_match("label", Some(&labels))
+                || (!filters.get("label!").is_empty()
+                    && filters.labels_match("label!", Some(&labels)));
+            if keep {
+                continue;
+            }
+            match remove_by_id(&client, network.id).await {
+                Ok(()) => deleted.push(name),
+                // In use, or removed concurrently.
+                Err(e) if matches!(e.code(), Code::FailedPrecondition | Code::NotFound) => {}
+                Err(status) => return Err(status.into()),
+            }
+        }
+    }
+    Ok(json(
+        &json!({ "NetworksDeleted": (!deleted.is_empty()).then_some(deleted) }),
+    ))
+}
+
+/// Parses a Unix time, an age such as `24h` or an RFC 3339 time into nanoseconds since 1970.
+fn parse_until(text: &str) -> Option<i128> {
+    let ago = || time::system().checked_sub(humantime::parse_duration(text).ok()?);
+    let until = parse_unix_time(text).or_else(|| ago().map(time::from_system));
+    Some(time::timestamp_nanos(&until.or_else(|| text.parse().ok())?))
+}
+
+async fn remove_by_id(client: &Client, network_id: String) -> std::result::Result<(), Status> {
+    let request = RemoveNetworkRequest {
+        network_id,
+        ..Default::default()
+    };
+    client.control().remove_network(request).await.map(drop)
+}
+
+fn annotations(network: &Network) -> Annotations {
+    network
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.annotations.clone())
+        .unwrap_or_default()
+}
+
+fn is_ingress(network: &Network) -> bool {
+    network.spec.as_ref().is_some_and(|spec| spec.ingress)
+}
+
+fn not_found(reference: &str) -> Error {
+    Error::not_found(format!("network {reference} not found"))
+}

@@ -1,0 +1,58 @@
+//! Handlers for `/nodes`.
+
+use axum::response::Response;
+
+use super::response::{array, empty};
+use crate::api::types::*;
+use crate::docker_api::client::Client;
+use crate::docker_api::error::Result;
+use crate::docker_api::filters::Filters;
+use crate::docker_api::models::{Input, MEMBERSHIP, ROLE};
+use crate::docker_api::request::Call;
+
+pub async fn list(client: Client, call: &Call) -> Result<Response> {
+    let filters = Filters::of(
+        call,
+        &["id", "name", "label", "node.label", "role", "membership"],
+    )?;
+    let roles = filters.enums("role", |name| ROLE.value(name))?;
+    let memberships = filters.enums("membership", |name| MEMBERSHIP.value(name))?;
+    let mut nodes = client.nodes().await?;
+    nodes.retain(|node| {
+        let (spec, description) = (node.spec.as_ref(), node.description.as_ref());
+        let hostname = description.map_or("", |description| &description.hostname);
+        let engine = description.and_then(|description| description.engine.as_ref());
+        let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+        filters.any("id", |prefix| node.id.starts_with(prefix))
+            && filters.any("name", |prefix| hostname.starts_with(prefix))
+            && filters.labels_match("label", engine.map(|engine| &engine.labels))
+            && filters.labels_match("node.label", annotations.map(|a| &a.labels))
+            && (roles.is_empty() || roles.contains(&node.role))
+            && (memberships.is_empty() || spec.is_some_and(|s| memberships.contains(&s.membership)))
+    });
+    Ok(array(nodes))
+}
+
+pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+    let version = call.object_version("node")?;
+    let mut spec: NodeSpec = Input::new(&call.json()?, call.version).decode()?;
+    let node = client.node(reference).await?;
+    // The JSON representation has no membership.
+    spec.membership = node.spec.unwrap_or_default().membership;
+    let request = UpdateNodeRequest {
+        node_id: node.id,
+        node_version: Some(version),
+        spec: Some(spec),
+    };
+    client.control().update_node(request).await?;
+    Ok(empty())
+}
+
+pub async fn remove(client: Client, call: &Call, reference: &str) -> Result<Response> {
+    let request = RemoveNodeRequest {
+        node_id: client.node(reference).await?.id,
+        force: call.flag("force"),
+    };
+    client.control().remove_node(request).await?;
+    Ok(empty())
+}

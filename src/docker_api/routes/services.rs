@@ -1,0 +1,190 @@
+//! Handlers for `/services`.
+
+use axum::response::Response;
+use http::StatusCode;
+use serde_json::json;
+
+use super::response::{array, created, empty, json};
+use crate::api::types::container_spec::PullOptions;
+use crate::api::types::update_service_request::Rollback;
+use crate::api::types::*;
+use crate::api::{defaults, ids};
+use crate::docker_api::client::Client;
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::filters::Filters;
+use crate::docker_api::models::{
+    Input, ServiceView, ToJson, container_of, mode_name, runtime_name,
+};
+use crate::docker_api::registry;
+use crate::docker_api::request::Call;
+
+/// Keeps a status request well below the manager's message size limit.
+const STATUS_BATCH: usize = 50_000;
+
+pub async fn list(client: Client, call: &Call) -> Result<Response> {
+    let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
+    let with_status = call.version.at_least(41) && call.strict_flag("status")?;
+    let request = list_services_request::Filters {
+        id_prefixes: filters.get("id").to_vec(),
+        name_prefixes: filters.get("name").to_vec(),
+        labels: filters.labels(),
+        ..Default::default()
+    };
+    let mut services = client.list_services(request).await?;
+    services.retain(|service| {
+        service.spec.as_ref().is_some_and(|spec| {
+            filters.allows("mode", mode_name(spec))
+                && filters.allows_runtime(runtime_name(spec.task.as_ref()))
+        })
+    });
+    let mut statuses = Vec::new();
+    if with_status {
+        for batch in services.chunks(STATUS_BATCH) {
+            let services = batch.iter().map(|service| service.id.clone()).collect();
+            let request = ListServiceStatusesRequest { services };
+            let response = client.control().list_service_statuses(request).await?;
+            statuses.extend(response.into_inner().statuses);
+        }
+    }
+    // The manager returns one status per ID, in request order.
+    let mut statuses = statuses.into_iter();
+    let view = |service| ServiceView::new(service, statuses.next(), call.version);
+    Ok(array(services.into_iter().map(view).collect()))
+}
+
+pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Response> {
+    let insert_defaults = call.strict_flag("insertDefaults")?;
+    let mut service = client.service(reference).await?;
+    if insert_defaults {
+        defaults::service_spec(service.spec.get_or_insert_default());
+    }
+    Ok(json(&ServiceView::new(service, None, call.version)))
+}
+
+pub async fn create(client: Client, call: &Call) -> Result<Response> {
+    let mut spec = read_spec(&client, call).await?;
+    set_default_name(&mut spec, format!("service_{:.8}", ids::new_id()));
+    let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
+    let request = CreateServiceRequest { spec: Some(spec) };
+    let service = client
+        .control()
+        .create_service(request)
+        .await?
+        .into_inner()
+        .service;
+    let id = service.unwrap_or_default().id;
+    Ok(created(
+        &json!({ "ID": id, "Warnings": warning.map(|text| [text]) }),
+    ))
+}
+
+pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+    let version = call.object_version("service")?;
+    let rollback = match call.param("rollback") {
+        "" | "none" => Rollback::None,
+        "previous" => Rollback::Previous,
+        other => {
+            return Err(Error::internal(format!(
+                "unrecognized rollback option {other}"
+            )));
+        }
+    };
+    let mut spec = read_spec(&client, call).await?;
+    let service = client.service(reference).await?;
+    let auth = registry_auth(call, &service)?;
+    let current = service.spec.unwrap_or_default();
+    set_default_name(&mut spec, current.annotations.unwrap_or_default().name);
+    // Templates that differ in protobuf can have the same JSON, for example when swarmctl or an
+    // Engine created the service. Keep the stored one, or scaling would restart every task.
+    if spec.task.to_json() == current.task.to_json() {
+        spec.task = current.task;
+    }
+    let warning = prepare_image(&mut spec, call, &auth).await;
+    let request = UpdateServiceRequest {
+        service_id: service.id,
+        service_version: Some(version),
+        spec: Some(spec),
+        rollback: rollback.into(),
+    };
+    client.control().update_service(request).await?;
+    Ok(json(&json!({ "Warnings": warning.map(|text| [text]) })))
+}
+
+pub async fn remove(client: Client, reference: &str) -> Result<Response> {
+    let service_id = client.service(reference).await?.id;
+    client
+        .control()
+        .remove_service(RemoveServiceRequest { service_id })
+        .await?;
+    Ok(empty())
+}
+
+/// Decodes the request's spec and replaces network names with IDs.
+async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
+    let mut spec: ServiceSpec = Input::new(&call.json()?, call.version).decode()?;
+    for attachment in &mut spec.task.get_or_insert_default().networks {
+        attachment.target = match client.network(&attachment.target).await {
+            Ok(network) => network.id,
+            // Clients would take status 404 to mean that the service does not exist.
+            Err(e) if e.status == StatusCode::NOT_FOUND => return Err(Error::internal(e.message)),
+            Err(error) => return Err(error),
+        };
+    }
+    Ok(spec)
+}
+
+fn set_default_name(spec: &mut ServiceSpec, name: String) {
+    let annotations = spec.annotations.get_or_insert_default();
+    if annotations.name.is_empty() {
+        annotations.name = name;
+    }
+}
+
+/// Returns the registry credentials for an update: those of the request, or else stored ones.
+fn registry_auth(call: &Call, service: &Service) -> Result<String> {
+    let spec = match (
+        call.header("x-registry-auth"),
+        call.param("registryAuthFrom"),
+    ) {
+        ("", "" | "spec") => &service.spec,
+        ("", "previous-spec") => &service.previous_spec,
+        ("", other) => {
+            return Err(Error::invalid(format!(
+                "invalid registryAuthFrom '{other}'"
+            )));
+        }
+        (header, _) => return Ok(header.into()),
+    };
+    let spec = spec
+        .as_ref()
+        .ok_or_else(|| Error::internal("service does not have a previous spec"))?;
+    let options = container_of(spec.task.as_ref()).and_then(|c| c.pull_options.clone());
+    Ok(options.unwrap_or_default().registry_auth)
+}
+
+/// Stores the registry credentials in the spec. For clients older than API 1.30, which do not pin
+/// images themselves, also appends the digest; returns a warning if that fails.
+async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Option<String> {
+    let Some(task_spec::Runtime::Container(container)) = &mut spec.task.as_mut()?.runtime else {
+        return None;
+    };
+    if !auth.is_empty() || container.pull_options.is_some() {
+        container.pull_options = Some(PullOptions {
+            registry_auth: auth.into(),
+        });
+    }
+    let image = &container.image;
+    if call.version.at_least(30) || image.contains('@') {
+        return None;
+    }
+    let found = registry::inspect(image, auth).await.unwrap_or_default();
+    let Some(digest) = found["Descriptor"]["digest"].as_str() else {
+        return Some(format!(
+            "image {image} could not be accessed on a registry to record\nits digest. Each node \
+             will access {image} independently,\npossibly leading to different nodes running \
+             different\nversions of the image.\n"
+        ));
+    };
+    container.image = format!("{image}@{digest}");
+    None
+}

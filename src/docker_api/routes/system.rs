@@ -1,0 +1,218 @@
+//! Handlers for `/_ping`, `/version`, `/info` and `/events`.
+
+use std::future::ready;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::response::{JSON, json, line, streamed};
+use super::{Context, with_deadline};
+use crate::agent::machine;
+use crate::api::time;
+use crate::api::types::{Cluster, Node, Peer};
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::filters::Filters;
+use crate::docker_api::models::{Fields, Writer};
+use crate::docker_api::request::{ApiVersion, Call};
+use crate::docker_api::state::{LocalNode, NodeState};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Bounds the cluster reads of `/info`, which must also respond without a quorum.
+const INFO_DEADLINE: Duration = Duration::from_secs(5);
+const TWO_MANAGERS: &str = "WARNING: a swarm with two managers loses its quorum when either fails; \
+    add a third manager";
+
+pub fn ping(cx: &Context, call: &Call) -> Response {
+    let headers = [
+        ("cache-control", "no-cache, no-store, must-revalidate"),
+        ("pragma", "no-cache"),
+        ("swarm", cx.node.borrow().state.header()),
+    ];
+    (
+        headers,
+        if call.method == Method::HEAD {
+            ""
+        } else {
+            "OK"
+        },
+    )
+        .into_response()
+}
+
+pub fn version() -> Response {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let details = json!({
+        "ApiVersion": ApiVersion::MAX.to_string(),
+        "MinAPIVersion": ApiVersion::MIN.to_string(),
+        "Os": "linux",
+        "Arch": arch,
+        "KernelVersion": kernel_version(),
+        "GitCommit": "",
+        "GoVersion": "",
+    });
+    let mut body = details.clone();
+    body["Version"] = VERSION.into();
+    body["Platform"] = json!({ "Name": "swarmd" });
+    // The CLI adds a component named "Engine" if there is none.
+    body["Components"] = json!([{ "Name": "Engine", "Version": VERSION, "Details": details }]);
+    json(&body)
+}
+
+fn kernel_version() -> String {
+    rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned()
+}
+
+pub async fn info(cx: &Context) -> Result<Response> {
+    let local = cx.node.borrow().clone();
+    let read = async {
+        let client = cx.client()?;
+        tokio::try_join!(client.cluster(), client.nodes())
+    };
+    let cluster = with_deadline(INFO_DEADLINE, read).await;
+    Ok(json(&Info {
+        host: host_info()?,
+        local,
+        cluster,
+    }))
+}
+
+/// Returns the members of `/info` that describe the host.
+fn host_info() -> Result<Value> {
+    let host = machine::describe()
+        .map_err(|error| Error::internal(format!("cannot describe this host: {error}")))?;
+    let (platform, resources) = (
+        host.platform.unwrap_or_default(),
+        host.resources.unwrap_or_default(),
+    );
+    Ok(json!({
+        "ID": host.hostname,
+        "Name": host.hostname,
+        "ServerVersion": VERSION,
+        "SystemTime": time::rfc3339_nano(&time::now()),
+        "KernelVersion": kernel_version(),
+        "OperatingSystem": platform.os,
+        "OSType": platform.os,
+        "Architecture": platform.architecture,
+        "NCPU": resources.nano_cpus / 1_000_000_000,
+        "MemTotal": resources.memory_bytes,
+        "IndexServerAddress": "https://index.docker.io/v1/",
+        "Plugins": { "Volume": [], "Network": ["overlay"], "Authorization": null, "Log": [] },
+        "RegistryConfig": {},
+        "Runtimes": {},
+        "Labels": [],
+        "SecurityOptions": [],
+        "DriverStatus": null,
+    }))
+}
+
+struct Info {
+    host: Value,
+    local: LocalNode,
+    cluster: Result<(Cluster, Vec<Node>)>,
+}
+
+impl Fields for Info {
+    fn write_fields(&self, w: &mut Writer) {
+        for (key, value) in self.host.as_object().into_iter().flatten() {
+            w.always(key, value);
+        }
+        write_empty_runtime(w);
+
+        let as_peer = |node: &Node| {
+            Some(Peer {
+                addr: node.manager_status.as_ref()?.addr.clone(),
+                node_id: node.id.clone(),
+            })
+        };
+        let managers = match &self.cluster {
+            Ok((_, nodes)) => nodes.iter().filter_map(as_peer).collect(),
+            Err(_) => self.local.managers.clone(),
+        };
+        let warnings = (self.cluster.is_ok() && managers.len() == 2).then(|| vec![TWO_MANAGERS]);
+        let state = &self.local.state;
+        let error = match (state, &self.cluster) {
+            (NodeState::Inactive | NodeState::Pending | NodeState::Worker, _) | (_, Ok(_)) => "",
+            (_, Err(error)) => &error.message,
+        };
+        w.object("Swarm", |w| {
+            w.always("NodeID", &self.local.id);
+            w.always("NodeAddr", &self.local.addr);
+            w.always("LocalNodeState", &state.header().split('/').next());
+            w.always("ControlAvailable", &matches!(state, NodeState::Manager(_)));
+            w.always("Error", &error);
+            w.nullable("RemoteManagers", &managers);
+            if let Ok((cluster, nodes)) = &self.cluster {
+                w.always("Nodes", &(nodes.len() as u64));
+                w.always("Managers", &(managers.len() as u64));
+                w.always("Cluster", cluster);
+            } else if matches!(state, NodeState::Manager(_)) {
+                // Clients assume that a manager always reports a cluster.
+                w.always("Cluster", &Cluster::default());
+            }
+            w.optional("Warnings", &warnings);
+        });
+        w.always("Warnings", &warnings);
+    }
+}
+
+/// Writes zero values for the container runtime's members, which clients expect to be present.
+fn write_empty_runtime(w: &mut Writer) {
+    for key in [
+        "Containers",
+        "ContainersRunning",
+        "ContainersPaused",
+        "ContainersStopped",
+        "Images",
+    ] {
+        w.always(key, &0);
+    }
+    for key in [
+        "Driver",
+        "LoggingDriver",
+        "CgroupDriver",
+        "DefaultRuntime",
+        "DockerRootDir",
+    ] {
+        w.always(key, &"");
+    }
+    for key in ["Debug", "ExperimentalBuild", "LiveRestoreEnabled"] {
+        w.always(key, &false);
+    }
+    for key in ["ContainerdCommit", "RuncCommit", "InitCommit"] {
+        w.object(key, |w| w.always("ID", &""));
+    }
+}
+
+/// Streams events. A client that falls too far behind is disconnected, so it never misses an event
+/// without noticing.
+pub fn events(cx: &Context, call: &Call) -> Result<Response> {
+    let filters = Filters::parse(call.param("filters"))?;
+    let (since, until) = (call.time("since")?, call.time("until")?);
+    let window = since.as_ref().map_or(i128::MIN, time::timestamp_nanos)
+        ..=until.as_ref().map_or(i128::MAX, time::timestamp_nanos);
+    if window.is_empty() {
+        return Err(Error::invalid("`since` time cannot be after `until` time"));
+    }
+    let (mut past, receiver) = cx.events.subscribe();
+    past.retain(|event| since.or(until).is_some() && window.contains(&event.nanos()));
+    let remaining = until.map_or(Duration::MAX, |until| {
+        time::to_std_or_zero(Some(&time::between(&time::now(), &until)))
+    });
+    let live = stream::unfold(receiver, |mut receiver| async {
+        Some((receiver.recv().await.ok()?, receiver))
+    });
+    let lines = stream::iter(past)
+        .chain(live.take_until(tokio::time::sleep(remaining)))
+        .filter_map(move |event| ready(event.matches(&filters).then(|| line(&*event))));
+    Ok(streamed(JSON, lines.boxed()))
+}

@@ -1,0 +1,47 @@
+//! The handler for `/tasks`.
+
+use axum::response::Response;
+
+use super::response::array;
+use crate::api::types::*;
+use crate::docker_api::client::Client;
+use crate::docker_api::error::Result;
+use crate::docker_api::filters::Filters;
+use crate::docker_api::models::runtime_name;
+use crate::docker_api::request::Call;
+
+const FILTERS: &[&str] = &[
+    "id",
+    "name",
+    "label",
+    "service",
+    "node",
+    "desired-state",
+    "_up-to-date",
+    "runtime",
+];
+
+pub async fn list(client: Client, call: &Call) -> Result<Response> {
+    let filters = Filters::of(call, FILTERS)?;
+    let state = |name: &str| TaskState::from_str_name(&name.to_uppercase()).map(i32::from);
+    let mut request = list_tasks_request::Filters {
+        id_prefixes: filters.get("id").to_vec(),
+        name_prefixes: filters.get("name").to_vec(),
+        labels: filters.labels(),
+        desired_states: filters.enums("desired-state", state)?,
+        up_to_date: !filters.get("_up-to-date").is_empty(),
+        ..Default::default()
+    };
+    for reference in filters.get("service") {
+        request
+            .service_ids
+            .push(client.service(reference).await?.id);
+    }
+    for reference in filters.get("node") {
+        request.node_ids.push(client.node(reference).await?.id);
+    }
+    let mut tasks = client.list_tasks(request).await?;
+    // Filtered here because the manager would prefer the runtime index to the node index.
+    tasks.retain(|task| filters.allows_runtime(runtime_name(task.spec.as_ref())));
+    Ok(array(tasks))
+}
