@@ -119,7 +119,7 @@ impl Constraint {
             Key::Unknown | Key::Address(Addresses::Neither) => return false,
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(describe(node, |node| Some(&node.hostname))),
-            Key::Role => self.equals(role_name(node.role)),
+            Key::Role => self.equals(role_name(super::pair::role(node))),
             Key::Os => self.equals(describe(node, |node| Some(&node.platform.as_ref()?.os))),
             Key::Architecture => self.equals(describe(node, |node| {
                 Some(&node.platform.as_ref()?.architecture)

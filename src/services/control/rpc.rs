@@ -46,8 +46,6 @@ macro_rules! not_available {
 }
 
 control_service! {
-    get_node(GetNodeRequest) -> GetNodeResponse;
-    list_nodes(ListNodesRequest) -> ListNodesResponse;
     get_task(GetTaskRequest) -> GetTaskResponse;
     list_tasks(ListTasksRequest) -> ListTasksResponse;
     remove_task(RemoveTaskRequest) -> RemoveTaskResponse;
@@ -87,6 +85,8 @@ control_service! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @whole
+    get_node(GetNodeRequest) -> GetNodeResponse;
+    list_nodes(ListNodesRequest) -> ListNodesResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;

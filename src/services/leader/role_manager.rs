@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::reconcile::{Now, Reconciler, drive};
 use super::{LeaderService, Ready, Term};
+use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::services::control::{self, Member};
@@ -254,6 +255,13 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
             }
             let mut node = Arc::unwrap_or_clone(node);
             node.role = role as i32;
+            if let Some(id) = pair::engine_id(&node)
+                && let Some(engine) = tx.get::<Node>(id)?
+            {
+                let mut engine = Arc::unwrap_or_clone(engine);
+                pair::link(&mut node, &mut engine);
+                tx.update(engine)?;
+            }
             tx.update(node)?;
             Ok(true)
         })

@@ -125,7 +125,7 @@ fn state(node: &Node) -> State {
 fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
     let spec = node.spec.as_ref()?;
     let is_worker = spec.desired_role() == NodeRole::Worker
-        && node.role() == NodeRole::Worker
+        && swarm_manager::api::pair::role(node) == NodeRole::Worker as i32
         && node.manager_status.is_none();
     if !is_worker || spec.membership() == Membership::Pending {
         return None;

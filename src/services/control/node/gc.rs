@@ -111,7 +111,7 @@ fn down_max(cluster: &Cluster) -> Option<Duration> {
 /// Whether this is a worker that has been down for so long: its record was not changed after it was written as down.
 fn is_gone(node: &Node, limit: Duration, now: Timestamp) -> bool {
     let spec = node.spec.as_ref();
-    let is_worker = node.role() == NodeRole::Worker
+    let is_worker = crate::api::pair::role(node) == NodeRole::Worker as i32
         && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker);
     let is_down = node
         .status

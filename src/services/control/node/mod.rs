@@ -5,6 +5,7 @@
 
 pub(super) mod gc;
 pub(super) mod orphans;
+mod pairs;
 mod removed;
 
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use super::members::{self, Member};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
-use crate::api::time;
 use crate::api::types::*;
+use crate::api::{pair, time};
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::pem;
 use crate::storage::{By, Tx};
@@ -34,13 +35,18 @@ const PURGED_MAX: usize = 50;
 impl ControlService {
     pub(super) async fn get_node(
         &self,
-        request: GetNodeRequest,
+        request: Request<GetNodeRequest>,
     ) -> ControlResult<Response<GetNodeResponse>> {
-        let id = required(&request.node_id)?;
+        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let id = required(&request.get_ref().node_id)?;
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
             let mut node = fetch::<Node>(tx, "node", id)?;
             members::show(&members, &mut node);
+            if merged {
+                node = pairs::merge(tx, &members, node)?
+                    .ok_or_else(|| ControlError::not_found("node", id))?;
+            }
             Ok(GetNodeResponse { node: Some(node) })
         })
         .await
@@ -48,9 +54,10 @@ impl ControlService {
 
     pub(super) async fn list_nodes(
         &self,
-        request: ListNodesRequest,
+        request: Request<ListNodesRequest>,
     ) -> ControlResult<Response<ListNodesResponse>> {
-        let filters = request.filters.unwrap_or_default();
+        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let filters = request.into_inner().filters.unwrap_or_default();
         let members = self.members.members().unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx| {
@@ -60,7 +67,8 @@ impl ControlService {
                 .roles
                 .iter()
                 .filter_map(|role| NodeRole::try_from(*role).ok());
-            let by_role = any_of(roles.map(By::Role));
+            // The index holds stored roles, which differ from merged ones.
+            let by_role = any_of(roles.filter(|_| !merged).map(By::Role));
             let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
             let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
             let by = [
@@ -71,8 +79,13 @@ impl ControlService {
                 by_membership,
             ];
             for node in tx.find::<Node>(first_of(by))? {
-                if matches(&names, &filters, &node) {
-                    let mut node = Arc::unwrap_or_clone(node);
+                let node = Arc::unwrap_or_clone(node);
+                let node = if merged {
+                    pairs::merge(tx, &members, node)?
+                } else {
+                    Some(node)
+                };
+                if let Some(mut node) = node.filter(|node| matches(&names, &filters, node)) {
                     members::show(&members, &mut node);
                     found.push(node)?;
                 }
@@ -89,10 +102,11 @@ impl ControlService {
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let insist = request.metadata().contains_key(METADATA_FORCE);
+        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
         let version = present(request.node_version)?;
-        let spec = present(request.spec)?;
+        let mut spec = present(request.spec)?;
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let store = self.store.clone();
@@ -108,9 +122,26 @@ impl ControlService {
             .write(async move {
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Node>> {
                     let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
-                    if is_desired_manager(&node) && desired_role == NodeRole::Worker {
-                        check_demotion(tx, &node, members.as_deref(), insist)?;
+                    let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
+                        if is_desired_manager(node) && desired_role == NodeRole::Worker {
+                            check_demotion(tx, node, members.as_deref(), insist)?;
+                        }
+                        Ok(())
+                    };
+                    if let Some(id) = pair::swarmd_id(&node).filter(|_| merged) {
+                        // The role belongs to the swarmd node; the Engine stays a worker.
+                        let mut swarmd = fetch_mut::<Node>(tx, "node", id)?;
+                        check_role(tx, &swarmd)?;
+                        swarmd
+                            .spec
+                            .get_or_insert_default()
+                            .set_desired_role(desired_role);
+                        tx.update(swarmd)?;
+                        spec.set_desired_role(NodeRole::Worker);
+                    } else {
+                        check_role(tx, &node)?;
                     }
+                    pair::preserve(&node, &mut spec);
                     set_version(&mut node, version);
                     node.spec = Some(spec);
                     Ok(tx.update(node)?)
@@ -130,6 +161,7 @@ impl ControlService {
         request: Request<RemoveNodeRequest>,
     ) -> ControlResult<Response<RemoveNodeResponse>> {
         let removal = Removal::of(&request, self.security.clock());
+        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
         let members = self.members.members();
@@ -137,7 +169,15 @@ impl ControlService {
         self.write(async move {
             let id = request.node_id.as_str();
             let orphaned = store
-                .update(|tx: &mut Tx| remove(tx, id, request.force, members.as_deref(), &removal))
+                .update(|tx: &mut Tx| {
+                    let remove = |tx: &mut Tx, id: &str| {
+                        remove(tx, id, request.force, members.as_deref(), &removal)
+                    };
+                    if merged {
+                        pairs::remove_swarmd(tx, id, remove)?;
+                    }
+                    remove(tx, id)
+                })
                 .await?;
             if orphaned == Orphaned::TooMany {
                 orphans::orphan_all(&store, id).await?;
@@ -205,7 +245,7 @@ pub(super) fn remove(
     members: Option<&[Member]>,
     removal: &Removal,
 ) -> ControlResult<Orphaned> {
-    let node = fetch_mut::<Node>(tx, "node", id)?;
+    let mut node = fetch_mut::<Node>(tx, "node", id)?;
     if is_desired_manager(&node) {
         let members = members.ok_or_else(no_raft_access)?;
         if members::of_node(members, id).is_some() {
@@ -230,6 +270,7 @@ pub(super) fn remove(
             "node {id} is not down and can't be removed"
         )));
     }
+    pairs::dissolve(tx, &mut node)?;
     let mut cluster = default_cluster(tx)?;
     // First: this node stays listed for as long as there is a record of it, even if its certificate ended long ago.
     purge_expired_revocations(tx, &mut cluster)?;

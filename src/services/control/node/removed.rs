@@ -109,6 +109,19 @@ fn as_it_was(node: &Node) -> Node {
 
 #[tonic::async_trait]
 impl Nodes for ControlService {
+    async fn pair_engine(
+        &self,
+        request: Request<PairEngineRequest>,
+    ) -> Result<Response<PairEngineResponse>, Status> {
+        let manager_id = Caller::of(&request)?.node_id;
+        let (request, store) = (request.into_inner(), self.store.clone());
+        required(&request.engine_id)?;
+        let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
+        self.write(async move { store.update(create).await })
+            .await?;
+        Ok(Response::new(PairEngineResponse {}))
+    }
+
     async fn renew_node_certificate(
         &self,
         request: Request<RenewNodeCertificateRequest>,

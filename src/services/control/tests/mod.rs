@@ -6,6 +6,7 @@ mod clusters;
 mod lists;
 mod node_gc;
 mod nodes;
+mod pairs;
 mod ports;
 mod reads;
 mod references;

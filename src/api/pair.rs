@@ -1,0 +1,91 @@
+//! The link between a `swarmd` node and the Docker Engine on its host.
+//!
+//! A pair is stored as reserved index entries in the specs of both nodes. Unlike hostnames and
+//! labels, index entries cannot be set by a worker or a join token, and `UpdateNode` preserves the
+//! reserved ones. The Engine's node also holds a copy of the `swarmd` node's role, written in the
+//! same transaction as the original. Constraints therefore depend on one node only, and a role
+//! change wakes every service that watches that node.
+
+use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
+
+/// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
+/// with the Engine's ID.
+pub const METADATA_MERGE: &str = "swarm-merge-pairs";
+
+const PREFIX: &str = "swarmmanager.pair.";
+const ENGINE: &str = "swarmmanager.pair.engine";
+const SWARMD: &str = "swarmmanager.pair.swarmd";
+const ROLE: &str = "swarmmanager.pair.role";
+
+/// Returns the ID of the Engine that a `swarmd` node is paired with.
+pub fn engine_id(node: &Node) -> Option<&str> {
+    get(node, ENGINE)
+}
+
+/// Returns the ID of the `swarmd` node that an Engine is paired with.
+pub fn swarmd_id(node: &Node) -> Option<&str> {
+    get(node, SWARMD)
+}
+
+/// Returns the [`NodeRole`] used for placement: a paired Engine has the role of its `swarmd`.
+/// Certificates and authorization use `node.role` instead.
+pub fn role(node: &Node) -> i32 {
+    let inherited = get(node, ROLE).and_then(NodeRole::from_str_name);
+    inherited.map_or(node.role, i32::from)
+}
+
+/// Records the pair in both nodes, replacing any previous record.
+pub fn link(swarmd: &mut Node, engine: &mut Node) {
+    let entry = |key: &str, val: &str| IndexEntry {
+        key: key.to_owned(),
+        val: val.to_owned(),
+    };
+    set(
+        swarmd.spec.get_or_insert_default(),
+        [entry(ENGINE, &engine.id)],
+    );
+    let entries = [
+        entry(SWARMD, &swarmd.id),
+        entry(ROLE, swarmd.role().as_str_name()),
+    ];
+    set(engine.spec.get_or_insert_default(), entries);
+}
+
+/// Removes the pair record from one node.
+pub fn unlink(node: &mut Node) {
+    if let Some(spec) = &mut node.spec {
+        set(spec, []);
+    }
+}
+
+/// Replaces the pair record in a client-supplied spec with the stored one.
+pub fn preserve(stored: &Node, spec: &mut NodeSpec) {
+    set(
+        spec,
+        entries(stored)
+            .filter(|entry| entry.key.starts_with(PREFIX))
+            .cloned(),
+    );
+}
+
+fn entries(node: &Node) -> impl Iterator<Item = &IndexEntry> {
+    let annotations = node.spec.iter().flat_map(|spec| &spec.annotations);
+    annotations.flat_map(|annotations| &annotations.indices)
+}
+
+fn get<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    entries(node)
+        .find(|entry| entry.key == key)
+        .map(|entry| entry.val.as_str())
+}
+
+fn set(spec: &mut NodeSpec, record: impl IntoIterator<Item = IndexEntry>) {
+    if let Some(annotations) = &mut spec.annotations {
+        annotations
+            .indices
+            .retain(|entry| !entry.key.starts_with(PREFIX));
+    }
+    for entry in record {
+        spec.annotations.get_or_insert_default().indices.push(entry);
+    }
+}

@@ -1,0 +1,107 @@
+//! Transactions on pairs of a `swarmd` node and an Engine, and their merged view.
+//! [`crate::api::pair`] describes how a pair is stored.
+
+use std::sync::Arc;
+
+use crate::api::admin::PairEngineRequest;
+use crate::api::pair;
+use crate::api::types::{Node, NodeRole};
+use crate::services::control::error::{ControlError, ControlResult};
+use crate::services::control::members::{self, Member};
+use crate::services::control::{fetch, fetch_mut};
+use crate::storage::{ReadTx, Tx};
+
+/// Pairs a manager with an Engine and dissolves any other pair that either belongs to.
+pub(super) fn create(
+    tx: &mut Tx,
+    manager_id: &str,
+    request: &PairEngineRequest,
+) -> ControlResult<()> {
+    let mut swarmd = fetch_mut::<Node>(tx, "node", manager_id)?;
+    let mut engine = fetch_mut::<Node>(tx, "node", &request.engine_id)?;
+    if pair::swarmd_id(&engine) == Some(manager_id) {
+        return Ok(());
+    }
+    if swarmd.role() != NodeRole::Manager {
+        return Err(ControlError::precondition(format!(
+            "cannot pair node {manager_id}: not a manager"
+        )));
+    }
+    let is_worker = engine.role() == NodeRole::Worker && desired_role(&engine) == NodeRole::Worker;
+    if !is_worker || pair::engine_id(&engine).is_some() {
+        return Err(ControlError::precondition(format!(
+            "cannot pair with node {}: not an Engine worker",
+            engine.id
+        )));
+    }
+    dissolve(tx, &mut swarmd)?;
+    dissolve(tx, &mut engine)?;
+    pair::link(&mut swarmd, &mut engine);
+    if request.activate {
+        let availability = swarmd.spec.as_ref().map_or(0, |spec| spec.availability);
+        engine.spec.get_or_insert_default().availability = availability;
+    }
+    tx.update(swarmd)?;
+    tx.update(engine)?;
+    Ok(())
+}
+
+/// Unlinks `node` and its partner, if it has one. The caller stores or deletes `node`.
+pub(super) fn dissolve(tx: &mut Tx, node: &mut Node) -> ControlResult<()> {
+    if let Some(id) = pair::engine_id(node).or(pair::swarmd_id(node))
+        && let Some(partner) = tx.get::<Node>(id)?
+    {
+        let mut partner = Arc::unwrap_or_clone(partner);
+        pair::unlink(&mut partner);
+        tx.update(partner)?;
+    }
+    pair::unlink(node);
+    Ok(())
+}
+
+/// Calls `remove` on the `swarmd` node of an Engine, if it has one. Errors name the Engine, because
+/// the client knows only that ID.
+pub(super) fn remove_swarmd<T>(
+    tx: &mut Tx,
+    engine_id: &str,
+    remove: impl FnOnce(&mut Tx, &str) -> ControlResult<T>,
+) -> ControlResult<()> {
+    let engine = fetch_mut::<Node>(tx, "node", engine_id)?;
+    let Some(id) = pair::swarmd_id(&engine) else {
+        return Ok(());
+    };
+    match remove(tx, id) {
+        Err(ControlError::FailedPrecondition(reason)) => {
+            Err(ControlError::precondition(reason.replace(id, engine_id)))
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Returns `node` as the Docker API shows it: a paired Engine takes the role and manager status of
+/// its `swarmd`, which is hidden.
+pub(super) fn merge(
+    tx: &ReadTx,
+    members: &[Member],
+    mut node: Node,
+) -> ControlResult<Option<Node>> {
+    if pair::engine_id(&node).is_some() {
+        return Ok(None);
+    }
+    if let Some(id) = pair::swarmd_id(&node) {
+        let mut swarmd = fetch::<Node>(tx, "node", id)?;
+        members::show(members, &mut swarmd);
+        node.role = swarmd.role;
+        node.spec
+            .get_or_insert_default()
+            .set_desired_role(desired_role(&swarmd));
+        node.manager_status = swarmd.manager_status;
+    }
+    Ok(Some(node))
+}
+
+fn desired_role(node: &Node) -> NodeRole {
+    node.spec
+        .as_ref()
+        .map_or(NodeRole::Worker, |spec| spec.desired_role())
+}
