@@ -282,7 +282,7 @@ fn start(
         discard_uncommitted: false,
         rejoin: false,
         keys: Default::default(),
-        executor: Box::new(|_| Ok(Arc::new(NoneExecutor))),
+        executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
     };
     let node = runtime.block_on(Node::start(config)).expect("a node");
     runtime.block_on(node.ready()).expect("a ready node");

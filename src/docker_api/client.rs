@@ -1,15 +1,29 @@
 //! Reads from the manager's Control service, and lookup of objects by ID, name or ID prefix.
 
-use tonic::Code;
+use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
+use tonic::{Code, Request};
 
 use super::error::{Error, Result};
 use crate::api::ids::is_valid_id;
+use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::*;
 
 /// A connection to the local manager, which forwards requests to the leader.
 pub struct Client(Channel);
+
+/// Requests the view in which a paired Engine and its `swarmd` are one node.
+pub struct MergePairs;
+
+impl Interceptor for MergePairs {
+    fn call(&mut self, mut request: Request<()>) -> tonic::Result<Request<()>> {
+        request
+            .metadata_mut()
+            .insert(pair::METADATA_MERGE, 1.into());
+        Ok(request)
+    }
+}
 
 /// Defines the list method and the lookup method for one kind of object.
 macro_rules! readers {
@@ -73,8 +87,9 @@ impl Client {
     }
 
     /// Returns a Control client. The manager bounds the size of its responses.
-    pub fn control(&self) -> ControlClient<Channel> {
-        ControlClient::new(self.channel()).max_decoding_message_size(usize::MAX)
+    pub fn control(&self) -> ControlClient<InterceptedService<Channel, MergePairs>> {
+        ControlClient::with_interceptor(self.channel(), MergePairs)
+            .max_decoding_message_size(usize::MAX)
     }
 
     /// Returns the cluster object.

@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
+use crate::api::pair;
 use crate::api::types::object::Object;
 use crate::api::types::watch_client::WatchClient;
 use crate::api::types::watch_request::WatchEntry;
@@ -146,6 +147,7 @@ impl Event {
         }
         let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
         let (kind, name, id, meta) = match object {
+            Object::Node(o) if pair::engine_id(&o).is_some() => return None,
             Object::Node(o) => ("node", naming::node_name(&o), o.id, o.meta),
             Object::Service(o) => ("service", name(o.spec?.annotations), o.id, o.meta),
             Object::Network(o) => ("network", name(o.spec?.annotations), o.id, o.meta),
@@ -215,7 +217,7 @@ fn tracked_attributes(object: &Object) -> BTreeMap<&'static str, String> {
                 "availability",
                 spec.map(|spec| models::AVAILABILITY.name(spec.availability)),
             );
-            set("role", Some(models::ROLE.name(node.role)));
+            set("role", Some(models::ROLE.name(pair::role(node))));
             let state = node.status.as_ref().map_or(0, |status| status.state);
             set("state", Some(models::NODE_STATE.name(state)));
             set("leader", manager.map(|m| m.leader.to_string()).as_deref());

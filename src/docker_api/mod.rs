@@ -10,7 +10,10 @@ mod client;
 mod error;
 mod events;
 mod filters;
+pub mod lifecycle;
+mod listener;
 mod models;
+pub mod proxy;
 mod registry;
 mod request;
 mod routes;
@@ -27,10 +30,12 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use error::{Error, Result};
+pub use listener::Listener;
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 
 use events::EventLog;
+use lifecycle::Lifecycle;
 use request::Call;
 use routes::Context;
 
@@ -44,13 +49,21 @@ pub struct Api {
 impl Api {
     /// Creates a handler for the node described by `node` and starts recording cluster events.
     /// Must be called within a tokio runtime.
-    pub fn new(node: watch::Receiver<LocalNode>) -> Api {
+    pub fn new(node: watch::Receiver<LocalNode>, lifecycle: Lifecycle) -> Api {
         let events = Arc::new(EventLog::new());
         let recorder = tokio::spawn(events.clone().record(node.clone()));
         Api {
-            context: Arc::new(Context { node, events }),
+            context: Arc::new(Context {
+                node,
+                lifecycle,
+                events,
+            }),
             _event_recorder: Arc::new(AbortOnDropHandle::new(recorder)),
         }
+    }
+
+    fn state(&self) -> NodeState {
+        self.context.node.borrow().state.clone()
     }
 
     /// Returns a router that passes every request to [`Api::handle`].

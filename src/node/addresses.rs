@@ -9,16 +9,19 @@ use std::net::{IpAddr, SocketAddr};
 /// Port of the remote API: what `docker swarm join HOST` dials when no port is given.
 pub const DEFAULT_REMOTE_PORT: u16 = 2377;
 
+/// Ends the errors about choosing an address.
+pub(super) const FLAG_HINT: &str = " - specify one with --advertise-remote-api";
+
 /// Addresses that a hint names.
 const CANDIDATES_MAX: usize = 8;
 
 /// Why no address could be settled on. The first two texts are those that Docker's users know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    #[error("could not find the system's IP address - specify one with --advertise-remote-api")]
+    #[error("could not find the system's IP address{FLAG_HINT}")]
     None,
     #[error(
-        "could not choose an IP address to advertise since this system has multiple addresses {0} - specify one with --advertise-remote-api"
+        "could not choose an IP address to advertise since this system has multiple addresses {0}{FLAG_HINT}"
     )]
     Several(String),
     #[error("invalid {flag} {text:?}: {reason}")]
@@ -67,6 +70,20 @@ fn is_engine_bridge(name: &str) -> bool {
         || name == "docker_gwbridge"
         || name.starts_with("veth")
         || name.starts_with("br-")
+}
+
+/// Returns whether an address ends with a port.
+pub(super) fn has_port(addr: &str) -> bool {
+    addr.contains(':') && !addr.ends_with(']') && addr.parse::<IpAddr>().is_err()
+}
+
+/// Converts `HOST[:PORT]` to `HOST:PORT`.
+pub(super) fn with_default_port(addr: &str) -> String {
+    match addr.parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_REMOTE_PORT).to_string(),
+        Err(_) if has_port(addr) => addr.to_owned(),
+        Err(_) => format!("{addr}:{DEFAULT_REMOTE_PORT}"),
+    }
 }
 
 /// Parses `HOST:PORT`, `HOST` or `[V6]:PORT` with an IP or an interface name as host.
@@ -128,9 +145,7 @@ pub fn advertise(
                         .to_string(),
             });
         }
-        // The colons of a bare IPv6 address are no port.
-        let names_port = text.contains(':') && text.parse::<IpAddr>().is_err();
-        if !names_port || address.port() == 0 {
+        if !has_port(text) || address.port() == 0 {
             address.set_port(bound.port());
         }
         return Ok(address);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -24,6 +24,7 @@ use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use crate::api::roles::Role;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::{GetNodeRequest, NodeRole, UpdateNodeRequest};
+use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::Authorizer;
 use crate::services::control::error::METADATA_VERSION_STORED;
@@ -46,7 +47,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
     #[error("this manager is just starting or stopping; try again in a moment, or use --force")]
-    Unsettled,
+    NotRunning,
     #[error("this node is a manager and cannot be demoted: {0}; use --force to leave all the same")]
     Demotion(String),
     #[error(
@@ -71,25 +72,6 @@ pub enum LeaveError {
     Files { path: PathBuf, error: io::Error },
 }
 
-/// Somebody wants the node to leave.
-pub struct LeaveAsk {
-    pub force: bool,
-    reply: oneshot::Sender<Result<LeaveNodeResponse, Status>>,
-}
-
-impl LeaveAsk {
-    /// The node stays.
-    pub fn refuse(self, reason: &LeaveError) {
-        let _ = self
-            .reply
-            .send(Err(Status::failed_precondition(reason.to_string())));
-    }
-
-    pub(super) fn grant(self, answer: LeaveNodeResponse) {
-        let _ = self.reply.send(Ok(answer));
-    }
-}
-
 /// Path of the node's socket.
 pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join(SOCKET)
@@ -97,7 +79,6 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
 
 /// The socket, served.
 pub struct NodeSocket {
-    asks: tokio::sync::Mutex<mpsc::Receiver<LeaveAsk>>,
     stop: CancellationToken,
     serving: JoinHandle<Result<(), ServeError>>,
 }
@@ -105,7 +86,11 @@ pub struct NodeSocket {
 impl NodeSocket {
     /// Serves until stopped. A socket that cannot be made, for instance because its path is too long, is
     /// only logged: a node that cannot be asked to leave can still work.
-    pub fn start(state_dir: &StateDir, security: &Arc<SecurityConfig>) -> Option<NodeSocket> {
+    pub fn start(
+        state_dir: &StateDir,
+        security: &Arc<SecurityConfig>,
+        lifecycle: Lifecycle,
+    ) -> Option<NodeSocket> {
         let socket = match ControlSocket::bind(&socket_path(state_dir.path()), None) {
             Ok(socket) => socket,
             Err(error) => {
@@ -113,29 +98,16 @@ impl NodeSocket {
                 return None;
             }
         };
-        let (asks, inbox) = mpsc::channel(1);
         let stop = CancellationToken::new();
         let serving = tokio::spawn(server::serve(
             Listener::Control(socket),
             security.clone(),
             Arc::new(Authorizer::new(security.clone(), |_| false)),
             None,
-            Routes::new(NodeServer::new(NodeService { asks })),
+            Routes::new(NodeServer::new(NodeService(lifecycle))),
             stop.clone(),
         ));
-        Some(NodeSocket {
-            asks: tokio::sync::Mutex::new(inbox),
-            stop,
-            serving,
-        })
-    }
-
-    /// The next wish to leave.
-    pub async fn asked(&self) -> LeaveAsk {
-        match self.asks.lock().await.recv().await {
-            Some(ask) => ask,
-            None => std::future::pending().await,
-        }
+        Some(NodeSocket { stop, serving })
     }
 
     /// Lets the last answer out and ends.
@@ -144,9 +116,7 @@ impl NodeSocket {
     }
 }
 
-struct NodeService {
-    asks: mpsc::Sender<LeaveAsk>,
-}
+struct NodeService(Lifecycle);
 
 #[tonic::async_trait]
 impl NodeApi for NodeService {
@@ -154,18 +124,13 @@ impl NodeApi for NodeService {
         &self,
         request: Request<LeaveNodeRequest>,
     ) -> Result<Response<LeaveNodeResponse>, Status> {
-        let (reply, answer) = oneshot::channel();
-        let ask = LeaveAsk {
-            force: request.into_inner().force,
-            reply,
-        };
-        self.asks
-            .try_send(ask)
-            .map_err(|_| Status::failed_precondition("this node is leaving already"))?;
-        let answer = answer
-            .await
-            .map_err(|_| Status::aborted("the node was stopped before it had left"))?;
-        answer.map(Response::new)
+        let force = request.into_inner().force;
+        let outcome = self.0.execute(Command::Leave { force }).await;
+        let outcome = outcome.map_err(|error| Status::failed_precondition(error.message))?;
+        Ok(Response::new(LeaveNodeResponse {
+            node_id: outcome.node_id,
+            tasks_left: u32::try_from(outcome.tasks_left).unwrap_or(u32::MAX),
+        }))
     }
 }
 
@@ -179,7 +144,7 @@ pub(super) async fn demote(
     let Some(manager) = manager else {
         return match credentials.role() {
             Role::Worker => Ok(()),
-            Role::Manager => Err(LeaveError::Unsettled),
+            Role::Manager => Err(LeaveError::NotRunning),
         };
     };
     let refused = |status: Status| LeaveError::Demotion(status.message().to_owned());
@@ -237,6 +202,7 @@ pub fn wipe(state_dir: &StateDir) -> Result<(), LeaveError> {
         state_dir.worker(),
         state_dir.state_json(),
         state_dir.certificates(),
+        state_dir.node_json(),
     ];
     for path in parts {
         let removed = match std::fs::symlink_metadata(&path) {

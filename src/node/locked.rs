@@ -1,6 +1,6 @@
 //! A manager that cannot read its own keys yet: it stays up and waits for the unlock key.
 //!
-//! Before anything else is started, [`open`] looks whether the node key is locked. A key that was given and fits
+//! Before anything else is started, [`resolve_key`] looks whether the node key is locked. A key that was given and fits
 //! opens it; one that does not fit ends the start with the reason. Without any, the node waits, and says so
 //! wherever it is asked: on the control socket every call is answered with the reason but `Status` and
 //! `Unlock` of `Admin`, health says NOT_SERVING, the metrics page has a gauge, and the remote port is closed.
@@ -8,19 +8,20 @@
 //!
 //! Leaving is possible without the key, when it is forced: what the node keeps is moved aside, sealed as it is.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::leave::{LeaveAsk, LeaveError, NodeSocket};
+use super::leave::{self, LeaveError};
 use super::{NodeConfig, NodeError};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
@@ -39,8 +40,8 @@ use crate::services::admin::disk_usage;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
 use crate::services::server::metrics::{self, Metrics};
-use crate::services::server::{self, Listener};
-use crate::storage::state_dir::{self, StateDir, StateDirError};
+use crate::services::server::{self, Listener, ServeError};
+use crate::storage::state_dir::{self, StateDir};
 
 /// What everybody is told who wants something from a locked node.
 const REFUSAL: &str =
@@ -58,175 +59,137 @@ pub struct WrongKey {
     written: String,
 }
 
-/// How the wait has ended.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Opened {
-    /// The node can be started. The key that opens it, if it needs one, is in its configuration.
-    Ready,
-    /// It was to leave its cluster, and has.
-    Left,
+/// Returns whether the directory holds any part of a node. A key may exist without its certificate
+/// after a crash.
+pub(super) fn has_node(dir: &StateDir) -> bool {
+    has_certificate(dir.path()) || key_path(dir.path()).exists() || dir.raft().exists()
 }
 
-/// Finds the key for a node that is locked; see the module's comment. `given` is asked only if a key is needed. An
-/// error of it is the result: whoever starts the node again will try it again.
-pub async fn open(
+/// Returns whether the node key is encrypted.
+pub(super) fn is_locked(dir: &StateDir) -> bool {
+    find_kek(dir.path(), &[]).is_err()
+}
+
+/// Sets the unlock key in `config`. Calls `provide` only for a locked node or a new cluster with
+/// autolock. Fails if keys are provided and none unlocks the node.
+pub(super) fn resolve_key(
     config: &mut NodeConfig,
-    given: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
-) -> Result<Opened, NodeError> {
-    let place = Place(config.state_dir.clone());
-    // A key may be there without its certificate: the node was killed between the two, or has lost it.
-    if !has_certificate(&place.0) && !place.key_path().exists() {
-        if config.keys.autolock {
-            config.keys.unlock_key = given().map_err(NodeError::UnlockKey)?.into_iter().next();
+    dir: &StateDir,
+    provide: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
+) -> Result<(), NodeError> {
+    if is_locked(dir) {
+        let keys = provide().map_err(NodeError::UnlockKey)?;
+        if !keys.is_empty() {
+            config.keys.unlock_key = Some(select_key(dir.path(), &keys)?);
         }
-        return Ok(Opened::Ready);
+    } else if config.keys.autolock && !has_node(dir) {
+        config.keys.unlock_key = provide().map_err(NodeError::UnlockKey)?.into_iter().next();
     }
-    if place.fitting(&[]).is_ok() {
-        return Ok(Opened::Ready);
-    }
-    let keys = given().map_err(NodeError::UnlockKey)?;
-    if !keys.is_empty() {
-        config.keys.unlock_key = Some(place.opened_by(&keys)?);
-        return Ok(Opened::Ready);
-    }
-    wait(config, place).await
+    Ok(())
 }
 
-/// Serves until somebody unlocks the node, or has it leave.
-async fn wait(config: &mut NodeConfig, place: Place) -> Result<Opened, NodeError> {
-    let state_dir = StateDir::open(&place.0)?;
-    let security = nobody(&place)?;
-    let control = ControlSocket::bind(&config.control_socket, config.control_group)
-        .map_err(|error| NodeError::Manager(error.into()))?;
-    let (sender, mut keys) = mpsc::channel(1);
-    let stop = CancellationToken::new();
-    let serving = tokio::spawn(server::serve(
-        Listener::Control(control),
-        security.clone(),
-        Arc::new(Authorizer::new(security.clone(), |_| false)),
-        None,
-        routes(Locked {
-            place: Arc::new(place),
-            started: Instant::now(),
-            keys: sender,
-        }),
-        stop.clone(),
-    ));
-    let metrics = tokio::spawn(show_metrics(config.metrics, stop.clone()));
-    let socket = NodeSocket::start(&state_dir, &security);
-    tracing::warn!(
-        socket = %config.control_socket.display(),
-        "node is locked, and needs a valid unlock key: run `swarmctl unlock`, or start it with \
-         --unlock-key-file. It does nothing until then"
-    );
-    let opened = loop {
-        tokio::select! {
-            key = keys.recv() => {
-                config.keys.unlock_key = key;
-                break Opened::Ready;
-            }
-            Some(ask) = async { Some(socket.as_ref()?.asked().await) } => {
-                if leave(&state_dir, ask).await {
-                    break Opened::Left;
-                }
-            }
+/// Returns the key that unlocks the node.
+pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, WrongKey> {
+    let key = find_kek(dir, keys)
+        .ok()
+        .and_then(|kek| kek.key().and_then(UnlockKey::from_bytes));
+    key.ok_or_else(|| {
+        let written = key_path(dir).metadata().and_then(|file| file.modified());
+        let written = written.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+        WrongKey {
+            written: written.unwrap_or_else(|_| "an unknown time".to_owned()),
         }
-    };
-    server::end(serving, &stop, ANSWER_TIMEOUT).await;
-    // It ends with the token, and must have let its port go.
-    let _ = metrics.await;
-    if let Some(socket) = socket {
-        socket.stop().await;
-    }
-    if opened == Opened::Ready {
-        tracing::info!("the node is unlocked");
-    }
-    Ok(opened)
+    })
 }
 
-/// Moves everything aside if that is forced; says whether the node has left.
-async fn leave(state_dir: &StateDir, ask: LeaveAsk) -> bool {
-    if !ask.force {
-        ask.refuse(&LeaveError::Locked);
-        return false;
+/// Erases a stopped node. A locked node is quarantined instead, in case its key is found later, and
+/// its new path is returned. Blocks.
+pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
+    if !is_locked(dir) {
+        return leave::wipe(dir).map(|()| None);
     }
-    let node_id = Place(state_dir.path().to_owned())
-        .subject()
-        .map_or_else(String::new, |subject| subject.node_id);
-    match move_aside(state_dir) {
-        Ok(path) => {
-            tracing::warn!(
-                path = %path.display(),
-                "this node has left its cluster; what it kept is there, sealed as it was"
-            );
-            ask.grant(LeaveNodeResponse {
-                node_id,
-                tasks_left: 0,
-            });
-            true
-        }
-        Err(error) => {
-            ask.refuse(&LeaveError::Aside(error));
-            false
-        }
-    }
-}
-
-/// Moves aside what a node keeps that does not run, if it is locked: its unlock key may be found. Says where it is
-/// then. Blocks.
-pub fn set_aside(state_dir: &StateDir) -> Result<Option<PathBuf>, StateDirError> {
-    match Place(state_dir.path().to_owned()).fitting(&[]) {
-        Ok(_) => Ok(None),
-        Err(_) => move_aside(state_dir).map(Some),
-    }
-}
-
-fn move_aside(state_dir: &StateDir) -> Result<PathBuf, StateDirError> {
     let now = time::to_system(&time::now()).unwrap_or_else(SystemTime::now);
-    state_dir::set_node_aside(state_dir, now)
+    let path = state_dir::set_node_aside(dir, now).map_err(LeaveError::Aside)?;
+    tracing::warn!(path = %path.display(), "quarantined locked node");
+    Ok(Some(path))
 }
 
-/// The state directory of a locked node.
-struct Place(PathBuf);
+/// Reads the node's identity from its certificate, which is never encrypted.
+pub(super) fn subject(dir: &Path) -> Option<Subject> {
+    let path = KeyFile::new(&certificates_dir(dir), Kek::default()).certificate_path();
+    let bundle = Certificate::parse_bundle(&std::fs::read(path).ok()?).ok()?;
+    bundle.first()?.node_subject().ok()
+}
 
-impl Place {
-    fn key_path(&self) -> PathBuf {
-        KeyFile::new(&certificates_dir(&self.0), Kek::default()).key_path()
+fn key_path(dir: &Path) -> PathBuf {
+    KeyFile::new(&certificates_dir(dir), Kek::default()).key_path()
+}
+
+/// Returns the KEK of the node key. A missing or corrupt file counts as unlocked, so that startup
+/// reports the actual problem.
+fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoKeyFits> {
+    let content = std::fs::read(key_path(dir)).map(Zeroizing::new);
+    match content.ok().and_then(|content| KeyText::parse(&content)) {
+        Some(text) => text.fitting(keys),
+        None => Ok(Kek::default()),
     }
+}
 
-    /// The KEK that opens the node key, if one of these does. A file that is missing or damaged is not locked: the
-    /// start says what is wrong with it.
-    fn fitting(&self, keys: &[UnlockKey]) -> Result<Kek, NoKeyFits> {
-        let content = std::fs::read(self.key_path()).map(Zeroizing::new);
-        match content.ok().and_then(|content| KeyText::parse(&content)) {
-            Some(text) => text.fitting(keys),
-            None => Ok(Kek::default()),
-        }
-    }
+/// The control socket and metrics endpoint of a locked node.
+pub(super) struct LockedServer {
+    keys: mpsc::Receiver<UnlockKey>,
+    stop: CancellationToken,
+    control: JoinHandle<Result<(), ServeError>>,
+    metrics: JoinHandle<()>,
+}
 
-    /// The one of some keys that opens the node.
-    fn opened_by(&self, keys: &[UnlockKey]) -> Result<UnlockKey, WrongKey> {
-        let kek = self.fitting(keys).ok();
-        let key = kek.and_then(|kek| kek.key().and_then(UnlockKey::from_bytes));
-        key.ok_or_else(|| {
-            let written = std::fs::metadata(self.key_path()).and_then(|found| found.modified());
-            let written = written.map(|time| humantime::format_rfc3339_seconds(time).to_string());
-            WrongKey {
-                written: written.unwrap_or_else(|_| "a time that is not known".to_owned()),
-            }
+impl LockedServer {
+    pub fn start(config: &NodeConfig, dir: &StateDir) -> Result<LockedServer, NodeError> {
+        let security = ephemeral_credentials(dir)?;
+        let socket = ControlSocket::bind(&config.control_socket, config.control_group)
+            .map_err(|error| NodeError::Manager(error.into()))?;
+        let (sender, keys) = mpsc::channel(1);
+        let stop = CancellationToken::new();
+        let control = tokio::spawn(server::serve(
+            Listener::Control(socket),
+            security.clone(),
+            Arc::new(Authorizer::new(security, |_| false)),
+            None,
+            routes(Locked {
+                dir: dir.path().to_owned(),
+                started: Instant::now(),
+                keys: sender,
+            }),
+            stop.clone(),
+        ));
+        let metrics = tokio::spawn(show_metrics(config.metrics, stop.clone()));
+        tracing::warn!(
+            socket = %config.control_socket.display(),
+            "node is locked, and needs a valid unlock key: run `swarmctl unlock`, or start it with \
+             --unlock-key-file"
+        );
+        Ok(LockedServer {
+            keys,
+            stop,
+            control,
+            metrics,
         })
     }
 
-    /// Who the node is, by its certificate, which is never encrypted.
-    fn subject(&self) -> Option<Subject> {
-        let path = KeyFile::new(&certificates_dir(&self.0), Kek::default()).certificate_path();
-        let bundle = Certificate::parse_bundle(&std::fs::read(path).ok()?).ok()?;
-        bundle.first()?.node_subject().ok()
+    /// Waits for a client to send the correct key.
+    pub async fn key(&mut self) -> Option<UnlockKey> {
+        self.keys.recv().await
+    }
+
+    /// Releases the socket and the port, which the manager binds next.
+    pub async fn stop(self) {
+        server::end(self.control, &self.stop, ANSWER_TIMEOUT).await;
+        let _ = self.metrics.await;
     }
 }
 
-/// Credentials for serving a socket without the node's own: a certificate of nobody.
-fn nobody(place: &Place) -> Result<Arc<SecurityConfig>, NodeError> {
+/// Generates in-memory credentials for a local socket that must work without the node's key.
+pub(super) fn ephemeral_credentials(dir: &StateDir) -> Result<Arc<SecurityConfig>, NodeError> {
     let clock = Clock::system();
     let failed = |error: &dyn std::fmt::Display| NodeError::Locked(error.to_string());
     let root = RootCa::generate(clock.now()).map_err(|error| failed(&error))?;
@@ -245,7 +208,7 @@ fn nobody(place: &Place) -> Result<Arc<SecurityConfig>, NodeError> {
         certificate_pem,
         key,
     };
-    let dir = certificates_dir(&place.0);
+    let dir = dir.certificates();
     let key_file = Arc::new(KeyFile::new(&dir, Kek::default()));
     let security = SecurityConfig::new(&dir, key_file, root.without_signer(), &pair, clock, false);
     security.map(Arc::new).map_err(|error| failed(&error))
@@ -287,7 +250,7 @@ async fn show_metrics(address: Option<std::net::SocketAddr>, stop: CancellationT
 
 /// `Admin` of a locked node.
 struct Locked {
-    place: Arc<Place>,
+    dir: PathBuf,
     started: Instant,
     keys: mpsc::Sender<UnlockKey>,
 }
@@ -297,7 +260,7 @@ impl Admin for Locked {
     type CreateBackupStream = ReceiverStream<Result<CreateBackupResponse, Status>>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let subject = self.place.subject();
+        let subject = subject(&self.dir);
         let (node_id, cluster_id) = subject.map_or_else(Default::default, |subject| {
             (subject.node_id, subject.organization)
         });
@@ -307,7 +270,7 @@ impl Admin for Locked {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
             locked: true,
-            data_dir_bytes: disk_usage(&self.place.0),
+            data_dir_bytes: disk_usage(&self.dir),
             ..Default::default()
         }))
     }
@@ -319,8 +282,8 @@ impl Admin for Locked {
         let text = Zeroizing::new(request.into_inner().unlock_key);
         let keys = UnlockKey::parse_all(&text);
         let keys = keys.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let place = self.place.clone();
-        let key = tokio::task::spawn_blocking(move || place.opened_by(&keys)).await;
+        let dir = self.dir.clone();
+        let key = tokio::task::spawn_blocking(move || select_key(&dir, &keys)).await;
         let key = key
             .map_err(|_| Status::aborted("the node is stopping"))?
             .map_err(|error| {

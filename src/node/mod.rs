@@ -7,6 +7,7 @@
 
 pub mod addresses;
 mod changes;
+pub mod daemon;
 mod erase;
 pub mod leave;
 pub mod locked;
@@ -31,7 +32,6 @@ use crate::agent::key::{KeyError, WorkerKey};
 use crate::agent::remotes::{Remote, SharedRemotes, load};
 use crate::agent::worker::Left;
 use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
-use crate::api::admin::LeaveNodeResponse;
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::renewal::Renewer;
@@ -42,10 +42,10 @@ use crate::manager::ManagerError;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::ServeError;
 use crate::storage::state_dir::{StateDir, StateDirError, create_dir};
-use addresses::{AddressError, DEFAULT_REMOTE_PORT};
+use addresses::AddressError;
 use changes::Changes;
 use erase::EraseError;
-use leave::{LeaveAsk, LeaveError, NodeSocket};
+use leave::LeaveError;
 use locked::WrongKey;
 use remotes::{NodeDialer, NodeManagers};
 use supervisor::{ManagerSettings, Supervisor};
@@ -53,6 +53,7 @@ use supervisor::{ManagerSettings, Supervisor};
 pub use supervisor::RunningManager;
 
 /// How a node is run.
+#[derive(Clone)]
 pub struct NodeConfig {
     pub state_dir: PathBuf,
     /// A manager to join through, `HOST[:PORT]`; without one a node without identity founds a cluster.
@@ -89,7 +90,7 @@ pub struct NodeConfig {
 pub struct NodeKeys {
     /// A new cluster locks its managers: with the unlock key, or else with one that it makes.
     pub autolock: bool,
-    /// Opens the keys of a manager that is locked; [`locked::open`] finds it.
+    /// Opens the keys of a manager that is locked; [`locked::resolve_key`] finds it.
     pub unlock_key: Option<UnlockKey>,
     /// Over the key of the root CA in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,
@@ -106,7 +107,8 @@ pub struct ExecutorParts {
 }
 
 /// Makes the executor once the node knows who it is.
-pub type ExecutorMaker = Box<dyn FnOnce(ExecutorParts) -> anyhow::Result<Arc<dyn Executor>> + Send>;
+pub type ExecutorMaker =
+    Arc<dyn Fn(ExecutorParts) -> anyhow::Result<Arc<dyn Executor>> + Send + Sync>;
 
 /// Why a node did not start, or ended.
 #[derive(Debug, thiserror::Error)]
@@ -172,8 +174,7 @@ pub struct Node {
     supervision: JoinHandle<()>,
     /// Why the supervision ended by itself.
     failed: watch::Receiver<Option<Arc<NodeError>>>,
-    /// Where the node can be asked to leave.
-    socket: Option<NodeSocket>,
+    remotes: SharedRemotes,
     /// Ends renewal and the background tasks of the node.
     cancel: CancellationToken,
     /// Held until everything that writes has ended.
@@ -184,6 +185,15 @@ impl Node {
     /// Locks the state directory, obtains an identity and starts what the role asks for.
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
         let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        Node::start_in(config, state_dir, CancellationToken::new()).await
+    }
+
+    /// Starts a node in a locked state directory. `cancel` aborts a join that is in progress.
+    pub(super) async fn start_in(
+        config: NodeConfig,
+        state_dir: Arc<StateDir>,
+        cancel: CancellationToken,
+    ) -> Result<Node, NodeError> {
         let is_new = !has_certificate(state_dir.path());
         if config.rejoin && is_new {
             return Err(NodeError::RejoinWithoutIdentity(config.state_dir));
@@ -191,7 +201,10 @@ impl Node {
         if config.force_new_cluster && is_new {
             return Err(NodeError::NothingToRecover(config.state_dir));
         }
-        let security = identity(&config, &state_dir).await?;
+        let security = cancel
+            .run_until_cancelled(identity(&config, &state_dir))
+            .await
+            .ok_or(NodeError::Interrupted)??;
         if config.rejoin && security.current().role() == Role::Worker {
             return Err(NodeError::RejoinWorker);
         }
@@ -200,7 +213,6 @@ impl Node {
         let settings = ManagerSettings::from(&config);
         // Before the manager: a group that counts on it would lose its quorum to a wrong flag.
         let work = Work::new(config.executor, &state_dir, worker_key, &security)?;
-        let cancel = CancellationToken::new();
         let (running, seen) = watch::channel(None);
         let socket = config.control_socket.clone();
         let node_id = security.current().node_id().to_owned();
@@ -225,7 +237,11 @@ impl Node {
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
         let dialer = Arc::new(NodeDialer(security.clone()));
-        let broker = Broker::new(remotes, dialer, own_channel(seen.clone(), cancel.clone()));
+        let broker = Broker::new(
+            remotes.clone(),
+            dialer,
+            own_channel(seen.clone(), cancel.clone()),
+        );
         let agent_settings = AgentSettings {
             hostname: config.hostname.unwrap_or_default(),
             // A node that is of the cluster already does not give up for one manager that is not.
@@ -258,7 +274,7 @@ impl Node {
             running: seen,
             supervision,
             failed,
-            socket: NodeSocket::start(&state_dir, &security),
+            remotes,
             security,
             cancel,
             state_dir,
@@ -280,7 +296,7 @@ impl Node {
     }
 
     /// Waits until a part of the node has ended by itself, and says why.
-    pub async fn ended(&self) -> NodeError {
+    pub async fn failed(&self) -> NodeError {
         let mut failed = self.failed.clone();
         let manager = async {
             match failed.wait_for(Option::is_some).await {
@@ -298,63 +314,41 @@ impl Node {
         }
     }
 
-    /// Waits until somebody wants the node to leave.
-    pub async fn leave_asked(&self) -> LeaveAsk {
-        match &self.socket {
-            Some(socket) => socket.asked().await,
-            None => std::future::pending().await,
-        }
+    pub(super) fn watch_manager(&self) -> watch::Receiver<Option<RunningManager>> {
+        self.running.clone()
     }
 
-    /// Makes ready for leaving: a manager has itself demoted. An error means that the node stays.
-    pub async fn prepare_leave(&self, ask: &LeaveAsk) -> Result<(), LeaveError> {
-        match ask.force {
-            true => Ok(()),
-            false => leave::demote(&self.security, &self.running).await,
-        }
+    pub(super) fn watch_remotes(&self) -> watch::Receiver<Vec<Remote>> {
+        self.remotes.watch()
     }
 
-    /// Removes the tasks, ends everything and erases what the node keeps. The tasks that are left, if that
-    /// was forced, or else an error, are told to who asked.
-    pub async fn leave(mut self, ask: LeaveAsk) -> Result<(), NodeError> {
-        let left = match self.agent.leave().await? {
+    /// Demotes this node and waits until its manager has stopped. Does nothing on a worker.
+    pub(super) async fn demote(&self) -> Result<(), LeaveError> {
+        leave::demote(&self.security, &self.running).await
+    }
+
+    /// Removes the node's tasks, stops it and erases its state. Tasks that cannot be removed are an
+    /// error unless `force` is set, in which case their number is returned.
+    pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
+        let tasks_left = match self.agent.leave().await? {
             Left::Clean => 0,
             Left::Remaining(count) => count,
         };
-        let (socket, state_dir) = (self.socket.take(), self.state_dir.clone());
-        let node_id = self.security.current().node_id().to_owned();
-        let ended = self.end(Ok(())).await;
-        let result = match left {
-            0 => Ok(()),
-            _ if ask.force => Ok(()),
-            count => Err(LeaveError::Tasks(count)),
-        };
-        let result = match result {
-            Ok(()) => tokio::task::spawn_blocking(move || leave::wipe(&state_dir))
-                .await
-                .map_err(|_| NodeError::Interrupted)?,
-            refused => refused,
-        };
-        match &result {
-            Ok(()) => ask.grant(LeaveNodeResponse {
-                node_id,
-                tasks_left: u32::try_from(left).unwrap_or(u32::MAX),
-            }),
-            Err(error) => ask.refuse(error),
+        let state_dir = self.state_dir.clone();
+        if let Err(error) = self.end(Ok(())).await {
+            tracing::warn!(%error, "node did not stop cleanly");
         }
-        if let Some(socket) = socket {
-            socket.stop().await;
+        if tasks_left > 0 && !force {
+            return Err(LeaveError::Tasks(tasks_left).into());
         }
-        result?;
-        ended
+        let wiped = tokio::task::spawn_blocking(move || leave::wipe(&state_dir)).await;
+        wiped.map_err(|_| NodeError::Interrupted)??;
+        Ok(tasks_left)
     }
 
-    /// Ends the agent, then the manager. Tasks go on running.
-    pub async fn stop(mut self) -> Result<(), NodeError> {
+    /// Stops the agent, then the manager. Tasks keep running.
+    pub async fn stop(self) -> Result<(), NodeError> {
         let agent = self.agent.stop().await;
-        if let Some(socket) = self.socket.take() {
-            socket.stop().await;
-        }
         self.end(agent).await
     }
 
@@ -424,23 +418,13 @@ fn known_managers(
     };
     let given = SharedRemotes::new([Remote {
         node_id: String::new(),
-        addr: with_port(addr),
+        addr: addresses::with_default_port(addr),
     }]);
     if !is_new && !config.rejoin && !config.force_new_cluster {
         // A list that cannot be read is one reason to name a manager.
         given.add_spare(remembered().unwrap_or_default());
     }
     Ok(given)
-}
-
-/// `HOST:PORT`, with the default port where none is named.
-fn with_port(addr: &str) -> String {
-    let bare_v6 = addr.parse::<std::net::Ipv6Addr>().is_ok();
-    match (bare_v6, addr.rsplit_once(':')) {
-        (true, _) => format!("[{addr}]:{DEFAULT_REMOTE_PORT}"),
-        (false, Some((_, port))) if port.parse::<u16>().is_ok() => addr.to_owned(),
-        _ => format!("{addr}:{DEFAULT_REMOTE_PORT}"),
-    }
 }
 
 /// The key of the agent's files. From here on it changes its wrapping together with the node key, so nothing may

@@ -48,10 +48,11 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// Longest text of `LOCK`, in bytes: a process ID.
 const LOCK_TEXT_BYTES_MAX: u64 = 32;
 /// What a directory may already contain when a node is first started in it.
-const KNOWN_NAMES: [&str; 7] = [
+const KNOWN_NAMES: [&str; 8] = [
     "LOCK",
     "certificates",
     "state.json",
+    "node.json",
     "raft",
     "worker",
     QUARANTINE,
@@ -185,6 +186,11 @@ impl StateDir {
 
     pub fn state_json(&self) -> PathBuf {
         self.path.join("state.json")
+    }
+
+    /// Returns the file with the node settings that were given through the Docker API.
+    pub fn node_json(&self) -> PathBuf {
+        self.path.join("node.json")
     }
 
     pub fn worker(&self) -> PathBuf {
@@ -395,6 +401,7 @@ pub fn set_node_aside(dir: &StateDir, now: SystemTime) -> Result<PathBuf, StateD
         dir.raft(),
         dir.worker(),
         dir.state_json(),
+        dir.node_json(),
     ] {
         let Some(name) = part.file_name().filter(|_| part.exists()) else {
             continue;

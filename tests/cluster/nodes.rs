@@ -98,7 +98,7 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
             discard_uncommitted: false,
             rejoin: false,
             keys: Default::default(),
-            executor: Box::new(|_| Ok(Arc::new(NoneExecutor))),
+            executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
         })
     });
     let mut started = Vec::new();

@@ -104,8 +104,6 @@ pub enum ExecutorName {
     Process,
     /// This node runs no tasks
     None,
-    /// Tasks run in a local container engine
-    Docker,
     /// Tasks only take time, for load tests: see --sim
     Sim,
 }
@@ -142,6 +140,28 @@ pub struct NodeFlags {
     /// Group that may use the control socket
     #[arg(long)]
     pub control_group: Option<String>,
+    /// Serve the Docker Engine API on this socket, which systemd may pass in
+    #[arg(long, value_name = "PATH", help_heading = "Docker")]
+    pub listen_docker_api: Option<PathBuf>,
+    /// Group that may use the Docker API socket (default for root: docker, if it exists)
+    #[arg(
+        long,
+        value_name = "GROUP",
+        help_heading = "Docker",
+        requires = "listen_docker_api"
+    )]
+    pub docker_api_group: Option<String>,
+    /// If the state directory is empty, wait for `docker swarm init` or `docker swarm join`
+    #[arg(
+        long,
+        help_heading = "Docker",
+        requires = "listen_docker_api",
+        conflicts_with = "join_token"
+    )]
+    pub wait_for_init: bool,
+    /// Form one node with the Docker Engine at this socket, which runs the containers
+    #[arg(long, value_name = "SOCKET", help_heading = "Docker", conflicts_with_all = ["executor", "generic_node_resources"])]
+    pub pair_engine: Option<PathBuf>,
     /// Address of the pages /metrics and /healthz, such as 127.0.0.1:9323
     #[arg(long)]
     pub listen_metrics: Option<std::net::SocketAddr>,
@@ -238,8 +258,6 @@ pub struct LaterFlags {
     external_ca: Vec<String>,
     #[arg(long, hide = true)]
     listen_debug: Option<String>,
-    #[arg(long, hide = true)]
-    engine_addr: Option<String>,
 }
 
 impl Cli {
@@ -249,11 +267,6 @@ impl Cli {
         let given = [
             (!later.external_ca.is_empty(), "--external-ca"),
             (later.listen_debug.is_some(), "--listen-debug"),
-            (later.engine_addr.is_some(), "--engine-addr"),
-            (
-                self.node.executor == ExecutorName::Docker,
-                "--executor docker",
-            ),
             (
                 !self.node.sim.is_empty() && self.node.executor != ExecutorName::Sim,
                 "--sim without --executor sim",

@@ -1,18 +1,21 @@
 //! `swarmd dev`: a throw-away one-node cluster on this machine.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
 
 use crate::args::{Cli, NodeFlags};
-use crate::{config, run_until_signal};
-use swarm_manager::api::types::{Cluster, JoinTokens};
-use swarm_manager::node::Node;
+use crate::{config, shutdown_on_signal};
+use swarm_manager::api::types::ListClustersRequest;
+use swarm_manager::api::types::control_client::ControlClient;
+use swarm_manager::docker_api::LocalNode;
 use swarm_manager::node::addresses::DEFAULT_REMOTE_PORT;
-use swarm_manager::services::leader::bootstrap::DEFAULT_CLUSTER;
-use swarm_manager::storage::By;
+use swarm_manager::node::daemon::{Daemon, DaemonConfig};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow::Result<()> {
     // Removed when this function ends, so only a directory of our own making is.
@@ -30,12 +33,20 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     flags.state_dir = state_dir;
     flags.listen_control_api = socket.clone();
     flags.listen_remote_api = format!("127.0.0.1:{}", free_port()?);
-    let node = Node::start(config(flags)?).await?;
-    node.ready().await?;
-    print_welcome(&node, &socket).await?;
-    let result = run_until_signal(node).await;
-    drop(temporary);
-    result
+    let address = flags.listen_remote_api.clone();
+    let daemon = Daemon::new(
+        config(flags)?,
+        DaemonConfig::default(),
+        shutdown_on_signal()?,
+    )?;
+    let status = daemon.status();
+    tokio::spawn(async move {
+        let current = || status.borrow().clone();
+        while print_welcome(current(), &address, &socket).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    daemon.run(|| Ok(Vec::new())).await
 }
 
 /// 2377 if it is free, else any free port.
@@ -46,15 +57,19 @@ fn free_port() -> anyhow::Result<u16> {
     Ok(listener.local_addr()?.port())
 }
 
-async fn print_welcome(node: &Node, socket: &std::path::Path) -> anyhow::Result<()> {
-    let manager = node.manager().context("this node is not a manager")?;
-    let tokens = manager.store().view(|tx| -> anyhow::Result<JoinTokens> {
-        let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-        let root = clusters.first().and_then(|cluster| cluster.root_ca.clone());
-        root.and_then(|root| root.join_tokens)
-            .context("the cluster has no join tokens")
-    })?;
-    let address = manager.advertise();
+/// Prints the join tokens and example commands. Fails until the node has registered.
+async fn print_welcome(node: LocalNode, address: &str, socket: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(!node.managers.is_empty(), "the node has not registered");
+    let mut control = ControlClient::new(node.state.channel()?);
+    let mut response = control
+        .list_clusters(ListClustersRequest::default())
+        .await?
+        .into_inner();
+    let tokens = response
+        .clusters
+        .pop()
+        .and_then(|cluster| cluster.root_ca?.join_tokens);
+    let tokens = tokens.context("the cluster has no join tokens")?;
     println!(
         "A one-node cluster is running. Stop it with Ctrl-C.\n\n\
          Worker token:   {worker}\n\

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 
 use crate::args::{ExecutorName, NodeFlags};
 use swarm_manager::agent::exec::none::NoneExecutor;
@@ -13,21 +13,24 @@ use swarm_manager::node::{ExecutorMaker, ExecutorParts};
 
 /// How to make the executor that the flags ask for.
 pub fn maker(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
+    if flags.pair_engine.is_some() {
+        return Ok(none());
+    }
     match flags.executor {
         ExecutorName::Process => process(flags),
         ExecutorName::None => Ok(none()),
-        ExecutorName::Docker => bail!("--executor docker is not available yet"),
         ExecutorName::Sim => sim(&flags.sim),
     }
 }
 
 fn sim(settings: &[String]) -> anyhow::Result<ExecutorMaker> {
     let executor = SimExecutor::new(Plan::with_settings(settings)?, Capacity::default());
-    Ok(Box::new(|_| Ok(Arc::new(executor))))
+    let executor = Arc::new(executor);
+    Ok(Arc::new(move |_| Ok(executor.clone())))
 }
 
 fn none() -> ExecutorMaker {
-    Box::new(|_| Ok(Arc::new(NoneExecutor)))
+    Arc::new(|_| Ok(Arc::new(NoneExecutor)))
 }
 
 fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
@@ -36,10 +39,10 @@ fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
         Some(text) => generic::parse(text).context("--generic-node-resources")?,
         None => Vec::new(),
     };
-    Ok(Box::new(|parts: ExecutorParts| {
+    Ok(Arc::new(move |parts: ExecutorParts| {
         let config = ProcessConfig {
-            task_tmpfs,
-            generic_resources,
+            task_tmpfs: task_tmpfs.clone(),
+            generic_resources: generic_resources.clone(),
             ..ProcessConfig::new(parts.node_id, parts.worker_dir)
         };
         let executor = ProcessExecutor::new(config, parts.worker_key, parts.dependencies)?;

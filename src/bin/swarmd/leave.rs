@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use swarm_manager::api::admin::LeaveNodeRequest;
 use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::cli::connect;
-use swarm_manager::node::leave::{socket_path, wipe};
+use swarm_manager::node::leave::socket_path;
 use swarm_manager::node::locked;
 use swarm_manager::storage::state_dir::StateDir;
 
@@ -46,7 +46,7 @@ fn erase(state_dir: &Path) -> anyhow::Result<()> {
         bail!("there is no state directory at {}", state_dir.display());
     }
     let state_dir = StateDir::open(state_dir).context("the node cannot be erased")?;
-    if let Some(path) = locked::set_aside(&state_dir)? {
+    if let Some(path) = locked::erase_or_quarantine(&state_dir)? {
         println!(
             "The node is locked: what it kept is in {} now, sealed as it was. Its tasks, if any, may still be running \
              here.",
@@ -54,7 +54,6 @@ fn erase(state_dir: &Path) -> anyhow::Result<()> {
         );
         return Ok(());
     }
-    wipe(&state_dir)?;
     println!("Erased what the node kept. Its tasks, if any, may still be running here.");
     Ok(())
 }

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Parser;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use args::{BackupFlags, Cli, Command, KeyFlags, LogLevel, NodeFlags};
@@ -30,13 +31,9 @@ use swarm_manager::cli::output::{causes, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::parse_listen;
-use swarm_manager::node::leave::LeaveAsk;
-use swarm_manager::node::locked::{self, Opened};
-use swarm_manager::node::{Node, NodeConfig, NodeError, NodeKeys};
+use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
+use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
-
-/// The whole orderly stop may take this long; then the process ends anyway.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shortest time between two backups: each of them is read back.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -101,7 +98,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 return Ok(ExitCode::SUCCESS);
             }
             let backups = backup_options(cli.backups)?;
-            runtime()?.block_on(run_node(cli.node, backups, cli.keys))?;
+            let daemon = daemon_config(&cli.node)?;
+            runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))?;
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -141,8 +139,13 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
     result.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
 }
 
-async fn run_node(flags: NodeFlags, backups: BackupOptions, keys: KeyFlags) -> anyhow::Result<()> {
-    let mut config = NodeConfig {
+async fn run_node(
+    daemon: DaemonConfig,
+    flags: NodeFlags,
+    backups: BackupOptions,
+    keys: KeyFlags,
+) -> anyhow::Result<()> {
+    let config = NodeConfig {
         backups,
         keys: NodeKeys {
             autolock: keys.autolock,
@@ -151,11 +154,35 @@ async fn run_node(flags: NodeFlags, backups: BackupOptions, keys: KeyFlags) -> a
         },
         ..config(flags)?
     };
-    if locked::open(&mut config, || keys.read()).await? == Opened::Left {
-        return Ok(());
+    Daemon::new(config, daemon, shutdown_on_signal()?)?
+        .run(|| keys.read())
+        .await
+}
+
+/// Builds the daemon's configuration. Must run before any thread is started, because adopting a
+/// listener modifies the environment.
+fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
+    let mut api_socket = None;
+    if let Some(path) = flags.listen_docker_api.clone() {
+        let own_group = rustix::process::getegid().as_raw();
+        let group = match &flags.docker_api_group {
+            Some(name) => group_id(name)?,
+            None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
+            None => own_group,
+        };
+        let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
+        let inherited = inherited.context("cannot use the inherited socket")?;
+        api_socket = Some(ApiSocket {
+            path,
+            group,
+            inherited,
+        });
     }
-    let node = Node::start(config).await?;
-    run_until_signal(node).await
+    Ok(DaemonConfig {
+        wait_for_init: flags.wait_for_init,
+        api_socket,
+        engine_socket: flags.pair_engine.clone(),
+    })
 }
 
 /// The node's configuration from the flags; everything that can be judged without starting is.
@@ -169,6 +196,13 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
         bail!("--election-tick must be larger than --heartbeat-tick, and that at least 1");
     }
+    // Keeps hostnames unique where both nodes of a pair are listed.
+    let paired_hostname = flags.pair_engine.is_some().then(|| {
+        format!(
+            "{}-swarmd",
+            rustix::system::uname().nodename().to_string_lossy()
+        )
+    });
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
     Ok(NodeConfig {
         listen_remote: parse_listen("--listen-remote-api", &flags.listen_remote_api)?,
@@ -177,7 +211,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,
         join_token: flags.join_token,
-        hostname: flags.hostname,
+        hostname: flags.hostname.or(paired_hostname),
         advertise_remote: flags.advertise_remote_api,
         control_socket: flags.listen_control_api,
         control_group,
@@ -240,102 +274,25 @@ fn group_id(group: &str) -> anyhow::Result<u32> {
             (fields.next() == Some(group)).then(|| fields.nth(1)?.parse().ok())?
         })
         .next()
-        .with_context(|| format!("--control-group: this system has no group {group:?}"))
+        .with_context(|| format!("this system has no group {group:?}"))
 }
 
-/// Why a node ends.
-enum End {
-    Signal,
-    Failure(NodeError),
-    Leave(LeaveAsk),
-}
-
-/// The signals that end the process in order.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn new() -> anyhow::Result<Signals> {
-        Ok(Signals {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
-    }
-
-    async fn any(&mut self) {
+/// Returns a token that SIGINT or SIGTERM cancels. A further SIGINT exits immediately.
+fn shutdown_on_signal() -> anyhow::Result<CancellationToken> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = CancellationToken::new();
+    let token = shutdown.clone();
+    tokio::spawn(async move {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
         }
-    }
-}
-
-/// Runs the node until SIGINT, SIGTERM, a failure or a wish that it leaves, then ends it in order.
-pub async fn run_until_signal(node: Node) -> anyhow::Result<()> {
-    let mut signals = Signals::new()?;
-    let failure = match until_end(&node, &mut signals).await {
-        End::Leave(ask) => {
-            node.leave(ask).await?;
-            tracing::info!("this node has left its cluster");
-            return Ok(());
+        shutdown.cancel();
+        if interrupt.recv().await.is_some() {
+            eprintln!("Error: interrupted while stopping");
+            std::process::exit(1);
         }
-        End::Signal => {
-            tracing::info!("stopping; tasks go on running");
-            None
-        }
-        End::Failure(error) => {
-            tracing::error!(%error, "stopping after a failure");
-            Some(error)
-        }
-    };
-    let stopped = tokio::select! {
-        stopped = tokio::time::timeout(STOP_TIMEOUT, node.stop()) => stopped,
-        _ = signals.interrupt.recv() => bail!("interrupted while stopping"),
-    };
-    match (failure, stopped) {
-        (Some(error), _) => Err(error.into()),
-        (None, Ok(result)) => Ok(result?),
-        (None, Err(_)) => bail!(
-            "the orderly stop took longer than {} s",
-            STOP_TIMEOUT.as_secs()
-        ),
-    }
-}
-
-/// Waits for the reason to end; says when the node can be used.
-async fn until_end(node: &Node, signals: &mut Signals) -> End {
-    let ready = async {
-        match node.ready().await {
-            Ok(()) => tracing::info!(
-                node_id = node.security().current().node_id(),
-                "node is ready"
-            ),
-            // The same failure is the result of `ended`.
-            Err(error) => tracing::debug!(%error, "the node will not become ready"),
-        }
-        std::future::pending::<End>().await
-    };
-    tokio::pin!(ready);
-    loop {
-        let ask = tokio::select! {
-            () = signals.any() => return End::Signal,
-            end = &mut ready => return end,
-            error = node.ended() => return End::Failure(error),
-            ask = node.leave_asked() => ask,
-        };
-        tracing::info!(force = ask.force, "this node is to leave its cluster");
-        let prepared = tokio::select! {
-            () = signals.any() => return End::Signal,
-            prepared = node.prepare_leave(&ask) => prepared,
-        };
-        match prepared {
-            Ok(()) => return End::Leave(ask),
-            Err(error) => {
-                tracing::warn!(%error, "this node stays");
-                ask.refuse(&error);
-            }
-        }
-    }
+    });
+    Ok(token)
 }

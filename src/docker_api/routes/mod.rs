@@ -1,5 +1,6 @@
 //! The routing table and the request handlers.
 
+mod lifecycle;
 mod logs;
 mod networks;
 mod nodes;
@@ -22,6 +23,7 @@ use tonic::Status;
 use super::client::Client;
 use super::error::{Error, Result};
 use super::events::EventLog;
+use super::lifecycle::Lifecycle;
 use super::registry;
 use super::request::{ApiVersion, Call};
 use super::state::LocalNode;
@@ -33,6 +35,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The state shared by all requests.
 pub struct Context {
     pub node: watch::Receiver<LocalNode>,
+    pub lifecycle: Lifecycle,
     pub events: Arc<EventLog>,
 }
 
@@ -70,6 +73,11 @@ pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
         return Err(Error::invalid(format!(
             "{method} {path} requires minimum API version {introduced}"
         )));
+    }
+    if let ("POST", ["swarm", verb @ ("init" | "join" | "leave" | "unlock")]) =
+        (call.method.as_str(), &segments[..])
+    {
+        return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
     with_deadline(DEADLINE, Box::pin(route(cx, call, &segments))).await
 }

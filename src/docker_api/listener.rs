@@ -1,0 +1,87 @@
+//! The unix socket that serves the Docker API.
+
+use std::convert::Infallible;
+use std::io;
+use std::mem::ManuallyDrop;
+use std::path::Path;
+use std::time::Duration;
+
+use axum::body::Body;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tower::ServiceExt as _;
+
+use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
+
+/// Further clients wait in the listen backlog.
+const MAX_CONNECTIONS: usize = 8192;
+/// Bounds the request head, and the buffer of a streamed body.
+const MAX_BUFFER_BYTES: usize = 1 << 20;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A listening socket whose file is never removed: the Engine would create a directory in its
+/// place when it starts a container that mounts it.
+pub struct Listener(Socket);
+
+enum Socket {
+    Bound(ManuallyDrop<ControlSocket>),
+    Inherited(UnixListener),
+}
+
+impl Listener {
+    /// Binds `path` with mode 0660 until the process exits. Fails if another process serves it.
+    pub fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
+        let socket = ControlSocket::bind(path, Some(group))?;
+        Ok(Listener(Socket::Bound(ManuallyDrop::new(socket))))
+    }
+
+    /// Adopts a socket passed by a service manager.
+    pub fn inherit(socket: std::os::unix::net::UnixListener) -> io::Result<Listener> {
+        socket.set_nonblocking(true)?;
+        Ok(Listener(Socket::Inherited(UnixListener::from_std(socket)?)))
+    }
+
+    /// Serves HTTP/1.1 until the future is dropped.
+    pub async fn serve(self, router: axum::Router) -> Infallible {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                Some(_) = connections.join_next() => {}
+                stream = self.accept(), if connections.len() < MAX_CONNECTIONS => {
+                    connections.spawn(serve_connection(stream, router.clone()));
+                }
+            }
+        }
+    }
+
+    async fn accept(&self) -> UnixStream {
+        loop {
+            let accepted = match &self.0 {
+                Socket::Bound(socket) => socket.accept().await,
+                Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| stream),
+            };
+            match accepted {
+                Ok(stream) => return stream,
+                Err(error) => tracing::warn!(%error, "cannot accept Docker API connection"),
+            }
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+        }
+    }
+}
+
+async fn serve_connection(stream: UnixStream, router: axum::Router) {
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        router.clone().oneshot(request.map(Body::new))
+    });
+    let connection = http1::Builder::new()
+        .title_case_headers(true)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.with_upgrades().await {
+        tracing::debug!(%error, "Docker API connection failed");
+    }
+}

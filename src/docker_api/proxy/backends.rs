@@ -1,0 +1,34 @@
+//! The two request handlers behind the proxy.
+
+use axum::body::Body;
+use axum::response::Response;
+use http::Method;
+use serde_json::Value;
+
+use super::engine::{self, Engine};
+use crate::docker_api::{Api, Result};
+
+pub struct Backends {
+    pub api: Api,
+    pub engine: Engine,
+}
+
+impl Backends {
+    /// Sends a request without a body to the swarm API.
+    pub async fn swarm(&self, method: Method, uri: &str) -> Result<Response> {
+        Ok(self
+            .api
+            .handle(engine::request(method, uri, Body::empty())?)
+            .await)
+    }
+
+    /// Sends a GET request to the swarm API and decodes the response.
+    pub async fn swarm_get(&self, uri: &str) -> Result<Value> {
+        engine::decode(self.swarm(Method::GET, uri).await?).await
+    }
+}
+
+/// Returns the elements of a JSON array. The Engine encodes some empty arrays as `null`.
+pub fn elements(value: &Value) -> impl Iterator<Item = Value> {
+    value.as_array().into_iter().flatten().cloned()
+}

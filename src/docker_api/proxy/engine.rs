@@ -1,0 +1,142 @@
+//! An HTTP client for the paired Engine's socket.
+
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use http::header::{CONTENT_TYPE, HOST};
+use http::{HeaderValue, Method, StatusCode};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+
+use crate::docker_api::error::{Error, Result};
+
+/// Applies to our own calls, not to forwarded requests. Exceeds the Engine's 20 s join timeout.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_JSON_BYTES: usize = 64 << 20;
+
+/// A Docker Engine on this host. Each request uses a new connection, so an Engine restart leaves
+/// no stale state. All methods fail with status 503 if the Engine is unreachable.
+#[derive(Clone, Debug)]
+pub struct Engine {
+    socket: PathBuf,
+}
+
+impl Engine {
+    /// Creates a client without connecting.
+    pub fn new(socket: PathBuf) -> Engine {
+        Engine { socket }
+    }
+
+    /// Returns the path of the Engine's socket.
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Sends a GET request and decodes the response.
+    pub async fn get(&self, uri: &str) -> Result<Value> {
+        self.call(request(Method::GET, uri, Body::empty())?).await
+    }
+
+    /// Sends a POST request and decodes the response. An empty response is `null`.
+    pub async fn post(&self, uri: &str, body: Option<Value>) -> Result<Value> {
+        let body = body.map_or_else(Body::empty, |body| body.to_string().into());
+        self.call(request(Method::POST, uri, body)?).await
+    }
+
+    /// Sends a GET request and returns the response as a stream.
+    pub async fn stream(&self, uri: &str) -> Result<Response> {
+        self.forward(request(Method::GET, uri, Body::empty())?)
+            .await
+    }
+
+    /// Forwards a request, streaming both bodies. A protocol upgrade becomes a byte tunnel.
+    pub(super) async fn forward(&self, mut request: Request) -> Result<Response> {
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|e| self.unreachable(e))?;
+        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await.map_err(|e| self.unreachable(e))?;
+        tokio::spawn(connection.with_upgrades());
+
+        let client = hyper::upgrade::on(&mut request);
+        // Older clients send the socket path, which the Engine's HTTP server rejects.
+        request
+            .headers_mut()
+            .insert(HOST, HeaderValue::from_static("docker"));
+        let mut response = sender
+            .send_request(request)
+            .await
+            .map_err(|e| self.unreachable(e))?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            tokio::spawn(tunnel(client, hyper::upgrade::on(&mut response)));
+        }
+        Ok(response.map(Body::new))
+    }
+
+    async fn call(&self, request: Request) -> Result<Value> {
+        let call = async { decode(self.forward(request).await?).await };
+        tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .map_err(|e| self.unreachable(e))?
+    }
+
+    fn unreachable(&self, cause: impl Display) -> Error {
+        let socket = self.socket.display();
+        Error::unavailable(format!(
+            "cannot reach the Docker Engine at {socket}: {cause}"
+        ))
+    }
+}
+
+/// Copies bytes in both directions, propagating half-close.
+async fn tunnel(client: OnUpgrade, engine: OnUpgrade) -> io::Result<()> {
+    let (client, engine) = tokio::try_join!(client, engine).map_err(io::Error::other)?;
+    let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
+    let (mut from_engine, mut to_engine) = tokio::io::split(TokioIo::new(engine));
+    let input = async {
+        // A process may exit without reading all of its input; its output must still arrive.
+        let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
+        let _ = to_engine.shutdown().await;
+        Ok(())
+    };
+    let output = async {
+        tokio::io::copy(&mut from_engine, &mut to_client).await?;
+        to_client.shutdown().await
+    };
+    tokio::try_join!(input, output).map(drop)
+}
+
+/// Builds a request with a JSON content type.
+pub(super) fn request(method: Method, uri: &str, body: Body) -> Result<Request> {
+    let builder = http::Request::builder().method(method).uri(uri);
+    let request = builder.header(CONTENT_TYPE, "application/json").body(body);
+    request.map_err(|error| Error::invalid(format!("invalid request: {error}")))
+}
+
+/// Decodes a JSON response. A status other than 2xx becomes an error.
+pub(super) async fn decode(response: Response) -> Result<Value> {
+    let status = response.status();
+    let body = axum::body::to_bytes(response.into_body(), MAX_JSON_BYTES).await;
+    let body =
+        body.map_err(|error| Error::unavailable(format!("cannot read response: {error}")))?;
+    let value = serde_json::from_slice::<Value>(&body);
+    if !status.is_success() {
+        let (value, text) = (value.unwrap_or_default(), String::from_utf8_lossy(&body));
+        return Err(Error::new(
+            status,
+            value["message"].as_str().unwrap_or(text.trim()),
+        ));
+    }
+    if body.is_empty() {
+        return Ok(Value::Null);
+    }
+    value.map_err(|error| Error::internal(format!("cannot decode response: {error}")))
+}

@@ -1,0 +1,137 @@
+//! `/events` as one stream of cluster events and Engine events.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::Method;
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use super::backends::Backends;
+use crate::docker_api::Result;
+use crate::docker_api::request::Call;
+
+/// Event types that a worker Engine never emits.
+const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
+const MAX_EVENT_BYTES: usize = 1 << 20;
+/// Both backends send past events at once, but neither marks where they end. Events that arrive
+/// within this window are sorted by time.
+const REPLAY_WINDOW: Duration = Duration::from_millis(250);
+const MAX_REPLAY_EVENTS: usize = 4096;
+
+type Events = BoxStream<'static, String>;
+
+pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
+    let uri = request.uri().to_string();
+    let call = Call::read(request).await?;
+    let cluster = backends.swarm(Method::GET, &uri).await?;
+    if !cluster.status().is_success() || is_swarm_only(call.param("filters")) {
+        return Ok(cluster);
+    }
+    let engine = backends.engine.stream(&uri).await?;
+    if !engine.status().is_success() {
+        return Ok(engine);
+    }
+    let (head, cluster) = cluster.into_parts();
+    let (cluster, engine) = (lines(cluster), lines(engine.into_body()));
+    let events = match (call.param("since"), call.param("until")) {
+        ("", "") => until_either_ends(cluster, engine),
+        (_, "") => sort_replay(until_either_ends(cluster, engine)),
+        _ => sort_replay(stream::select(cluster, engine).boxed()),
+    };
+    let body = Body::from_stream(events.map(|line| Ok::<_, Infallible>(line + "\n")));
+    Ok(Response::from_parts(head, body))
+}
+
+/// Returns whether the filters exclude all of the Engine's events.
+fn is_swarm_only(filters: &str) -> bool {
+    let filters: Value = serde_json::from_str(filters).unwrap_or_default();
+    let values = |key: &str| -> Vec<&str> {
+        match &filters[key] {
+            Value::Object(set) => set.keys().map(String::as_str).collect(),
+            Value::Array(list) => list.iter().filter_map(Value::as_str).collect(),
+            _ => Vec::new(),
+        }
+    };
+    let types = values("type");
+    values("scope") == ["swarm"]
+        || (!types.is_empty() && types.iter().all(|kind| SWARM_TYPES.contains(kind)))
+}
+
+/// Splits a body into lines, up to the first error.
+fn lines(body: Body) -> Events {
+    let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_EVENT_BYTES));
+    lines.scan((), |(), line| ready(line.ok())).boxed()
+}
+
+/// Ends with the first source to end, so that the client reconnects instead of missing events.
+fn until_either_ends(first: Events, second: Events) -> Events {
+    let mark_end = |events: Events| events.map(Some).chain(stream::iter([None]));
+    stream::select(mark_end(first), mark_end(second))
+        .scan((), |(), event| ready(event))
+        .boxed()
+}
+
+fn sort_replay(events: Events) -> Events {
+    let sorted = async move {
+        let (mut events, mut replay) = (events.fuse(), Vec::new());
+        let deadline = Instant::now() + REPLAY_WINDOW;
+        while replay.len() < MAX_REPLAY_EVENTS
+            && let Ok(Some(event)) = timeout_at(deadline, events.next()).await
+        {
+            replay.push(event);
+        }
+        replay.sort_by_cached_key(|event| {
+            serde_json::from_str::<Value>(event).ok()?["timeNano"].as_i64()
+        });
+        stream::iter(replay).chain(events)
+    };
+    stream::once(sorted).flatten().boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn events(times: &[i64]) -> Vec<String> {
+        times
+            .iter()
+            .map(|time| format!("{{\"timeNano\":{time}}}"))
+            .collect()
+    }
+
+    fn open_stream(times: &[i64]) -> Events {
+        stream::iter(events(times)).chain(stream::pending()).boxed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replay_is_sorted_while_both_sources_stay_open() {
+        let merged = until_either_ends(open_stream(&[3, 4, 10]), open_stream(&[1, 2, 5]));
+        let replay: Vec<String> = sort_replay(merged).take(6).collect().await;
+        assert_eq!(replay, events(&[1, 2, 3, 4, 5, 10]));
+    }
+
+    #[tokio::test]
+    async fn stream_ends_with_either_source() {
+        let merged = until_either_ends(open_stream(&[]), lines(Body::from("a\nb\n")));
+        assert_eq!(merged.collect::<Vec<_>>().await, ["a", "b"]);
+    }
+
+    #[test]
+    fn engine_is_skipped_only_for_swarm_filters() {
+        assert!(is_swarm_only(r#"{"type":{"service":true,"node":true}}"#));
+        assert!(is_swarm_only(r#"{"scope":["swarm"]}"#));
+        assert!(!is_swarm_only(r#"{"type":["service","network"]}"#));
+        assert!(!is_swarm_only(""));
+    }
+}

@@ -1,0 +1,119 @@
+//! Network routes on a paired manager.
+//!
+//! The cluster decides which swarm-scoped networks exist: the Engine knows only those in use on
+//! this host, and keeps a removed one until its last container stops. Local networks, and the
+//! containers and peers of any network, come from the Engine.
+
+use axum::extract::Request;
+use axum::response::Response;
+use http::{Method, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde_json::Value;
+
+use super::backends::{Backends, elements};
+use super::engine::decode;
+use crate::docker_api::models::Input;
+use crate::docker_api::request::Call;
+use crate::docker_api::routes::response::json;
+use crate::docker_api::{Error, Result};
+
+/// Serves `/networks/{rest}`.
+pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
+    let uri = request.uri().to_string();
+    let reference = percent_decode_str(rest).decode_utf8_lossy();
+    let method = request.method().clone();
+    match (method.as_str(), rest) {
+        ("GET", "") => Ok(json(&list(backends, &uri).await?)),
+        ("GET", _) => {
+            let call = Call::read(request).await?;
+            Ok(json(
+                &inspect(backends, &uri, &reference, call.param("scope")).await?,
+            ))
+        }
+        ("POST", "create") => create(backends, request).await,
+        ("POST", "prune") => Ok(json(&prune(backends, &uri).await?)),
+        ("DELETE", _) if !is_local(&inspect(backends, &uri, &reference, "").await?) => {
+            Ok(backends.api.handle(request).await)
+        }
+        _ => backends.engine.forward(request).await,
+    }
+}
+
+async fn list(backends: &Backends, uri: &str) -> Result<Value> {
+    let (cluster, engine) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
+    let engine = engine?;
+    match cluster {
+        Ok(cluster) => Ok(elements(&cluster)
+            .chain(elements(&engine).filter(is_local))
+            .collect()),
+        // Local containers must remain manageable without a quorum.
+        Err(error) if error.status.is_server_error() => Ok(engine),
+        Err(error) => Err(error),
+    }
+}
+
+async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -> Result<Value> {
+    let engine = backends.engine.get(uri).await;
+    // With `scope=swarm` the client wants an ID for a service spec, even for `host` and `bridge`.
+    if let Ok(network) = &engine
+        && is_local(network)
+        && scope != "swarm"
+        && (network["Name"] == reference || network["Id"] == reference)
+    {
+        return engine;
+    }
+    match (backends.swarm_get(uri).await, engine) {
+        (Ok(cluster), Ok(engine)) if cluster["Id"] == engine["Id"] => Ok(engine),
+        (Ok(cluster), _) => Ok(cluster),
+        (Err(error), Ok(engine)) if is_local(&engine) || error.status.is_server_error() => {
+            Ok(engine)
+        }
+        (Err(error), Err(engine)) if error.status == StatusCode::NOT_FOUND => Err(engine),
+        (Err(error), Err(engine)) if error.status.is_server_error() => Err(engine),
+        (Err(error), _) => Err(error),
+    }
+}
+
+async fn create(backends: &Backends, request: Request) -> Result<Response> {
+    let uri = request.uri().to_string();
+    let call = Call::read(request).await?;
+    let body = call.json()?;
+    let field = |key: &'static str| -> Result<String> {
+        Input::new(&body, call.version).field(key).decode()
+    };
+    let name = field("Name")?;
+    let is_swarm = field("Driver")? == "overlay" || field("Scope")? == "swarm";
+
+    // Each backend checks only its own names.
+    let lookup = format!("/networks/{}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
+    let existing = if is_swarm {
+        backends.engine.get(&lookup).await.ok().filter(is_local)
+    } else {
+        backends.swarm_get(&lookup).await.ok()
+    };
+    if existing.is_some_and(|network| network["Name"] == name) {
+        let message = format!("network with name {name} already exists");
+        return Err(Error::new(StatusCode::CONFLICT, message));
+    }
+
+    let request = super::engine::request(Method::POST, &uri, body.to_string().into())?;
+    if is_swarm {
+        Ok(backends.api.handle(request).await)
+    } else {
+        backends.engine.forward(request).await
+    }
+}
+
+async fn prune(backends: &Backends, uri: &str) -> Result<Value> {
+    const KEY: &str = "NetworksDeleted";
+    let engine = backends.engine.post(uri, None).await?;
+    let cluster = decode(backends.swarm(Method::POST, uri).await?).await?;
+    let deleted: Vec<Value> = elements(&cluster[KEY])
+        .chain(elements(&engine[KEY]))
+        .collect();
+    Ok(serde_json::json!({ KEY: (!deleted.is_empty()).then_some(deleted) }))
+}
+
+fn is_local(network: &Value) -> bool {
+    network["Scope"] != "swarm"
+}

@@ -1,0 +1,89 @@
+//! `/_ping`, `/version` and `/info`: the Engine's response with our swarm state, or our own
+//! response while the Engine is down.
+//!
+//! A client uses one API version for all routes, so the pair announces the versions that both
+//! backends support.
+
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::response::Response;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde_json::Value;
+
+use super::backends::{Backends, elements};
+use crate::docker_api::routes::response::json;
+use crate::docker_api::{ApiVersion, Result};
+
+/// Every CLI command starts with a ping, so a hung Engine must not block it for long.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
+    let method = request.method().clone();
+    let forwarded = tokio::time::timeout(PING_TIMEOUT, backends.engine.forward(request));
+    let Ok(Ok(mut response)) = forwarded.await else {
+        return backends.swarm(method, "/_ping").await;
+    };
+    let state = HeaderValue::from_static(backends.api.state().header());
+    response.headers_mut().insert("swarm", state);
+    Ok(response)
+}
+
+pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
+    let mut version = match backends.engine.get(uri).await {
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            backends.swarm_get(uri).await?
+        }
+        result => result?,
+    };
+    for parent in ["", "/Components/0/Details"] {
+        for key in ["ApiVersion", "MinAPIVersion"] {
+            if let Some(Value::String(text)) = version.pointer_mut(&format!("{parent}/{key}"))
+                && let Some(supported) = clamp(text)
+            {
+                *text = supported;
+            }
+        }
+    }
+    Ok(json(&version))
+}
+
+pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
+    let (ours, engine) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
+    let ours = ours?;
+    let swarm = ours["Swarm"].clone();
+    let (mut info, extra_warnings) = match engine {
+        Ok(info) => (info, elements(&swarm["Warnings"]).collect()),
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            (ours, vec![Value::from(format!("WARNING: {error}"))])
+        }
+        Err(error) => return Err(error),
+    };
+    let warnings = elements(&info["Warnings"]).chain(extra_warnings).collect();
+    if let Some(info) = info.as_object_mut() {
+        info.insert("Swarm".into(), swarm);
+        info.insert("Warnings".into(), warnings);
+    }
+    Ok(json(&info))
+}
+
+/// Lowers the `Api-Version` header of a newer Engine to our maximum.
+pub fn cap_version_header(headers: &mut HeaderMap) {
+    if let Some(header) = headers.get_mut("api-version")
+        && let Some(Ok(supported)) = header
+            .to_str()
+            .ok()
+            .and_then(clamp)
+            .map(HeaderValue::try_from)
+    {
+        *header = supported;
+    }
+}
+
+fn clamp(version: &str) -> Option<String> {
+    Some(
+        ApiVersion::parse(version)?
+            .clamp(ApiVersion::MIN, ApiVersion::MAX)
+            .to_string(),
+    )
+}

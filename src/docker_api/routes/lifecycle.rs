@@ -1,0 +1,186 @@
+//! `/swarm/init`, `/swarm/join`, `/swarm/leave` and `/swarm/unlock`.
+
+use std::time::Duration;
+
+use axum::response::Response;
+use serde_json::Value;
+
+use super::Context;
+use super::response::{empty, json};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::raft_member_status::Reachability;
+use crate::api::types::{ClusterSpec, UpdateClusterRequest};
+use crate::docker_api::error::{Error, Result};
+use crate::docker_api::lifecycle::{ClusterOptions, Command, NodeOptions, Outcome};
+use crate::docker_api::models::{self, Input};
+use crate::docker_api::request::Call;
+use crate::docker_api::state::NodeState;
+
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Covers stopping the node's tasks, or replaying its log.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+/// A new leader also writes to the cluster object, which may cause version conflicts.
+const SPEC_UPDATE_ATTEMPTS: u32 = 5;
+
+/// Serves `POST /swarm/{verb}`.
+pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
+    let (timeout, outcome) = match verb {
+        "join" => (JOIN_TIMEOUT, "node joined. The attempt to join the swarm"),
+        _ => (COMMAND_TIMEOUT, "the operation completed. It"),
+    };
+    let operation = async {
+        match verb {
+            "init" => return init(cx, call).await,
+            "join" => cx.lifecycle.execute(decode_join(call)?).await?,
+            "leave" => leave(cx, call.flag("force")).await?,
+            _ => cx.lifecycle.execute(decode_unlock(call)?).await?,
+        };
+        Ok(empty())
+    };
+    tokio::time::timeout(timeout, operation)
+        .await
+        .map_err(|_| {
+            Error::unavailable(format!(
+                "Timeout was reached before {outcome} will continue in the background. Use the \
+             \"docker info\" command to see the current swarm status of your node."
+            ))
+        })?
+}
+
+async fn init(cx: &Context, call: &Call) -> Result<Response> {
+    let body = call.json()?;
+    let command = decode_init(Input::new(&body, call.version))?;
+    let is_new = matches!(command, Command::Init(..));
+    let outcome = cx.lifecycle.execute(command).await?;
+    for attempt in 1.. {
+        match apply_spec(cx, call, &body).await {
+            Ok(()) => break,
+            Err(error) if error.status.is_server_error() && attempt < SPEC_UPDATE_ATTEMPTS => {}
+            Err(error) => {
+                if is_new {
+                    cx.lifecycle.execute(Command::Leave { force: true }).await?;
+                }
+                return Err(error);
+            }
+        }
+    }
+    Ok(json(&outcome.node_id))
+}
+
+/// Merges the spec of an init request into the cluster's. Clients omit what they do not change, so
+/// this never disables autolock or rotates the root CA of a recovered cluster.
+async fn apply_spec(cx: &Context, call: &Call, body: &Value) -> Result<()> {
+    let client = cx.client()?;
+    let cluster = client.cluster().await?;
+    let current = cluster.spec.unwrap_or_default();
+    let mut spec = current.clone();
+    models::merge_cluster_spec(&mut spec, Input::new(body, call.version).field("Spec"))?;
+    if current
+        .encryption_config
+        .is_some_and(|config| config.auto_lock_managers)
+    {
+        spec.encryption_config = current.encryption_config;
+    }
+    if let (Some(new), Some(old)) = (&mut spec.ca_config, &current.ca_config) {
+        new.force_rotate = new.force_rotate.max(old.force_rotate);
+    }
+    if spec != current {
+        let request = UpdateClusterRequest {
+            cluster_id: cluster.id,
+            cluster_version: cluster.meta.and_then(|meta| meta.version),
+            spec: Some(spec),
+            rotation: None,
+        };
+        client.control().update_cluster(request).await?;
+    }
+    Ok(())
+}
+
+async fn leave(cx: &Context, force: bool) -> Result<Outcome> {
+    if !force && matches!(cx.node.borrow().state, NodeState::Locked) {
+        return Err(Error::unavailable(
+            "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this \
+             message.",
+        ));
+    }
+    if !force && let Ok(client) = cx.client() {
+        let nodes = client.nodes().await.unwrap_or_default();
+        let managers = nodes.iter().filter_map(|node| node.manager_status.as_ref());
+        let reachable = managers
+            .clone()
+            .filter(|m| m.reachability() == Reachability::Reachable);
+        return Err(manager_cannot_leave(reachable.count(), managers.count()));
+    }
+    cx.lifecycle.execute(Command::Leave { force }).await
+}
+
+/// Returns Docker's error for a manager that leaves without `--force`.
+fn manager_cannot_leave(reachable: usize, total: usize) -> Error {
+    const RECOVERY: &str = "The only way to restore a swarm that has lost consensus is to \
+        reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message.";
+    let remaining = reachable.saturating_sub(1);
+    let consequence = match total {
+        0 => format!("Doing so may lose the consensus of your cluster. {RECOVERY}"),
+        1 => "Removing the last manager erases all current state of the swarm. Use `--force` to \
+              ignore this message. "
+            .to_owned(),
+        _ if remaining <= total / 2 => format!(
+            "Removing this node leaves {remaining} managers out of {total}. Without a Raft quorum \
+             your swarm will be inaccessible. {RECOVERY}"
+        ),
+        _ => RECOVERY.to_owned(),
+    };
+    Error::unavailable(format!(
+        "You are attempting to leave the swarm on a node that is participating as a manager. \
+         {consequence}"
+    ))
+}
+
+fn decode_init(input: Input) -> Result<Command> {
+    models::merge_cluster_spec(&mut ClusterSpec::default(), input.field("Spec"))?;
+    let node = decode_node(&input)?;
+    if input.field("ForceNewCluster").decode()? {
+        return Ok(Command::ForceNewCluster(node));
+    }
+    let cluster = ClusterOptions {
+        autolock: input.field("AutoLockManagers").decode()?,
+        address_pools: input.field("DefaultAddrPool").since(39).decode()?,
+        subnet_size: input.field("SubnetSize").since(39).decode()?,
+        data_path_port: input.field("DataPathPort").since(40).decode()?,
+    };
+    Ok(Command::Init(node, cluster))
+}
+
+fn decode_join(call: &Call) -> Result<Command> {
+    let body = call.json()?;
+    let input = Input::new(&body, call.version);
+    Ok(Command::Join {
+        node: decode_node(&input)?,
+        managers: input.field("RemoteAddrs").decode()?,
+        token: input.field("JoinToken").decode()?,
+    })
+}
+
+fn decode_node(input: &Input) -> Result<NodeOptions> {
+    let availability: String = input.field("Availability").decode()?;
+    let availability = if availability.is_empty() {
+        None
+    } else {
+        Availability::try_from(models::AVAILABILITY.decode(input.field("Availability"))?).ok()
+    };
+    Ok(NodeOptions {
+        listen_addr: input.field("ListenAddr").decode()?,
+        advertise_addr: input.field("AdvertiseAddr").decode()?,
+        data_path_addr: input.field("DataPathAddr").decode()?,
+        availability,
+    })
+}
+
+fn decode_unlock(call: &Call) -> Result<Command> {
+    let body = call.json()?;
+    Ok(Command::Unlock(
+        Input::new(&body, call.version)
+            .field("UnlockKey")
+            .decode()?,
+    ))
+}

@@ -1,0 +1,170 @@
+//! Validation of `init` and `join` requests. Nothing here changes the node.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+use super::settings::Settings;
+use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
+use crate::docker_api::{Error, Result};
+use crate::identity::JoinToken;
+use crate::node::NodeConfig;
+use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_listen};
+
+/// Docker clients send this when the user gives no listen address.
+const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), DEFAULT_REMOTE_PORT);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_JOIN_ADDRS: usize = 5;
+
+/// The parameters of one start of the node. `settings` take precedence over `config`.
+#[derive(Clone)]
+pub struct Launch {
+    pub config: NodeConfig,
+    pub settings: Settings,
+}
+
+impl Launch {
+    /// Drops the options that apply to a single start.
+    pub fn without_one_shot_options(mut self) -> Launch {
+        let config = &mut self.config;
+        config.force_new_cluster = false;
+        config.discard_uncommitted = false;
+        config.rejoin = false;
+        config.accept_log_loss = false;
+        config.join_addr = None;
+        config.join_token = None;
+        self
+    }
+
+    pub fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
+        self.set_node_options(node)?;
+        self.check_advertise_addr()?;
+        self.config.keys.autolock |= cluster.autolock;
+        if !cluster.address_pools.is_empty() || cluster.data_path_port != 0 {
+            return Err(Error::unsupported(
+                "address pools and data path ports are not supported",
+            ));
+        }
+        Ok(self)
+    }
+
+    pub fn force_new_cluster(self, node: NodeOptions) -> Result<Launch> {
+        let mut launch = self.without_one_shot_options();
+        launch.set_node_options(node)?;
+        launch.check_advertise_addr()?;
+        launch.settings.join_addr = None;
+        launch.config.force_new_cluster = true;
+        Ok(launch)
+    }
+
+    pub async fn join(
+        mut self,
+        node: NodeOptions,
+        managers: &[String],
+        token: String,
+    ) -> Result<Launch> {
+        self.set_node_options(node)?;
+        if managers.is_empty() {
+            return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
+        }
+        JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
+        let (manager, source) = first_reachable(managers).await?;
+        if self.advertise_addr().is_none() && self.listen_addr().ip().is_unspecified() {
+            self.settings.advertise_addr = Some(source.to_string());
+        }
+        self.check_advertise_addr()?;
+        self.settings.join_addr = Some(manager);
+        self.config.join_token = Some(token);
+        Ok(self)
+    }
+
+    fn set_node_options(&mut self, node: NodeOptions) -> Result<()> {
+        if node.listen_addr.is_empty() {
+            return Err(Error::invalid(
+                "invalid ListenAddr \"\": invalid empty address",
+            ));
+        }
+        let listen_addr = parse_listen("ListenAddr", &node.listen_addr).map_err(|_| {
+            Error::invalid(
+                "listen address must be an IP address or network interface (with optional port \
+                 number)",
+            )
+        })?;
+        if listen_addr != CLIENT_DEFAULT_LISTEN_ADDR {
+            self.settings.listen_addr = Some(listen_addr);
+        }
+        if !node.advertise_addr.is_empty() {
+            self.settings.advertise_addr = Some(node.advertise_addr);
+        }
+        if !node.data_path_addr.is_empty() {
+            check_data_path_addr(&node.data_path_addr)?;
+            self.settings.data_path_addr = Some(node.data_path_addr);
+        }
+        self.config.availability = node.availability.unwrap_or(self.config.availability);
+        Ok(())
+    }
+
+    fn listen_addr(&self) -> SocketAddr {
+        self.settings
+            .listen_addr
+            .unwrap_or(self.config.listen_remote)
+    }
+
+    fn advertise_addr(&self) -> Option<&str> {
+        self.settings
+            .advertise_addr
+            .as_deref()
+            .or(self.config.advertise_remote.as_deref())
+    }
+
+    fn check_advertise_addr(&self) -> Result<()> {
+        let usable = addresses::usable_addresses().map_err(|e| Error::internal(e.to_string()))?;
+        match addresses::advertise(self.advertise_addr(), self.listen_addr(), &usable) {
+            Ok(_) => Ok(()),
+            Err(AddressError::Invalid { .. }) => Err(Error::invalid(
+                "advertise address must be a non-zero IP address or network interface (with \
+                 optional port number)",
+            )),
+            // The Docker CLI appends a hint with its own flag.
+            Err(error) => Err(Error::invalid(
+                error.to_string().replace(addresses::FLAG_HINT, ""),
+            )),
+        }
+    }
+}
+
+fn check_data_path_addr(text: &str) -> Result<()> {
+    match parse_listen("DataPathAddr", text) {
+        Ok(addr) if !addr.ip().is_unspecified() && !addresses::has_port(text) => Ok(()),
+        _ => Err(Error::invalid(
+            "data path address must be a non-zero IP address or network interface (without a port \
+             number)",
+        )),
+    }
+}
+
+/// Returns the first manager that accepts a connection, and our source address on the route to it.
+async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
+    let mut failures = Vec::new();
+    for manager in managers.iter().take(MAX_JOIN_ADDRS) {
+        let addr = addresses::with_default_port(manager);
+        if manager.is_empty() || addr.parse::<http::uri::Authority>().is_err() {
+            return Err(Error::invalid(format!("invalid remoteAddr {manager:?}")));
+        }
+        let connect = async {
+            tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addr))
+                .await??
+                .local_addr()
+        };
+        match connect.await {
+            Ok(source) => return Ok((addr, source.ip())),
+            Err(error) => failures.push(format!("{addr}: {error}")),
+        }
+    }
+    Err(Error::unavailable(format!(
+        "cannot connect to manager {}",
+        failures.join("; ")
+    )))
+}

@@ -1,0 +1,601 @@
+//! The main loop of `swarmd`: starts, stops and replaces the node while the Docker API stays up.
+//!
+//! ```text
+//! Inactive ──init, join──▶ Starting ──▶ Running ──force-new-cluster──▶ Starting
+//! Locked ─────unlock─────▶    │ ▲
+//!                             ▼ │ retry, force-new-cluster
+//!                            Failed
+//! ```
+//!
+//! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
+//! holds the state directory's lock throughout and executes one command at a time.
+
+mod launch;
+mod monitor;
+mod pairing;
+mod settings;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use http::StatusCode;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Node;
+use super::NodeConfig;
+use super::leave::{self, LeaveError, NodeSocket};
+use super::locked::{self, LockedServer};
+use crate::api::roles::Role;
+use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
+use crate::docker_api::proxy::{self, Engine};
+use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
+use crate::identity::UnlockKey;
+use crate::storage::state_dir::StateDir;
+use launch::Launch;
+use monitor::Monitor;
+use pairing::Pairing;
+use settings::Settings;
+
+/// The process exits if a graceful stop takes longer.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const START_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Settings of the process, as opposed to those of its node.
+#[derive(Default)]
+pub struct DaemonConfig {
+    /// Wait for `init` or `join` if the state directory is empty, and retry a failed start.
+    pub wait_for_init: bool,
+    /// The socket of the Docker API.
+    pub api_socket: Option<ApiSocket>,
+    /// The socket of the Engine to pair with.
+    pub engine_socket: Option<PathBuf>,
+}
+
+/// The socket of the Docker API.
+pub struct ApiSocket {
+    /// The socket file.
+    pub path: PathBuf,
+    /// The ID of the group that may use the socket, unless it is inherited.
+    pub group: u32,
+    /// A listener on `path`, passed by the service manager.
+    pub inherited: Option<UnixListener>,
+}
+
+enum Phase {
+    Inactive,
+    Locked(Box<Launch>),
+    Starting(Box<Start>),
+    Failed(Box<Launch>, String),
+    Exit,
+}
+
+struct Start {
+    launch: Launch,
+    /// The client that requested this start.
+    reply: Option<Reply>,
+    on_failure: OnFailure,
+}
+
+enum OnFailure {
+    /// Keep the state; exit or retry.
+    Keep,
+    /// Return to the empty state directory that `init` or `join` began with.
+    Erase,
+    /// Restart as before a rejected `force-new-cluster`.
+    Resume(Box<Launch>),
+}
+
+impl Phase {
+    fn start(launch: Launch, reply: Option<Reply>, on_failure: OnFailure) -> Phase {
+        Phase::Starting(Box::new(Start {
+            launch,
+            reply,
+            on_failure,
+        }))
+    }
+}
+
+/// The reason for stopping a running node.
+enum Stop {
+    Shutdown,
+    Failure(anyhow::Error),
+    Leave { force: bool, reply: Reply },
+    Restart(Phase),
+}
+
+/// The owner of a process's node.
+pub struct Daemon {
+    /// The configuration from the command line.
+    config: NodeConfig,
+    wait_for_init: bool,
+    state_dir: Arc<StateDir>,
+    status: watch::Sender<LocalNode>,
+    lifecycle: Lifecycle,
+    commands: tokio::sync::Mutex<mpsc::Receiver<(Command, Reply)>>,
+    api_server: Option<AbortOnDropHandle<std::convert::Infallible>>,
+    pairing: Option<Pairing>,
+    shutdown: CancellationToken,
+}
+
+impl Daemon {
+    /// Locks the state directory and starts serving the Docker API.
+    pub fn new(
+        config: NodeConfig,
+        daemon: DaemonConfig,
+        shutdown: CancellationToken,
+    ) -> anyhow::Result<Daemon> {
+        let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        let status = watch::Sender::new(LocalNode::default());
+        if locked::has_node(&state_dir) || !daemon.wait_for_init {
+            status.send_modify(|status| status.state = NodeState::Pending);
+        }
+        let (lifecycle, commands) = Lifecycle::channel();
+        let engine = daemon.engine_socket.map(Engine::new);
+        let (mut api_server, mut rebound) = (None, None);
+        if let Some(socket) = daemon.api_socket {
+            rebound = socket.inherited.is_none().then(|| socket.path.clone());
+            let listener =
+                listen(socket, engine.as_ref()).context("cannot serve the Docker API")?;
+            let api = Api::new(status.subscribe(), lifecycle.clone());
+            let router = match &engine {
+                Some(engine) => proxy::router(api, engine.clone()),
+                None => api.router(),
+            };
+            api_server = Some(AbortOnDropHandle::new(tokio::spawn(listener.serve(router))));
+        }
+        Ok(Daemon {
+            config,
+            wait_for_init: daemon.wait_for_init,
+            pairing: engine.map(|engine| Pairing::new(engine, state_dir.clone(), rebound)),
+            state_dir,
+            status,
+            lifecycle,
+            commands: commands.into(),
+            api_server,
+            shutdown,
+        })
+    }
+
+    /// Subscribes to changes of the node's state.
+    pub fn status(&self) -> watch::Receiver<LocalNode> {
+        self.status.subscribe()
+    }
+
+    /// Runs until shutdown or a fatal error. Calls `unlock_keys` only if a key is needed.
+    pub async fn run(
+        mut self,
+        unlock_keys: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
+    ) -> anyhow::Result<()> {
+        locked::resolve_key(&mut self.config, &self.state_dir, unlock_keys)?;
+        let security = locked::ephemeral_credentials(&self.state_dir)?;
+        let socket = NodeSocket::start(&self.state_dir, &security, self.lifecycle.clone());
+        let result = self.run_phases().await;
+        if let Some(socket) = socket {
+            socket.stop().await;
+        }
+        result
+    }
+
+    async fn run_phases(&self) -> anyhow::Result<()> {
+        let mut phase = self.first_phase()?;
+        while !self.shutdown.is_cancelled() {
+            phase = match phase {
+                Phase::Inactive if self.api_server.is_some() => self.inactive().await,
+                Phase::Inactive | Phase::Exit => break,
+                Phase::Locked(launch) => self.locked(*launch).await?,
+                Phase::Starting(start) => self.starting(*start).await?,
+                Phase::Failed(launch, error) => self.failed(*launch, error).await?,
+            };
+        }
+        Ok(())
+    }
+
+    fn first_phase(&self) -> anyhow::Result<Phase> {
+        let config = self.config.clone();
+        let settings = if locked::has_node(&self.state_dir) {
+            Settings::load(&self.state_dir)?
+        } else if self.wait_for_init && !config.force_new_cluster && !config.rejoin {
+            return Ok(Phase::Inactive);
+        } else {
+            Settings::default()
+        };
+        let launch = Launch { config, settings };
+        if launch.config.keys.unlock_key.is_none() && locked::is_locked(&self.state_dir) {
+            return Ok(Phase::Locked(launch.into()));
+        }
+        Ok(Phase::start(launch, None, OnFailure::Keep))
+    }
+
+    async fn inactive(&self) -> Phase {
+        tracing::info!("waiting for `docker swarm init` or `docker swarm join`");
+        while let Some((command, reply)) = self.next_command().await {
+            match self.new_node(command).await {
+                Ok(launch) => return Phase::start(launch, Some(reply), OnFailure::Erase),
+                Err(error) => fail(reply, error),
+            }
+        }
+        Phase::Exit
+    }
+
+    /// Validates a command that is to create the node.
+    async fn new_node(&self, command: Command) -> Result<Launch, Error> {
+        // A failed start erases the directory, so it must not hold files copied in since startup.
+        if locked::has_node(&self.state_dir) {
+            return Err(Error::unavailable(
+                "the state directory is not empty; restart swarmd",
+            ));
+        }
+        let launch = Launch {
+            config: self.config.clone(),
+            settings: Settings::default(),
+        };
+        let mut launch = launch.without_one_shot_options();
+        if !launch.config.keys.autolock {
+            launch.config.keys.unlock_key = None;
+        }
+        match command {
+            Command::Init(node, cluster) => {
+                if let Some(pairing) = &self.pairing {
+                    pairing.check_inactive().await.map_err(unavailable)?;
+                }
+                launch.init(node, cluster)
+            }
+            Command::Join {
+                node,
+                managers,
+                token,
+            } => launch.join(node, &managers, token).await,
+            command => Err(self.rejection(&command)),
+        }
+    }
+
+    async fn locked(&self, mut launch: Launch) -> anyhow::Result<Phase> {
+        self.set_state(NodeState::Locked);
+        let mut server = LockedServer::start(&launch.config, &self.state_dir)?;
+        let unlocked = move |key, reply| {
+            tracing::info!("node unlocked");
+            launch.config.keys.unlock_key = Some(key);
+            Phase::start(launch, reply, OnFailure::Keep)
+        };
+        let next = loop {
+            let command = tokio::select! {
+                Some(key) = server.key() => break unlocked(key, None),
+                command = self.next_command() => command,
+            };
+            match command {
+                None => break Phase::Exit,
+                Some((Command::Unlock(text), reply)) => match self.verify_key(&text) {
+                    Ok(key) => break unlocked(key, Some(reply)),
+                    Err(error) => fail(reply, error),
+                },
+                Some((Command::Leave { force: true }, reply)) => {
+                    server.stop().await;
+                    return self.leave_stopped(reply).await;
+                }
+                Some((command, reply)) => fail(reply, self.rejection(&command)),
+            }
+        };
+        server.stop().await;
+        Ok(next)
+    }
+
+    fn verify_key(&self, text: &str) -> Result<UnlockKey, Error> {
+        let key =
+            UnlockKey::parse(text.trim()).map_err(|_| Error::invalid("invalid key string"))?;
+        locked::select_key(self.state_dir.path(), &[key]).map_err(|_| {
+            tracing::warn!("rejected wrong unlock key");
+            Error::new(
+                StatusCode::UNAUTHORIZED,
+                "swarm could not be unlocked: invalid key provided",
+            )
+        })
+    }
+
+    async fn starting(&self, start: Start) -> anyhow::Result<Phase> {
+        let Start {
+            mut launch,
+            mut reply,
+            on_failure,
+        } = start;
+        self.set_state(NodeState::Pending);
+        let is_new = !locked::has_node(&self.state_dir);
+        launch.settings.apply(&mut launch.config, &self.state_dir);
+        let cancel = CancellationToken::new();
+        let started = {
+            let mut starting = pin!(async {
+                launch.settings.save(&self.state_dir)?;
+                //REARM
+                let (config, dir) = (launch.config.clone(), self.state_dir.clone());
+                anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
+            });
+            tokio::select! {
+                started = &mut starting => started,
+                leave = self.interruption() => {
+                    cancel.cancel();
+                    let aborted = tokio::time::timeout(STOP_TIMEOUT, starting).await;
+                    if let Ok(node) = aborted.context("timed out cancelling startup")? {
+                        stop(node).await?;
+                    }
+                    return match leave {
+                        Some(reply) => self.leave_stopped(reply).await,
+                        None => Ok(Phase::Exit),
+                    };
+                }
+            }
+        };
+        let error = match started {
+            Ok(node) => {
+                // Unlocking must not wait for a quorum: the other managers may still be locked.
+                let unlock = reply.take_if(|_| matches!(on_failure, OnFailure::Keep));
+                return self.running(node, launch, is_new, reply, unlock).await;
+            }
+            Err(error) => error,
+        };
+        cancel.cancel();
+        let message = error.to_string();
+        let next = match on_failure {
+            OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
+            OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
+            OnFailure::Resume(previous) => Phase::start(*previous, None, OnFailure::Keep),
+            OnFailure::Erase => {
+                leave::wipe(&self.state_dir)?;
+                self.status.send_replace(LocalNode::default());
+                Phase::Inactive
+            }
+        };
+        tracing::error!(%error, "cannot start node");
+        if let Some(reply) = reply {
+            fail(reply, Error::internal(message));
+        }
+        Ok(next)
+    }
+
+    /// Rejects commands until a forced leave, whose reply it returns, or shutdown.
+    async fn interruption(&self) -> Option<Reply> {
+        loop {
+            match self.next_command().await? {
+                (Command::Leave { force: true }, reply) => return Some(reply),
+                (command, reply) => fail(reply, self.rejection(&command)),
+            }
+        }
+    }
+
+    async fn failed(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
+        self.set_state(NodeState::Failed(error));
+        let retry_at = tokio::time::Instant::now() + START_RETRY_DELAY;
+        while let Ok(command) = tokio::time::timeout_at(retry_at, self.next_command()).await {
+            match command {
+                None => return Ok(Phase::Exit),
+                Some((Command::Leave { force: true }, reply)) => {
+                    return self.leave_stopped(reply).await;
+                }
+                Some((Command::ForceNewCluster(options), reply)) => {
+                    match launch.clone().force_new_cluster(options) {
+                        Ok(forced) => {
+                            let resume = OnFailure::Resume(launch.into());
+                            return Ok(Phase::start(forced, Some(reply), resume));
+                        }
+                        Err(error) => fail(reply, error),
+                    }
+                }
+                Some((command, reply)) => fail(reply, self.rejection(&command)),
+            }
+        }
+        Ok(Phase::start(launch, None, OnFailure::Keep))
+    }
+
+    async fn running(
+        &self,
+        node: Node,
+        launch: Launch,
+        is_new: bool,
+        on_ready: Option<Reply>,
+        on_started: Option<Reply>,
+    ) -> anyhow::Result<Phase> {
+        let credentials = node.security().current();
+        let engine_id = self.pairing.as_ref().and(launch.settings.engine_id.clone());
+        let id = engine_id.unwrap_or_else(|| credentials.node_id().to_owned());
+        self.status.send_modify(|status| status.id = id);
+        let monitor = Monitor {
+            node: &node,
+            config: &launch.config,
+            status: &self.status,
+            pairing: self.pairing.as_ref(),
+            has_worker_token: is_new && credentials.role() == Role::Worker,
+        };
+        let commands = async {
+            // The monitor is polled first, so the client already sees the new state.
+            if let Some(reply) = on_started {
+                let _ = reply.send(Ok(Outcome::default()));
+            }
+            self.serve_commands(&node, &launch).await
+        };
+        let reason = tokio::select! {
+            biased;
+            () = self.shutdown.cancelled() => Stop::Shutdown,
+            error = node.failed() => Stop::Failure(error.into()),
+            never = monitor.run(on_ready) => match never {},
+            reason = commands => reason,
+        };
+        self.set_state(NodeState::Pending);
+        match reason {
+            Stop::Shutdown => {
+                tracing::info!("stopping; tasks keep running");
+                stop(node).await.map(|()| Phase::Exit)
+            }
+            Stop::Failure(error) => {
+                tracing::error!(%error, "stopping after a failure");
+                let _ = stop(node).await;
+                Err(error)
+            }
+            Stop::Restart(next) => stop(node).await.map(|()| next),
+            Stop::Leave { force, reply } => {
+                self.leave_engine().await;
+                self.finish_leave(reply, node.leave(force).await.map_err(Into::into))
+            }
+        }
+    }
+
+    /// Handles commands until one requires the node to stop.
+    async fn serve_commands(&self, node: &Node, launch: &Launch) -> Stop {
+        while let Some((command, reply)) = self.next_command().await {
+            let is_manager = node.security().current().role() == Role::Manager;
+            let error = match command {
+                Command::Leave { force: true } => return Stop::Leave { force: true, reply },
+                Command::Leave { force } => match self.prepare_leave(node).await {
+                    Ok(()) => return Stop::Leave { force, reply },
+                    Err(error) => unavailable(error),
+                },
+                Command::ForceNewCluster(options) if is_manager => {
+                    let launches = self.relaunch(node, launch).and_then(|current| {
+                        Ok((current.clone().force_new_cluster(options)?, current))
+                    });
+                    match launches {
+                        Ok((forced, current)) => {
+                            let resume = OnFailure::Resume(current.into());
+                            return Stop::Restart(Phase::start(forced, Some(reply), resume));
+                        }
+                        Err(error) => error,
+                    }
+                }
+                command => self.rejection(&command),
+            };
+            fail(reply, error);
+        }
+        Stop::Shutdown
+    }
+
+    /// Returns the parameters for restarting `node`, whose unlock key may have been rotated.
+    fn relaunch(&self, node: &Node, launch: &Launch) -> Result<Launch, Error> {
+        let mut launch = launch.clone().without_one_shot_options();
+        launch.settings = Settings::load(&self.state_dir).map_err(unavailable)?;
+        let kek = node.security().key_file().kek();
+        launch.config.keys.unlock_key = kek.key().and_then(UnlockKey::from_bytes);
+        Ok(launch)
+    }
+
+    async fn prepare_leave(&self, node: &Node) -> anyhow::Result<()> {
+        if let Some(pairing) = &self.pairing {
+            pairing.check_reachable().await?;
+        }
+        Ok(node.demote().await?)
+    }
+
+    async fn leave_engine(&self) {
+        if let Some(pairing) = &self.pairing
+            && let Err(error) = pairing.leave().await
+        {
+            tracing::warn!(%error, "Docker Engine did not leave the swarm");
+        }
+    }
+
+    /// Leaves while no node is running.
+    async fn leave_stopped(&self, reply: Reply) -> anyhow::Result<Phase> {
+        if let Some(subject) = locked::subject(self.state_dir.path()) {
+            self.status
+                .send_modify(|status| status.id = subject.node_id);
+        }
+        self.leave_engine().await;
+        let dir = self.state_dir.clone();
+        let erased = tokio::task::spawn_blocking(move || locked::erase_or_quarantine(&dir)).await?;
+        self.finish_leave(reply, erased.map(|_| 0).map_err(Into::into))
+    }
+
+    fn finish_leave(
+        &self,
+        reply: Reply,
+        tasks_left: anyhow::Result<usize>,
+    ) -> anyhow::Result<Phase> {
+        let node_id = self.status.send_replace(LocalNode::default()).id;
+        let outcome = tasks_left.as_ref().map(|&tasks_left| Outcome {
+            node_id,
+            tasks_left,
+        });
+        let _ = reply.send(outcome.map_err(|error| Error::internal(error.to_string())));
+        tasks_left?;
+        tracing::info!("left the cluster");
+        Ok(Phase::Inactive)
+    }
+
+    /// Returns the error for a command that is not valid in the current state.
+    fn rejection(&self, command: &Command) -> Error {
+        let state = self.status.borrow().state.clone();
+        match (command, &state, state.channel()) {
+            (Command::Leave { .. }, NodeState::Inactive, _) => {
+                Error::unavailable("This node is not part of a swarm")
+            }
+            (Command::Leave { .. }, NodeState::Locked, _) => unavailable(LeaveError::Locked),
+            (Command::Leave { .. }, ..) => unavailable(LeaveError::NotRunning),
+            (Command::ForceNewCluster(_), NodeState::Inactive, _) => Error::unavailable(
+                "cannot force a new cluster: this node has no swarm state to recover; to create a \
+                 cluster, omit --force-new-cluster",
+            ),
+            (Command::ForceNewCluster(_), _, Err(error))
+            | (Command::Unlock(_), NodeState::Inactive, Err(error)) => error,
+            (Command::Unlock(_), ..) => Error::new(StatusCode::CONFLICT, "swarm is not locked"),
+            _ => Error::unavailable(
+                "This node is already part of a swarm. Use \"docker swarm leave\" to leave this \
+                 swarm and join another one.",
+            ),
+        }
+    }
+
+    /// Returns the next command, or `None` on shutdown.
+    async fn next_command(&self) -> Option<(Command, Reply)> {
+        self.shutdown
+            .run_until_cancelled(self.commands.lock().await.recv())
+            .await?
+    }
+
+    fn set_state(&self, state: NodeState) {
+        self.status.send_modify(|status| status.state = state);
+    }
+}
+
+fn listen(socket: ApiSocket, engine: Option<&Engine>) -> anyhow::Result<Listener> {
+    let path = &socket.path;
+    let listener = match socket.inherited {
+        Some(listener) => {
+            let addr = listener.local_addr()?;
+            let matches = addr
+                .as_pathname()
+                .is_some_and(|bound| is_same_file(bound, path));
+            ensure!(
+                matches,
+                "the inherited socket {addr:?} is not {}",
+                path.display()
+            );
+            Listener::inherit(listener)?
+        }
+        None => Listener::bind(path, socket.group)?,
+    };
+    ensure!(
+        !engine.is_some_and(|engine| is_same_file(engine.socket(), path)),
+        "--pair-engine and --listen-docker-api name the same socket; move the Engine's socket"
+    );
+    Ok(listener)
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    matches!((a.metadata(), b.metadata()), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
+}
+
+async fn stop(node: Node) -> anyhow::Result<()> {
+    let stopped = tokio::time::timeout(STOP_TIMEOUT, node.stop()).await;
+    Ok(stopped.with_context(|| format!("the node did not stop within {STOP_TIMEOUT:?}"))??)
+}
+
+fn unavailable(error: impl std::fmt::Display) -> Error {
+    Error::unavailable(format!("{error:#}"))
+}
+
+fn fail(reply: Reply, error: Error) {
+    let _ = reply.send(Err(error));
+}

@@ -1,0 +1,147 @@
+//! Background work of a running node: publishing its status and keeping its Engine paired.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::pairing::Pairing;
+use crate::api::roles::Role;
+use crate::api::types::Peer;
+use crate::docker_api::lifecycle::{Outcome, Reply};
+use crate::docker_api::{Error, LocalNode, NodeState};
+use crate::node::Node;
+use crate::node::NodeConfig;
+use crate::node::addresses::parse_listen;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Detects an Engine that was made to leave through its own socket. Also caps the retry delay.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Pairing failures after which a waiting client gets the error. Retries continue.
+const FAILURES_BEFORE_REPLY: u32 = 4;
+
+pub struct Monitor<'a> {
+    pub node: &'a Node,
+    pub config: &'a NodeConfig,
+    pub status: &'a watch::Sender<LocalNode>,
+    pub pairing: Option<&'a Pairing>,
+    /// Whether the join token is known to be a worker token. The Engine must never get another.
+    pub has_worker_token: bool,
+}
+
+impl Monitor<'_> {
+    /// Runs until dropped. Sends `reply` once the node is registered and paired.
+    pub async fn run(self, reply: Option<Reply>) -> Infallible {
+        tokio::select! {
+            biased;
+            never = self.publish_changes() => never,
+            never = self.become_ready(reply) => never,
+        }
+    }
+
+    async fn publish_changes(&self) -> Infallible {
+        let (mut manager, mut remotes) = (self.node.watch_manager(), self.node.watch_remotes());
+        let mut credentials = self.node.security().subscribe();
+        let advertise = self.config.advertise_remote.as_deref();
+        let advertise = advertise.and_then(|addr| parse_listen("address", addr).ok());
+        loop {
+            let role = credentials.borrow_and_update().role();
+            let (state, addr) = match (manager.borrow_and_update().as_ref(), role) {
+                (Some(own), _) => (
+                    NodeState::Manager(own.channel.clone()),
+                    Some(own.advertise()),
+                ),
+                (None, Role::Manager) => (NodeState::Pending, advertise),
+                (None, Role::Worker) => (NodeState::Worker, advertise),
+            };
+            let peers = remotes.borrow_and_update().clone().into_iter();
+            self.status.send_if_modified(|status| {
+                status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
+                status.managers = peers
+                    .map(|r| Peer {
+                        node_id: r.node_id,
+                        addr: r.addr,
+                    })
+                    .collect();
+                // Subscribers restart their streams when notified.
+                std::mem::replace(&mut status.state, state).header() != status.state.header()
+            });
+            tokio::select! {
+                Ok(()) = manager.changed() => {}
+                Ok(()) = remotes.changed() => {}
+                Ok(()) = credentials.changed() => {}
+                else => return pending().await,
+            }
+        }
+    }
+
+    async fn become_ready(&self, mut reply: Option<Reply>) -> Infallible {
+        // On failure, `Node::failed` reports the same error.
+        if self.node.ready().await.is_err() {
+            return pending().await;
+        }
+        tracing::info!(
+            node_id = self.node.security().current().node_id(),
+            "node is ready"
+        );
+        let Some(pairing) = self.pairing else {
+            self.respond(&mut reply, Ok(()));
+            return pending().await;
+        };
+        let (mut manager, mut failures) = (self.node.watch_manager(), 0);
+        loop {
+            manager.mark_unchanged();
+            if let Err(error) = self.pair(pairing).await {
+                failures += 1;
+                let error = format!("{error:#}");
+                tracing::warn!(error, "cannot pair with the Docker Engine");
+                if failures == FAILURES_BEFORE_REPLY {
+                    let message = format!("the node is running, but pairing failed: {error}");
+                    self.respond(&mut reply, Err(Error::unavailable(message)));
+                }
+                tokio::time::sleep(RECHECK_INTERVAL.min(RETRY_DELAY * failures)).await;
+                continue;
+            }
+            failures = 0;
+            self.respond(&mut reply, Ok(()));
+            tokio::select! {
+                Ok(()) = manager.changed() => {}
+                () = pairing.engine_stopped() => tokio::time::sleep(RETRY_DELAY).await,
+                () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
+        // A `RunningManager` keeps the database open, which would block a manager restart.
+        let manager = self
+            .node
+            .manager()
+            .map(|own| (own.channel.clone(), own.advertise()));
+        let engine_id = match manager {
+            Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
+            None if self.has_worker_token => pairing.join_as_worker(self.config).await?,
+            None if self.node.security().current().role() == Role::Worker => None,
+            None => anyhow::bail!("the manager is not running yet"),
+        };
+        if let Some(engine_id) = engine_id.filter(|id| *id != self.status.borrow().id) {
+            tracing::info!(engine_id, "paired with the Docker Engine");
+            self.status.send_if_modified(|status| {
+                status.id = engine_id;
+                false
+            });
+        }
+        pairing.replace_stale_mounts().await
+    }
+
+    fn respond(&self, reply: &mut Option<Reply>, result: Result<(), Error>) {
+        if let Some(reply) = reply.take() {
+            let node_id = self.status.borrow().id.clone();
+            let _ = reply.send(result.map(|()| Outcome {
+                node_id,
+                tasks_left: 0,
+            }));
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Pairing with the Docker Engine on this host.
+//!
+//! An inactive Engine joins as a worker with availability `pause`, so that it gets no tasks meant
+//! for workers. One transaction then records the pair and activates it. An Engine that is already a
+//! worker of this cluster is only recorded, and an Engine of another cluster is never touched. Each
+//! step is idempotent, and the sequence repeats after either process restarts.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, bail, ensure};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::settings::Settings;
+use crate::api::admin::PairEngineRequest;
+use crate::api::admin::nodes_client::NodesClient;
+use crate::api::types::ListClustersRequest;
+use crate::api::types::control_client::ControlClient;
+use crate::docker_api::proxy::Engine;
+use crate::node::NodeConfig;
+use crate::storage::state_dir::StateDir;
+
+/// Selects only the Engine's rare `daemon` events.
+const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
+const RPC_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The `Swarm` object of the Engine's `/info`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Membership {
+    #[serde(rename = "NodeID")]
+    node_id: String,
+    local_node_state: String,
+    control_available: bool,
+}
+
+impl Membership {
+    fn is_inactive(&self) -> bool {
+        self.local_node_state == "inactive"
+    }
+}
+
+pub struct Pairing {
+    engine: Engine,
+    state_dir: Arc<StateDir>,
+    /// The API socket and the time at which it was bound, until stale mounts have been handled.
+    rebound: Mutex<Option<(PathBuf, SystemTime)>>,
+}
+
+impl Pairing {
+    /// `rebound` is the path of the API socket if this process has just created it.
+    pub fn new(engine: Engine, state_dir: Arc<StateDir>, rebound: Option<PathBuf>) -> Pairing {
+        let rebound = Mutex::new(rebound.map(|path| (path, SystemTime::now())));
+        Pairing {
+            engine,
+            state_dir,
+            rebound,
+        }
+    }
+
+    /// Fails unless the Engine responds.
+    pub async fn check_reachable(&self) -> anyhow::Result<()> {
+        self.membership().await.map(drop)
+    }
+
+    /// Fails unless the Engine can join a new cluster.
+    pub async fn check_inactive(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.membership().await?.is_inactive(),
+            self.foreign_engine()
+        );
+        Ok(())
+    }
+
+    /// Pairs the Engine with the local manager and returns the Engine's node ID.
+    pub async fn pair(
+        &self,
+        manager: Channel,
+        advertise: SocketAddr,
+        config: &NodeConfig,
+    ) -> anyhow::Result<String> {
+        let mut membership = self.membership().await?;
+        if membership.is_inactive() {
+            let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
+            // Through loopback, the node's address would be recorded as 127.0.0.1.
+            let addr = advertise.to_string();
+            membership = self.join(config, &addr, &addr, &token, "pause").await?;
+        }
+        ensure!(!membership.control_available, self.foreign_engine());
+        ensure!(
+            !membership.node_id.is_empty(),
+            "its state is {}",
+            membership.local_node_state
+        );
+        let mut request = tonic::Request::new(PairEngineRequest {
+            engine_id: membership.node_id.clone(),
+            activate: Settings::load(&self.state_dir)?.engine_joining,
+        });
+        request.set_timeout(RPC_TIMEOUT);
+        match NodesClient::new(manager).pair_engine(request).await {
+            Ok(_) => self.remember(membership.node_id),
+            Err(status) if status.code() == Code::NotFound => bail!(self.foreign_engine()),
+            Err(status) => bail!("{}", status.message()),
+        }
+    }
+
+    /// Joins an inactive Engine with the token that has just admitted this node as a worker. Only a
+    /// manager may record a pair, so the nodes stay separate until this one is promoted.
+    pub async fn join_as_worker(&self, config: &NodeConfig) -> anyhow::Result<Option<String>> {
+        let (Some(manager), Some(token)) = (&config.join_addr, &config.join_token) else {
+            return Ok(None);
+        };
+        if !self.membership().await?.is_inactive() {
+            return Ok(None);
+        }
+        let advertise = config.advertise_remote.as_deref().unwrap_or_default();
+        let availability = config.availability.as_str_name().to_lowercase();
+        let membership = self
+            .join(config, manager, advertise, token, &availability)
+            .await?;
+        self.remember(membership.node_id).map(Some)
+    }
+
+    /// Makes the Engine leave if it belongs to this node's cluster.
+    pub async fn leave(&self) -> anyhow::Result<()> {
+        let (settings, membership) = (Settings::load(&self.state_dir)?, self.membership().await?);
+        let is_ours =
+            settings.engine_joining || settings.engine_id.as_ref() == Some(&membership.node_id);
+        if is_ours && !membership.is_inactive() {
+            self.engine.post("/swarm/leave", None).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the Engine exits.
+    pub async fn engine_stopped(&self) {
+        if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
+            let mut events = response.into_body().into_data_stream();
+            while let Some(Ok(_)) = events.next().await {}
+        }
+    }
+
+    /// Kills the task containers that mount a previous process's API socket. A file mount pins the
+    /// inode, so they can never connect again. A graceful stop could exit with status 0, which the
+    /// `on-failure` restart policy would not replace.
+    pub async fn replace_stale_mounts(&self) -> anyhow::Result<()> {
+        let Some((socket, bound_at)) = self.rebound.lock().clone() else {
+            return Ok(());
+        };
+        let socket = socket.canonicalize()?;
+        let is_socket = |mount: &Value| {
+            std::fs::canonicalize(text(&mount["Source"])).is_ok_and(|source| source == socket)
+        };
+        let containers = self.engine.get("/containers/json").await?;
+        for container in containers.as_array().into_iter().flatten() {
+            if !container["Mounts"]
+                .as_array()
+                .is_some_and(|mounts| mounts.iter().any(is_socket))
+            {
+                continue;
+            }
+            let uri = format!("/containers/{}", text(&container["Id"]));
+            let details = self.engine.get(&format!("{uri}/json")).await?;
+            if humantime::parse_rfc3339(text(&details["State"]["StartedAt"]))? > bound_at {
+                continue;
+            }
+            let name = text(&details["Name"]);
+            if container["Labels"]["com.docker.swarm.task.id"].is_string() {
+                tracing::warn!(name, "replacing task that mounts a stale Docker socket");
+                self.engine.post(&format!("{uri}/kill"), None).await?;
+            } else {
+                tracing::warn!(name, "container mounts a stale Docker socket; restart it");
+            }
+        }
+        *self.rebound.lock() = None;
+        Ok(())
+    }
+
+    async fn join(
+        &self,
+        config: &NodeConfig,
+        manager: &str,
+        advertise: &str,
+        token: &str,
+        availability: &str,
+    ) -> anyhow::Result<Membership> {
+        let settings = Settings {
+            engine_joining: true,
+            ..Settings::load(&self.state_dir)?
+        };
+        settings.save(&self.state_dir)?;
+        let request = json!({
+            // A worker binds only the gossip port on this address.
+            "ListenAddr": config.listen_remote,
+            "AdvertiseAddr": advertise,
+            "DataPathAddr": settings.data_path_addr,
+            "RemoteAddrs": [manager],
+            "JoinToken": token,
+            "Availability": availability,
+        });
+        self.engine.post("/swarm/join", Some(request)).await?;
+        fail::fail_point!("pair::joined");
+        self.membership().await
+    }
+
+    fn remember(&self, engine_id: String) -> anyhow::Result<String> {
+        let mut settings = Settings::load(&self.state_dir)?;
+        (settings.engine_id, settings.engine_joining) = (Some(engine_id.clone()), false);
+        settings.save(&self.state_dir)?;
+        Ok(engine_id)
+    }
+
+    async fn membership(&self) -> anyhow::Result<Membership> {
+        let info = self.engine.get("/info").await?;
+        Membership::deserialize(&info["Swarm"]).context("cannot decode the Engine's swarm state")
+    }
+
+    fn foreign_engine(&self) -> String {
+        format!(
+            "the Docker Engine on this host is part of another swarm; to pair it, run `docker -H \
+             unix://{} swarm leave`",
+            self.engine.socket().display()
+        )
+    }
+}
+
+async fn worker_token(manager: Channel) -> anyhow::Result<String> {
+    let mut control = ControlClient::new(manager);
+    let mut response = control
+        .list_clusters(ListClustersRequest::default())
+        .await?
+        .into_inner();
+    let tokens = response
+        .clusters
+        .pop()
+        .and_then(|cluster| cluster.root_ca?.join_tokens);
+    Ok(tokens.context("the cluster has no join tokens")?.worker)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

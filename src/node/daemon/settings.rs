@@ -1,0 +1,60 @@
+//! Node settings that were given through the Docker API, kept in `node.json` until the node leaves.
+
+use std::io;
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+
+use crate::node::NodeConfig;
+use crate::storage::state_dir::{FILE_MODE, StateDir, write_atomic};
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    pub listen_addr: Option<SocketAddr>,
+    pub advertise_addr: Option<String>,
+    pub data_path_addr: Option<String>,
+    /// Used until the agent has saved a list of managers.
+    pub join_addr: Option<String>,
+    /// The node ID of the paired Engine.
+    pub engine_id: Option<String>,
+    /// Set from just before the Engine joins, paused, until the pair is recorded. After a crash it
+    /// distinguishes that Engine from a worker that an operator has paused.
+    pub engine_joining: bool,
+}
+
+impl Settings {
+    pub fn load(dir: &StateDir) -> anyhow::Result<Settings> {
+        let path = dir.node_json();
+        let settings = match std::fs::read(&path) {
+            Ok(content) => serde_json::from_slice(&content).map_err(io::Error::from),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Settings::default()),
+            Err(error) => Err(error),
+        };
+        settings.with_context(|| format!("cannot read {}", path.display()))
+    }
+
+    /// Replaces the file atomically, unless it already holds these settings.
+    pub fn save(&self, dir: &StateDir) -> anyhow::Result<()> {
+        if Settings::load(dir).is_ok_and(|saved| saved == *self) {
+            return Ok(());
+        }
+        Ok(write_atomic(
+            &dir.node_json(),
+            &serde_json::to_vec_pretty(self)?,
+            FILE_MODE,
+        )?)
+    }
+
+    /// Overrides the addresses in `config`.
+    pub fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
+        config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
+        if self.advertise_addr.is_some() {
+            config.advertise_remote.clone_from(&self.advertise_addr);
+        }
+        if config.join_addr.is_none() && !dir.state_json().exists() {
+            config.join_addr.clone_from(&self.join_addr);
+        }
+    }
+}
