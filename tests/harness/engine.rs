@@ -1,5 +1,7 @@
 //! A real Docker Engine with its own data, runtime directory and socket.
 
+use super::lan::{Host, command_on};
+use super::swarmd::Swarmd;
 use super::{SOON, image, wait_for, which};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -9,16 +11,40 @@ use tempfile::TempDir;
 /// Name of the image that [`Engine::start`] imports.
 pub const IMAGE: &str = "busybox-test:1";
 
+/// Environment variable naming a directory with the programs of another Engine release.
+const RELEASE_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
+
+fn program(name: &str) -> PathBuf {
+    match std::env::var_os(RELEASE_VARIABLE) {
+        Some(dir) => PathBuf::from(dir).join(name),
+        None => which(name).expect("an installed Docker Engine"),
+    }
+}
+
 pub struct Engine {
     dir: TempDir,
     child: Option<Child>,
+    host: Option<Host>,
 }
 
 impl Engine {
     /// Starts an Engine and imports the test image.
     pub fn start() -> Engine {
+        Engine::launch(None)
+    }
+
+    /// Starts an Engine on a test host and imports the test image.
+    pub fn start_on(host: &Host) -> Engine {
+        Engine::launch(Some(host.clone()))
+    }
+
+    fn launch(host: Option<Host>) -> Engine {
         let dir = TempDir::with_prefix("engine-test-").expect("a temporary directory");
-        let mut engine = Engine { dir, child: None };
+        let mut engine = Engine {
+            dir,
+            child: None,
+            host,
+        };
         engine.spawn();
         let tar = image::write_tar(engine.dir.path());
         let tar = tar.to_string_lossy().into_owned();
@@ -28,7 +54,7 @@ impl Engine {
 
     fn spawn(&mut self) {
         let log = std::fs::File::create(self.dir.path().join("log")).expect("a log file");
-        let child = Command::new(which("dockerd").expect("dockerd"))
+        let child = command_on(self.host.as_ref(), program("dockerd"))
             .arg("--data-root")
             .arg(self.dir.path().join("data"))
             .arg("--exec-root")
@@ -59,7 +85,19 @@ impl Engine {
     }
 
     fn host(&self) -> String {
-        format!("unix://{}", self.dir.path().join("docker.sock").display())
+        format!("unix://{}", self.socket().display())
+    }
+
+    /// Returns the path of the Engine's API socket.
+    pub fn socket(&self) -> PathBuf {
+        self.dir.path().join("docker.sock")
+    }
+
+    /// Joins the manager's cluster as a worker and returns the node ID.
+    pub fn join(&self, manager: &Swarmd) -> String {
+        let token = manager.token("worker");
+        self.docker(&["swarm", "join", "--token", &token, &manager.remote()]);
+        self.docker(&["info", "--format", "{{.Swarm.NodeID}}"])
     }
 
     /// Control socket of the Engine's own manager, when it is one.
@@ -68,7 +106,7 @@ impl Engine {
     }
 
     pub fn docker_output(&self, args: &[&str]) -> Output {
-        Command::new(which("docker").expect("docker"))
+        Command::new(program("docker"))
             .arg("-H")
             .arg(self.host())
             .args(args)

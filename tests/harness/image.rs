@@ -5,16 +5,15 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-/// Applets that the tests use inside containers.
-const APPLETS: [&str; 6] = ["sh", "sleep", "cat", "echo", "ls", "env"];
-
 /// Writes `image.tar` into `dir`: a root file system with busybox.
 pub fn write_tar(dir: &Path) -> std::path::PathBuf {
     let root = dir.join("image-root");
     let bin = root.join("bin");
     std::fs::create_dir_all(&bin).expect("a directory");
     std::fs::copy(which("busybox").expect("busybox"), bin.join("busybox")).expect("a copy");
-    for applet in APPLETS {
+    let list = Command::new("busybox").arg("--list").output();
+    let applets = super::stdout(list.expect("busybox starts")).expect("a list of applets");
+    for applet in applets.lines().filter(|applet| *applet != "busybox") {
         symlink("busybox", bin.join(applet)).expect("a link");
     }
     let tar = dir.join("image.tar");

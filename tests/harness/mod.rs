@@ -8,6 +8,7 @@ pub mod engine;
 pub mod group;
 pub mod history;
 pub mod image;
+pub mod lan;
 pub mod leftovers;
 pub mod members;
 pub mod mounts;
@@ -108,5 +109,15 @@ pub fn free_port() -> u16 {
             CLAIMS.lock().expect("claims").push(claim);
             return port;
         }
+    }
+}
+
+/// Returns the trimmed standard output of a successful command, or all output of a failed one.
+pub fn stdout(output: std::process::Output) -> Result<String, String> {
+    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text + &String::from_utf8_lossy(&output.stderr))
     }
 }

@@ -1,7 +1,9 @@
 //! One `swarmd` process and the tools pointed at it.
 
+use super::lan::{Host, command_on};
 use super::{SOON, free_port, leftovers};
 use std::io::{BufRead, BufReader};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc;
@@ -23,6 +25,7 @@ pub struct Swarmd {
     /// Environment variables of the process.
     pub variables: Vec<(String, String)>,
     child: Option<Child>,
+    host: Option<Host>,
     log: Option<mpsc::Receiver<String>>,
     /// Everything the node logged since its last start.
     pub seen: Vec<String>,
@@ -37,6 +40,7 @@ impl Swarmd {
             extra: extra.iter().map(|flag| flag.to_string()).collect(),
             variables: Vec::new(),
             child: None,
+            host: None,
             log: None,
             seen: Vec::new(),
         }
@@ -50,6 +54,20 @@ impl Swarmd {
         node
     }
 
+    /// Like [`Swarmd::prepare`], on a test host.
+    pub fn prepare_on(host: &Host, extra: &[&str]) -> Swarmd {
+        let mut node = Swarmd::prepare(extra);
+        node.host = Some(host.clone());
+        node
+    }
+
+    /// Like [`Swarmd::start`], on a test host.
+    pub fn start_on(host: &Host, extra: &[&str]) -> Swarmd {
+        let mut node = Swarmd::prepare_on(host, extra);
+        node.restart();
+        node
+    }
+
     pub fn state_dir(&self) -> PathBuf {
         self.dir.path().join("state")
     }
@@ -59,11 +77,15 @@ impl Swarmd {
     }
 
     pub fn remote(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        let ip = self
+            .host
+            .as_ref()
+            .map_or(Ipv4Addr::LOCALHOST, |host| host.ip);
+        format!("{ip}:{}", self.port)
     }
 
     pub fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_swarmd"));
+        let mut command = command_on(self.host.as_ref(), env!("CARGO_BIN_EXE_swarmd"));
         command
             .arg("--state-dir")
             .arg(self.state_dir())
@@ -311,6 +333,26 @@ impl Swarmd {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{args:?}: {error}: {text}"))
     }
 
+    /// Starts a `swarmctl` command that keeps printing.
+    pub fn ctl_lines(&self, args: &[&str]) -> Lines {
+        let mut child = Command::new(env!("CARGO_BIN_EXE_swarmctl"))
+            .arg("--socket")
+            .arg(self.socket())
+            .args(args)
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("swarmctl starts");
+        let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            stdout
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
+        });
+        Lines { child, lines }
+    }
+
     pub async fn channel(&self) -> Channel {
         swarm_manager::cli::connect::control_socket(&self.socket())
             .await
@@ -378,4 +420,24 @@ pub fn swarmctl(socket: &Path, args: &[&str]) -> Output {
         .args(args)
         .output()
         .expect("swarmctl runs")
+}
+
+/// The standard output of a running command, which is killed on drop.
+pub struct Lines {
+    child: Child,
+    lines: mpsc::Receiver<String>,
+}
+
+impl Lines {
+    /// Waits for the next line.
+    pub fn next(&self) -> String {
+        self.lines.recv_timeout(SOON).expect("a line of output")
+    }
+}
+
+impl Drop for Lines {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }

@@ -1,0 +1,120 @@
+//! Test hosts: network namespaces attached to a private bridge.
+//!
+//! The machine's own network is never changed. Each namespace is held by a process that exits when
+//! its standard input closes, so a killed test leaves none behind. Hosts share the file system, so
+//! tests reach them through Unix sockets.
+
+use std::ffi::OsStr;
+use std::io::Read as _;
+use std::net::Ipv4Addr;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// A network and UTS namespace.
+struct Namespace(Child);
+
+impl Namespace {
+    fn new() -> Arc<Namespace> {
+        let mut holder = Command::new("unshare")
+            .args(["--net", "--uts", "sh", "-c", "echo && exec cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("unshare starts");
+        let stdout = holder.stdout.as_mut().expect("a pipe");
+        stdout.read_exact(&mut [0]).expect("a new namespace");
+        Arc::new(Namespace(holder))
+    }
+
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--uts", "--target", &self.0.id().to_string()]);
+        command.arg(program);
+        command
+    }
+
+    fn run(&self, script: &str) {
+        let status = self.command("sh").args(["-ec", script]).status();
+        assert!(status.expect("nsenter starts").success(), "{script}");
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A bridge with the subnet 192.0.2.0/24.
+pub struct Lan {
+    switch: Arc<Namespace>,
+    next_host: AtomicU8,
+}
+
+impl Lan {
+    pub fn new() -> Lan {
+        let switch = Namespace::new();
+        switch.run("ip link add lan type bridge; ip link set lan up");
+        Lan {
+            switch,
+            next_host: AtomicU8::new(1),
+        }
+    }
+
+    /// Attaches a new host.
+    pub fn host(&self) -> Host {
+        let number = self.next_host.fetch_add(1, Ordering::Relaxed);
+        let (name, ip) = (format!("host{number}"), Ipv4Addr::new(192, 0, 2, number));
+        let namespace = Namespace::new();
+        self.switch.run(&format!(
+            "ip link add {name} type veth peer name eth0 netns {}
+             ip link set {name} master lan up",
+            namespace.0.id()
+        ));
+        namespace.run(&format!(
+            "busybox hostname {name}
+             ip addr add {ip}/24 dev eth0
+             ip link set eth0 up
+             ip link set lo up"
+        ));
+        Host {
+            name,
+            ip,
+            namespace,
+            _switch: self.switch.clone(),
+        }
+    }
+}
+
+/// A host on a [`Lan`]. It exists until its last clone is dropped.
+#[derive(Clone)]
+pub struct Host {
+    pub name: String,
+    pub ip: Ipv4Addr,
+    namespace: Arc<Namespace>,
+    _switch: Arc<Namespace>,
+}
+
+impl Host {
+    /// Returns a command that runs `program` on this host.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        self.namespace.command(program)
+    }
+
+    /// Fetches a URL from this host. Returns the body or the client's error output.
+    pub fn get(&self, url: &str) -> Result<String, String> {
+        let mut wget = self.command("timeout");
+        wget.args(["5", "busybox", "wget", "-qO-", url]);
+        super::stdout(wget.output().expect("wget starts"))
+    }
+}
+
+/// Returns a command that runs `program` on `host`, or on the machine itself.
+pub fn command_on(host: Option<&Host>, program: impl AsRef<OsStr>) -> Command {
+    match host {
+        Some(host) => host.command(program),
+        None => Command::new(program),
+    }
+}
