@@ -4,12 +4,13 @@ CARGO ?= cargo
 # Nextest gives each test its own process and a time limit; plain `cargo test` works too.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
-.PHONY: help demo demo-engine test soak bench lint doc build check-build release bundled deps deps-test
+.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release bundled deps deps-test
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
 	@echo "make demo-engine  the same with a real Docker Engine as the worker (root)"
 	@echo "make test         every test, a tenth of the full counts (root for the Docker Engine tests)"
+	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts"
 	@echo "make bench        benchmarks, beside the disk's own sync rate"
 	@echo "make lint         formatting, clippy, documentation"
@@ -39,6 +40,12 @@ else
 	$(CARGO) test --locked --lib --bins --tests -- --test-threads 2
 	$(CARGO) test --locked --features failpoints --lib --test cluster -- --test-threads 1 failpoints a_full_disk_on_the_real_log killed_between
 endif
+
+test-compat: deps-test build
+	@failed=; for script in scripts/compat/*; do \
+		[ -f $$script ] && [ -x $$script ] || continue; \
+		echo "== $$script"; $$script || failed="$$failed $$script"; \
+	done; [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
 
 soak: deps-test
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
