@@ -121,7 +121,8 @@ async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
     };
     let store = Store::open(db.clone()).expect("a store");
     let config = raft::Config::new(raft_id, dir.to_owned());
-    let member = Handle::start(config, log, store.clone(), Box::new(NoPeers)).expect("a member");
+    let member = swarm_manager::raft::start(config, log, store.clone(), Box::new(NoPeers))
+        .expect("a member");
     let mut leadership = member.leadership();
     leadership
         .wait_for(|now| now.term().is_some())

@@ -402,7 +402,7 @@ impl Manager {
     /// Hands leadership to another member, so that nobody waits for an election. Alone there is nobody.
     async fn hand_over(&self) {
         let leads = self.member.leadership().borrow().term().is_some();
-        if !leads || self.member.book().len() < 2 {
+        if !leads || self.member.is_sole_voter() {
             return;
         }
         let handing = self.member.transfer_leadership();
@@ -416,7 +416,7 @@ impl Manager {
     /// Says so if the others have no quorum without this manager. That is no reason to stay: the machine may be going down.
     fn tell_shortage(&self) {
         let status = self.member.status();
-        let others = status.members.iter();
+        let others = status.members.iter().filter(|member| !member.learner);
         let others = others.map(|other| other.reachable && other.raft_id != status.raft_id);
         let rest = QuorumStatus::of(others);
         if rest.members > 1 && !rest.holds() {
@@ -611,7 +611,7 @@ async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerError> {
     let opened = store.clone();
     let member = blocking(move || {
         let outbox = Box::new(transport);
-        Ok(Handle::start(raft_config, log, opened, outbox)?)
+        Ok(raft::start(raft_config, log, opened, outbox)?)
     })
     .await?;
     attach.attach(&member);

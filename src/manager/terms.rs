@@ -168,7 +168,7 @@ impl Terms {
 async fn hand_over(member: &Handle) {
     let leads = member.leadership().borrow().term().is_some();
     if leads
-        && member.book().len() > 1
+        && !member.is_sole_voter()
         && let Err(error) = member.transfer_leadership().await
     {
         tracing::warn!(%error, "leadership could not be handed over");

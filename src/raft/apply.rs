@@ -1,477 +1,554 @@
-//! The thread that applies committed entries, in log order, and is the only one to write the tables.
+//! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
-//! It takes tasks from a bounded queue that the raft thread fills and never blocks on. Entries that have
-//! gathered while a write was under way are applied together, as one batch; the markers between them
-//! (a term begins, a term ends, make it durable) take effect exactly at their place in the log.
-//!
-//! A full disk is waited out. Any other failure ends the process: a member that skipped an entry would hold another state than the rest
-//! of the group and pass it on.
-//!
-//! The queue in front of the apply thread.
-//!
-//! Nothing but a lock and a wake-up. Queues that look around for a while before they sleep take the processor from
-//! whoever has the next step of the same write, and on a small machine a single caller waits for all of them.
-//!
-//! Applying what a log holds beyond the tables, without a running member.
-//!
-//! For tools that work on a copy of a stopped member's tables. Entries whose outcome is not known are applied
-//! as well: they may have been acknowledged, and a copy only ever becomes a group of its own.
+//! Entries that queued up during a write are applied as one batch. Other tasks take effect exactly
+//! at their position between entries. The applier waits out a full disk. Any other failure is fatal,
+//! because a member that skipped an entry would diverge from its peers.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-
+use super::config::Retention;
+use super::convert;
+use super::error::Fatal;
+use super::membership::Members;
+use super::node::inbox::{Inbox, Progress};
+use super::storage::{DiskError, entry_cost};
+use crate::api::types::Cluster;
+use crate::storage::log::{LogError, RaftLog};
+use crate::storage::snapshot::{Incoming, SnapshotError};
+use crate::storage::{
+    By, CommittedEntry, Interest, Membership, Payload, ProposeError, Store, StoreError,
+    Subscription, Table,
+};
+use crossbeam_channel::{Receiver, Sender};
 use parking_lot::{Condvar, Mutex};
 use raft::eraftpb::{Entry, EntryType};
 use raft_engine::env::FileSystem;
+use std::collections::VecDeque;
+use std::sync::Arc;
 
-use super::convert::{self, ChangeKind};
-use super::error::Fatal;
-use super::handle::Shared;
-use super::membership::Members;
-use super::node::compaction::Retention;
-use super::storage::{DiskError, RETRY_AFTER, entry_cost};
-use crate::storage::log::{LogError, RaftLog};
-use crate::storage::{CommittedEntry, Membership, Payload, ProposeError, Store, StoreError};
+/// Entries per batch. Small batches let writers proceed while the rest is applied; with large ones,
+/// the writers and the applier alternate and half the machine idles.
+const BATCH_ENTRIES_MAX: usize = 64;
+/// A batch is not extended once it holds this many bytes.
+const BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Queued bytes at which further committed entries are left in the log.
+const BACKLOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// Queued tasks at which further committed entries are left in the log.
+const BACKLOG_TASKS_MAX: usize = 960;
+/// The queue's capacity. The margin is for tasks without entries, which are rare.
+const TASKS_MAX: usize = BACKLOG_TASKS_MAX + 64;
+/// Log bytes that [`replay`] reads at a time.
+const REPLAY_BYTES: u64 = 1024 * 1024;
+/// The name of the cluster object that holds the raft settings.
+const DEFAULT_CLUSTER: &str = "default";
 
-/// Entries applied as one batch. Small, so that the writers of the first entries go on while the rest is
-/// applied: with one large batch the writers and the applier take turns and half the machine idles.
-const RUN_ENTRIES_MAX: usize = 64;
-/// Bytes of entries applied as one batch; a single larger entry is applied alone.
-const RUN_BYTES_MAX: u64 = 4 * 1024 * 1024;
-
-/// The replicated state machine: the object store, or a double in unit tests.
+/// The replicated state machine.
 pub trait Machine: Send + 'static {
-    /// Applies entries that follow the last applied one, as one atomic write. After an error nothing of
-    /// them is applied.
+    /// Applies the next entries atomically. On error, none of them is applied.
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError>;
-    /// This member leads in `term` and everything before it is applied: transactions may start.
+    /// Starts accepting transactions. Every entry from before `term` is applied.
     fn begin_term(&mut self, term: u64);
-    /// Transactions of the term fail with `why`; those already in the log may still be applied.
-    fn end_term(&mut self, why: ProposeError);
-    /// Makes everything applied so far durable.
+    /// Fails the term's transactions. Those already in the log may still be applied.
+    fn end_term(&mut self, error: ProposeError);
+    /// Makes all applied entries durable.
     fn sync(&mut self) -> Result<(), DiskError>;
-    /// How long the log is to be kept, according to the applied state.
+    /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
-    /// Puts the state in place that another member has sent and that was accepted; returns the membership in
-    /// it, `None` if it cannot be used. Takes long: gives up with `Full` when `go_on` says no.
-    fn install(&mut self, go_on: &dyn Fn() -> bool) -> Result<Option<Membership>, DiskError>;
-    /// The log begins behind the installed state now.
-    fn log_followed(&mut self) -> Result<(), DiskError>;
+    /// Returns whether [`Machine::install`] is supported.
+    fn accepts_snapshots(&self) -> bool;
+    /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
+    /// soon as `proceed` returns false.
+    fn install(
+        &mut self,
+        index: u64,
+        term: u64,
+        proceed: &dyn Fn() -> bool,
+    ) -> Result<Installed, DiskError>;
+    /// Completes an installation after the log was reset to the snapshot.
+    fn finish_install(&mut self) -> Result<(), DiskError>;
 }
 
-/// A committed entry, with the configuration it leads to if it changes that.
-pub struct Handed {
+/// The result of installing a snapshot.
+pub enum Installed {
+    Done(Membership),
+    /// The snapshot is corrupt or was replaced by a newer one. The old state is intact.
+    Unusable,
+}
+
+/// A committed entry and, for a configuration change, the resulting membership.
+pub struct ApplyEntry {
     pub entry: Entry,
     pub membership: Option<Membership>,
 }
 
-/// Takes the membership in an installed state, or `None` if the state cannot be used. Dropped if the member is
-/// to stop first.
-pub type Installed = crossbeam_channel::Sender<Option<Membership>>;
+impl ApplyEntry {
+    fn to_committed(&self) -> CommittedEntry {
+        CommittedEntry {
+            index: self.entry.index,
+            term: self.entry.term,
+            payload: match &self.membership {
+                Some(membership) => Payload::Membership(membership.clone()),
+                None if self.entry.data.is_empty() => Payload::Empty,
+                None => Payload::Request(self.entry.data.clone()),
+            },
+        }
+    }
+}
 
-/// One step of the applier.
+fn cost(entries: &[ApplyEntry]) -> u64 {
+    entries.iter().map(|next| entry_cost(&next.entry)).sum()
+}
+
+/// A unit of work for the applier; see the corresponding method of [`Machine`].
 pub enum Task {
-    Entries(Vec<Handed>),
+    Entries(Vec<ApplyEntry>),
     BeginTerm(u64),
     EndTerm(ProposeError),
-    /// Put a received state in place, which stands for all entries up to this one.
-    Install(u64, Installed),
-    /// The log begins behind the installed state now.
-    LogFollowed,
-    /// Make what is applied durable and report up to where that is.
+    Install {
+        index: u64,
+        term: u64,
+        reply: Sender<Installed>,
+    },
+    FinishInstall,
     Sync,
-    /// Make what is applied durable and end the thread.
+    /// Sync and stop.
     Stop,
 }
 
-/// The applier's state.
-pub struct Applier<M> {
-    pub machine: M,
-    pub tasks: TaskReceiver<Task>,
-    pub shared: Arc<Shared>,
-    /// Index of the last applied entry.
-    pub applied: u64,
-    /// The disk was full when the member was told to stop: nothing more is applied.
-    pub given_up: bool,
+/// A plain mutex and condition variable. Channels that spin before they sleep take the CPU from the
+/// next stage of the same write, which is measurable on small machines.
+#[derive(Default)]
+struct Channel {
+    state: Mutex<ChannelState>,
+    changed: Condvar,
 }
 
-impl<M: Machine> Applier<M> {
-    /// Works off tasks until told to stop.
-    pub fn run(&mut self) -> Result<(), Fatal> {
-        loop {
-            let task = self.tasks.recv().ok_or(Fatal::ThreadGone("raft"))?;
-            let mut next = Some(task);
-            while let Some(task) = next.take() {
-                match task {
-                    Task::Entries(entries) => next = self.apply_run(entries)?,
-                    Task::BeginTerm(term) => {
-                        self.machine.begin_term(term);
-                        self.shared.inbox.report(|progress| progress.begun += 1);
-                    }
-                    Task::EndTerm(why) => self.machine.end_term(why),
-                    Task::Install(index, installed) => self.install(index, &installed)?,
-                    Task::LogFollowed => {
-                        // Not done, it is left to the next start.
-                        self.until_there_is_space(M::log_followed)
-                            .map_err(Fatal::Sync)?;
-                    }
-                    Task::Sync => self.sync()?,
-                    Task::Stop => return self.sync(),
-                }
-            }
-        }
-    }
-
-    /// Applies these entries and those queued right behind them, then reports. Returns the task that
-    /// ended the run.
-    fn apply_run(&mut self, mut entries: Vec<Handed>) -> Result<Option<Task>, Fatal> {
-        let mut bytes = bytes_of(&entries);
-        let mut next = None;
-        while entries.len() < RUN_ENTRIES_MAX && bytes < RUN_BYTES_MAX {
-            match self.tasks.try_recv() {
-                Some(Task::Entries(more)) => {
-                    bytes += bytes_of(&more);
-                    entries.extend(more);
-                }
-                Some(other) => {
-                    next = Some(other);
-                    break;
-                }
-                None => break,
-            }
-        }
-        while entries.len() > RUN_ENTRIES_MAX {
-            let rest = entries.split_off(RUN_ENTRIES_MAX);
-            self.apply(entries)?;
-            entries = rest;
-        }
-        self.apply(entries)?;
-        Ok(next)
-    }
-
-    fn apply(&mut self, entries: Vec<Handed>) -> Result<(), Fatal> {
-        let Some(last) = entries.last().map(|handed| handed.entry.index) else {
-            return Ok(());
-        };
-        let bytes = bytes_of(&entries);
-        let from = self.applied + 1;
-        let applied = self.until_there_is_space(|machine| {
-            machine.apply(entries.iter().map(committed_entry).collect())
-        });
-        let applied = applied.map_err(|reason| Fatal::Apply {
-            from,
-            to: last,
-            reason,
-        })?;
-        if !applied {
-            return Ok(());
-        }
-        self.applied = last;
-        let retention = self.machine.retention();
-        self.shared.inbox.report(|progress| {
-            progress.applied = last;
-            progress.applied_bytes += bytes;
-            progress.retention = retention;
-        });
-        Ok(())
-    }
-
-    fn install(&mut self, index: u64, installed: &Installed) -> Result<(), Fatal> {
-        let from = self.applied + 1;
-        let shared = self.shared.clone();
-        let go_on = || !shared.inbox.is_stopping();
-        let mut found = None;
-        let done = self.until_there_is_space(|machine| {
-            found = machine.install(&go_on)?;
-            Ok(())
-        });
-        let done = done.map_err(|reason| Fatal::Apply {
-            from,
-            to: index,
-            reason,
-        })?;
-        if !done {
-            return Ok(());
-        }
-        if found.is_some() {
-            self.applied = index;
-            let retention = self.machine.retention();
-            self.shared.inbox.report(|progress| {
-                progress.applied = index;
-                progress.retention = retention;
-            });
-        }
-        // Without a raft thread there is nobody to go on.
-        let _ = installed.send(found);
-        Ok(())
-    }
-
-    fn sync(&mut self) -> Result<(), Fatal> {
-        let synced = self.until_there_is_space(M::sync).map_err(Fatal::Sync)?;
-        if synced {
-            let applied = self.applied;
-            self.shared
-                .inbox
-                .report(|progress| progress.synced = applied);
-        }
-        Ok(())
-    }
-
-    /// Does something that needs disk space, again and again for as long as there is none. Transactions
-    /// fail meanwhile, reads go on. False if it was not done because the member is to stop; then nothing
-    /// more is applied, which the next start makes up for.
-    fn until_there_is_space(
-        &mut self,
-        mut attempt: impl FnMut(&mut M) -> Result<(), DiskError>,
-    ) -> Result<bool, String> {
-        let mut full = false;
-        while !self.given_up {
-            match attempt(&mut self.machine) {
-                Ok(()) => {
-                    if full {
-                        tracing::info!("the object store can be written again");
-                        self.shared.inbox.report(|progress| progress.full = None);
-                    }
-                    return Ok(true);
-                }
-                Err(DiskError::Broken(reason)) => return Err(reason),
-                Err(DiskError::Full(reason)) => {
-                    if !full {
-                        full = true;
-                        self.report_full(reason);
-                    }
-                    std::thread::sleep(RETRY_AFTER);
-                    self.given_up = self.shared.inbox.is_stopping();
-                }
-            }
-        }
-        Ok(false)
-    }
-
-    fn report_full(&mut self, reason: String) {
-        tracing::error!(%reason, "the object store cannot be written; retrying until there is space");
-        let refusal = ProposeError::DiskFull(reason.clone());
-        self.machine.end_term(refusal);
-        self.shared.inbox.report(|progress| {
-            progress.full = Some(reason);
-            progress.shortages += 1;
-        });
-    }
-}
-
-fn bytes_of(entries: &[Handed]) -> u64 {
-    entries.iter().map(|handed| entry_cost(&handed.entry)).sum()
-}
-
-fn committed_entry(handed: &Handed) -> CommittedEntry {
-    let payload = match &handed.membership {
-        Some(membership) => Payload::Membership(membership.clone()),
-        None if handed.entry.data.is_empty() => Payload::Empty,
-        None => Payload::Request(handed.entry.data.clone()),
-    };
-    CommittedEntry {
-        index: handed.entry.index,
-        term: handed.entry.term,
-        payload,
-    }
-}
-
-struct State<T> {
-    tasks: VecDeque<T>,
-    /// One of the two ends is gone.
+#[derive(Default)]
+struct ChannelState {
+    tasks: VecDeque<Task>,
     closed: bool,
 }
 
-struct QueueState<T> {
-    state: Mutex<State<T>>,
-    arrived: Condvar,
-    max: usize,
-}
-
-/// Why a task was not queued.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SendError {
-    Full,
-    /// Nobody will take it.
-    Closed,
-}
-
-pub struct TaskSender<T>(Arc<QueueState<T>>);
-pub struct TaskReceiver<T>(Arc<QueueState<T>>);
-
-/// A queue with room for so many tasks.
-pub fn queue<T>(max: usize) -> (TaskSender<T>, TaskReceiver<T>) {
-    let state = State {
-        tasks: VecDeque::new(),
-        closed: false,
-    };
-    let shared = Arc::new(QueueState {
-        state: Mutex::new(state),
-        arrived: Condvar::new(),
-        max,
-    });
-    (TaskSender(shared.clone()), TaskReceiver(shared))
-}
-
-impl<T> QueueState<T> {
+impl Channel {
     fn close(&self) {
         self.state.lock().closed = true;
-        self.arrived.notify_one();
+        self.changed.notify_one();
+    }
+
+    /// Takes the next task, merging or splitting entries into one batch.
+    fn pop(&self) -> Option<Task> {
+        let tasks = &mut self.state.lock().tasks;
+        let mut task = tasks.pop_front()?;
+        if let Task::Entries(batch) = &mut task {
+            let mut bytes = cost(batch);
+            while batch.len() < BATCH_ENTRIES_MAX
+                && bytes < BATCH_BYTES_MAX
+                && let Some(Task::Entries(more)) = tasks.front_mut()
+            {
+                bytes += cost(more);
+                batch.append(more);
+                tasks.pop_front();
+            }
+            if batch.len() > BATCH_ENTRIES_MAX {
+                tasks.push_front(Task::Entries(batch.split_off(BATCH_ENTRIES_MAX)));
+            }
+        }
+        Some(task)
     }
 }
 
-impl<T> TaskSender<T> {
-    /// Queues a task; never waits.
-    pub fn try_send(&self, task: T) -> Result<(), SendError> {
-        let mut state = self.0.state.lock();
+/// The raft loop's end of the queue. It never blocks.
+pub struct ApplyQueue {
+    channel: Arc<Channel>,
+    accepts_snapshots: bool,
+    dispatched: u64,
+    dispatched_bytes: u64,
+    applied: u64,
+    applied_bytes: u64,
+}
+
+impl ApplyQueue {
+    /// Creates a queue and its applier, which reports its progress to `inbox`.
+    pub fn new<M: Machine>(
+        machine: M,
+        inbox: Arc<Inbox>,
+        applied: u64,
+    ) -> (ApplyQueue, Applier<M>) {
+        let channel = Arc::<Channel>::default();
+        let queue = ApplyQueue {
+            channel: channel.clone(),
+            accepts_snapshots: machine.accepts_snapshots(),
+            dispatched: applied,
+            dispatched_bytes: 0,
+            applied,
+            applied_bytes: 0,
+        };
+        (
+            queue,
+            Applier {
+                machine,
+                channel,
+                inbox,
+                applied,
+                retry: None,
+                abandoned: false,
+            },
+        )
+    }
+
+    pub fn accepts_snapshots(&self) -> bool {
+        self.accepts_snapshots
+    }
+
+    /// Returns the last index sent to the applier.
+    pub fn dispatched(&self) -> u64 {
+        self.dispatched
+    }
+
+    /// Returns the last index that the applier has reported.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// Returns whether more entries may be dispatched.
+    pub fn has_capacity(&self) -> bool {
+        self.dispatched_bytes - self.applied_bytes < BACKLOG_BYTES_MAX
+            && self.channel.state.lock().tasks.len() < BACKLOG_TASKS_MAX
+    }
+
+    /// Records the applier's report. Returns whether the applied index advanced.
+    pub fn advance(&mut self, progress: &Progress) -> bool {
+        self.applied_bytes = progress.applied_bytes;
+        std::mem::replace(&mut self.applied, progress.applied) < progress.applied
+    }
+
+    /// Queues committed entries.
+    pub fn dispatch(&mut self, entries: Vec<ApplyEntry>) -> Result<(), Fatal> {
+        let Some(last) = entries.last() else {
+            return Ok(());
+        };
+        self.dispatched = last.entry.index;
+        self.dispatched_bytes += cost(&entries);
+        self.send(Task::Entries(entries))
+    }
+
+    /// Queues the installation of a snapshot and returns the receiver of its result.
+    pub fn install(&self, index: u64, term: u64) -> Result<Receiver<Installed>, Fatal> {
+        let (reply, result) = crossbeam_channel::bounded(1);
+        self.send(Task::Install { index, term, reply })?;
+        Ok(result)
+    }
+
+    /// Records that the log now starts after the snapshot at `index`.
+    pub fn log_reset(&mut self, index: u64) -> Result<(), Fatal> {
+        self.dispatched = index;
+        self.send(Task::FinishInstall)
+    }
+
+    pub fn send(&self, task: Task) -> Result<(), Fatal> {
+        let mut state = self.channel.state.lock();
         if state.closed {
-            return Err(SendError::Closed);
+            return Err(Fatal::ThreadGone("apply"));
         }
-        if state.tasks.len() >= self.0.max {
-            return Err(SendError::Full);
+        if state.tasks.len() >= TASKS_MAX {
+            return Err(Fatal::Internal("the apply queue overflowed".into()));
         }
         state.tasks.push_back(task);
         drop(state);
-        self.0.arrived.notify_one();
+        self.channel.changed.notify_one();
+        Ok(())
+    }
+}
+
+impl Drop for ApplyQueue {
+    fn drop(&mut self) {
+        self.channel.close();
+    }
+}
+
+/// The outcome of [`Applier::step`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ApplyStep {
+    Progressed,
+    Idle,
+    /// The next step retries the same task.
+    DiskFull,
+    Stopped,
+}
+
+/// The consumer of the apply queue.
+pub struct Applier<M> {
+    machine: M,
+    channel: Arc<Channel>,
+    inbox: Arc<Inbox>,
+    applied: u64,
+    /// The task that found the disk full.
+    retry: Option<Task>,
+    /// The member is stopping with a full disk. The next start applies the remaining entries.
+    abandoned: bool,
+}
+
+impl<M: Machine> Applier<M> {
+    /// Blocks until a task is queued.
+    pub fn wait(&self) -> Result<(), Fatal> {
+        let mut state = self.channel.state.lock();
+        while state.tasks.is_empty() {
+            if state.closed {
+                return Err(Fatal::ThreadGone("raft"));
+            }
+            self.channel.changed.wait(&mut state);
+        }
         Ok(())
     }
 
-    pub fn len(&self) -> usize {
-        self.0.state.lock().tasks.len()
+    /// Runs at most one task.
+    pub fn step(&mut self) -> Result<ApplyStep, Fatal> {
+        let is_retry = self.retry.is_some();
+        self.abandoned |= is_retry && self.inbox.is_stopping();
+        let Some(task) = self.retry.take().or_else(|| self.channel.pop()) else {
+            return Ok(ApplyStep::Idle);
+        };
+        match self.run(&task) {
+            Ok(()) => {}
+            Err(DiskError::Broken(reason)) => {
+                return Err(Fatal::Apply {
+                    applied: self.applied,
+                    reason,
+                });
+            }
+            Err(DiskError::NeedsReopen(reason)) => {
+                self.abandoned = true;
+                self.report_full(reason);
+                self.inbox.report(|progress| progress.needs_reopen = true);
+            }
+            Err(DiskError::Full(reason)) => {
+                if !is_retry {
+                    self.report_full(reason);
+                }
+                self.retry = Some(task);
+                return Ok(ApplyStep::DiskFull);
+            }
+        }
+        if is_retry && !self.abandoned {
+            tracing::info!("store writes resumed");
+            self.inbox.report(|progress| progress.full = None);
+        }
+        Ok(if matches!(task, Task::Stop) {
+            ApplyStep::Stopped
+        } else {
+            ApplyStep::Progressed
+        })
+    }
+
+    fn run(&mut self, task: &Task) -> Result<(), DiskError> {
+        match task {
+            Task::EndTerm(error) => self.machine.end_term(error.clone()),
+            _ if self.abandoned => {}
+            Task::BeginTerm(term) => {
+                self.machine.begin_term(*term);
+                self.inbox.report(|progress| progress.terms_begun += 1);
+            }
+            Task::Entries(entries) => {
+                self.machine
+                    .apply(entries.iter().map(ApplyEntry::to_committed).collect())?;
+                self.applied += entries.len() as u64;
+                self.report_applied(cost(entries));
+            }
+            Task::Install { index, term, reply } => {
+                let installed = self
+                    .machine
+                    .install(*index, *term, &|| !self.inbox.is_stopping())?;
+                if matches!(installed, Installed::Done(_)) {
+                    self.applied = *index;
+                }
+                let _ = reply.send(installed);
+                // The report wakes the raft thread, so it comes second.
+                self.report_applied(0);
+            }
+            Task::FinishInstall => self.machine.finish_install()?,
+            Task::Sync | Task::Stop => {
+                self.machine.sync()?;
+                self.inbox.report(|progress| progress.synced = self.applied);
+            }
+        }
+        Ok(())
+    }
+
+    fn report_applied(&mut self, bytes: u64) {
+        let retention = self.machine.retention();
+        self.inbox.report(|progress| {
+            progress.applied = self.applied;
+            progress.applied_bytes += bytes;
+            progress.retention = retention;
+        });
+    }
+
+    fn report_full(&mut self, reason: String) {
+        tracing::error!(%reason, "cannot write the store; waiting for disk space");
+        self.machine
+            .end_term(ProposeError::DiskFull(reason.clone()));
+        self.inbox.report(|progress| {
+            progress.full = Some(reason);
+            progress.full_count += 1;
+        });
     }
 }
 
-impl<T> TaskReceiver<T> {
-    /// Waits for a task; nothing once the sender is gone and the queue is empty.
-    pub fn recv(&self) -> Option<T> {
-        let mut state = self.0.state.lock();
-        loop {
-            if let Some(task) = state.tasks.pop_front() {
-                return Some(task);
-            }
-            if state.closed {
-                return None;
-            }
-            self.0.arrived.wait(&mut state);
+impl<M> Drop for Applier<M> {
+    fn drop(&mut self) {
+        self.channel.close();
+    }
+}
+
+/// The object store as a state machine.
+pub struct StoreMachine {
+    store: Store,
+    incoming: Option<Arc<Incoming>>,
+    /// The index and term of an accepted snapshot that is waiting for disk space.
+    accepted: Option<(u64, u64)>,
+    cluster_events: Subscription,
+    retention: Retention,
+}
+
+impl StoreMachine {
+    pub fn new(store: Store, incoming: Option<Arc<Incoming>>) -> StoreMachine {
+        let (retention, cluster_events) = watch_retention(&store);
+        StoreMachine {
+            store,
+            incoming,
+            accepted: None,
+            cluster_events,
+            retention,
         }
     }
+}
 
-    /// A task that waits already.
-    pub fn try_recv(&self) -> Option<T> {
-        self.0.state.lock().tasks.pop_front()
+impl Machine for StoreMachine {
+    fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
+        self.store.apply(entries).map_err(disk_error)
+    }
+
+    fn begin_term(&mut self, term: u64) {
+        self.store.begin_term(term);
+    }
+
+    fn end_term(&mut self, error: ProposeError) {
+        self.store.end_term(error);
+    }
+
+    fn sync(&mut self) -> Result<(), DiskError> {
+        self.store.sync().map_err(disk_error)
+    }
+
+    fn retention(&mut self) -> Retention {
+        // Reloading is correct both after an event and after an overflow, and both are rare.
+        if !matches!(self.cluster_events.try_recv(), Ok(None)) {
+            (self.retention, self.cluster_events) = watch_retention(&self.store);
+        }
+        self.retention
+    }
+
+    fn accepts_snapshots(&self) -> bool {
+        self.incoming.is_some()
+    }
+
+    fn install(
+        &mut self,
+        index: u64,
+        term: u64,
+        proceed: &dyn Fn() -> bool,
+    ) -> Result<Installed, DiskError> {
+        let Some(incoming) = &self.incoming else {
+            return Ok(Installed::Unusable);
+        };
+        if self.accepted != Some((index, term))
+            && !incoming.accept(index, term).map_err(install_error)?
+        {
+            return Ok(Installed::Unusable);
+        }
+        self.accepted = Some((index, term));
+        let membership = incoming.install(proceed).map_err(install_error)?;
+        self.accepted = None;
+        Ok(membership.map_or(Installed::Unusable, Installed::Done))
+    }
+
+    fn finish_install(&mut self) -> Result<(), DiskError> {
+        self.store.forget_installation().map_err(disk_error)
     }
 }
 
-impl<T> Drop for TaskSender<T> {
-    fn drop(&mut self) {
-        self.0.close();
+/// Classifies a store error by its text, which is all that RocksDB provides. RocksDB resumes by
+/// itself after a failed flush, but not after a failed WAL append.
+fn disk_error(error: impl ToString) -> DiskError {
+    let text = error.to_string();
+    if text.contains(".log: No space left") {
+        DiskError::NeedsReopen(text)
+    } else if text.contains("No space left") {
+        DiskError::Full(text)
+    } else {
+        DiskError::Broken(text)
     }
 }
 
-impl<T> Drop for TaskReceiver<T> {
-    fn drop(&mut self) {
-        self.0.close();
+/// Classifies a failed installation. Its database is deleted, so any lack of space can be retried.
+fn install_error(error: SnapshotError) -> DiskError {
+    let text = error.to_string();
+    if matches!(error, SnapshotError::Full | SnapshotError::Interrupted)
+        || text.contains("No space left")
+    {
+        DiskError::Full(text)
+    } else {
+        DiskError::Broken(text)
     }
 }
 
-/// Bytes of log entries read and applied at a time.
-const READ_BYTES: u64 = 1024 * 1024;
+/// Returns the current retention and a subscription to its changes.
+fn watch_retention(store: &Store) -> (Retention, Subscription) {
+    store.view_and_watch(&[Interest::Table(Table::Cluster)], |tx| {
+        let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.into()));
+        let clusters = clusters.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the cluster's raft settings");
+            Vec::new()
+        });
+        let config = clusters
+            .first()
+            .and_then(|cluster| cluster.spec.as_ref()?.raft.as_ref());
+        config.map(Retention::from).unwrap_or_default()
+    })
+}
 
-/// Why it was not done. The tables may hold a part of it.
+/// A failed [`replay`]. Some entries may have been applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
-    #[error("entry {index} of the raft log cannot be understood: {reason}")]
-    Entry { index: u64, reason: String },
+    #[error(transparent)]
+    Entry(#[from] convert::ConvertError),
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Applies every entry that the store has not seen. Returns how many those were.
+/// Applies the rest of a stopped member's log to a copy of its store, and returns the entry count.
+///
+/// Entries beyond the stored commit index are included: they may have been acknowledged, and the
+/// copy can only ever start a new group.
 pub fn replay<F: FileSystem>(log: &RaftLog<F>, store: &Store) -> Result<u64, ReplayError> {
     let first = store.applied() + 1;
     let mut next = first;
-    let mut membership = store.membership();
+    let mut members = Members::from(&store.membership());
     while next <= log.last_index() {
-        let entries = log.entries(next, log.last_index() + 1, READ_BYTES)?;
+        let entries = log.entries(next, log.last_index() + 1, REPLAY_BYTES)?;
         let Some(last) = entries.last() else { break };
         next = last.index + 1;
-        let committed = entries
-            .iter()
-            .map(|entry| committed(entry, &mut membership));
-        store.apply(committed.collect::<Result<_, _>>()?)?;
+        let mut batch = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let mut membership = None;
+            if entry.get_entry_type() != EntryType::EntryNormal && !entry.data.is_empty() {
+                let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)?;
+                members.process(kind, &change);
+                membership = Some(members.to_membership());
+            }
+            batch.push(ApplyEntry { entry, membership }.to_committed());
+        }
+        store.apply(batch)?;
     }
     Ok(next - first)
-}
-
-fn committed(entry: &Entry, membership: &mut Membership) -> Result<CommittedEntry, ReplayError> {
-    let payload = match (entry.get_entry_type(), entry.data.is_empty()) {
-        (_, true) => Payload::Empty,
-        (EntryType::EntryNormal, false) => Payload::Request(entry.data.clone()),
-        (_, false) => {
-            change(entry, membership)?;
-            Payload::Membership(membership.clone())
-        }
-    };
-    Ok(CommittedEntry {
-        index: entry.index,
-        term: entry.term,
-        payload,
-    })
-}
-
-/// Follows a configuration change in the membership.
-fn change(entry: &Entry, membership: &mut Membership) -> Result<(), ReplayError> {
-    let decoded = convert::decode_conf_change(entry.index, &entry.data);
-    let (kind, change) = decoded.map_err(|error| ReplayError::Entry {
-        index: entry.index,
-        reason: error.to_string(),
-    })?;
-    let mut book = Members::new(membership.members.clone(), membership.removed.clone());
-    book.process(kind, &change);
-    membership.members = book.members().cloned().collect();
-    membership.removed = book.removed().collect();
-    let (voters, id) = (&mut membership.conf_state.voters, change.node_id());
-    match kind {
-        ChangeKind::Add if !voters.contains(&id) && id != raft::INVALID_ID => voters.push(id),
-        ChangeKind::Remove => voters.retain(|voter| *voter != id),
-        ChangeKind::Add | ChangeKind::Update => {}
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tasks_come_in_order_and_are_bounded() {
-        let (sender, receiver) = queue(2);
-        assert_eq!(receiver.try_recv(), None);
-        assert_eq!(sender.try_send(1), Ok(()));
-        assert_eq!(sender.try_send(2), Ok(()));
-        assert_eq!(sender.try_send(3), Err(SendError::Full));
-        assert_eq!(sender.len(), 2);
-        assert_eq!(receiver.recv(), Some(1));
-        drop(sender);
-        assert_eq!((receiver.recv(), receiver.recv()), (Some(2), None));
-
-        let (sender, receiver) = queue(2);
-        drop(receiver);
-        assert_eq!(sender.try_send(1), Err(SendError::Closed));
-    }
-
-    #[test]
-    fn a_sleeper_is_woken() {
-        let (sender, receiver) = queue(1000);
-        let taking =
-            std::thread::spawn(move || std::iter::from_fn(|| receiver.recv()).sum::<u64>());
-        for number in 1..=100 {
-            while sender.try_send(number).is_err() {}
-            std::thread::yield_now();
-        }
-        drop(sender);
-        assert_eq!(taking.join().unwrap(), 5050);
-    }
 }

@@ -20,6 +20,7 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb;
 
 use crate::api::raftpb;
+use crate::api::types::RaftMember;
 
 /// Why a message or entry from outside is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,14 +37,16 @@ pub enum ConvertError {
     Gap { after: u64, found: u64 },
     #[error("a raft snapshot message carries no snapshot")]
     NoSnapshot,
-    #[error("raft snapshot at index {0} describes a joint configuration or learners")]
+    #[error("raft snapshot at index {0} describes a joint configuration")]
     SnapshotConfiguration(u64),
 }
 
 /// The kinds of configuration change that members of this group exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
+    /// Add a voter, or promote a learner.
     Add,
+    AddLearner,
     Remove,
     /// A new address for a member. The library must never see it.
     Update,
@@ -65,7 +68,11 @@ pub fn message_from_wire(message: raftpb::Message) -> Result<eraftpb::Message, C
     out.index = message.index.unwrap_or_default();
     out.commit = message.commit.unwrap_or_default();
     out.reject = message.reject.unwrap_or_default();
-    out.reject_hint = message.reject_hint.unwrap_or_default();
+    if carries_commit_term(msg_type) {
+        out.commit_term = message.reject_hint();
+    } else {
+        out.reject_hint = message.reject_hint();
+    }
     out.context = message.context.unwrap_or_default().into();
     if msg_type == eraftpb::MessageType::MsgAppend {
         check_consecutive(out.index, &message.entries)?;
@@ -80,6 +87,18 @@ pub fn message_from_wire(message: raftpb::Message) -> Result<eraftpb::Message, C
         None => {}
     }
     Ok(out)
+}
+
+/// Returns whether the otherwise unused `reject_hint` carries the term of the commit index.
+///
+/// With it, a learner finds out from a vote request that its promotion is committed. Otherwise one
+/// with the longest log would reject every candidate and never campaign itself.
+fn carries_commit_term(kind: eraftpb::MessageType) -> bool {
+    use eraftpb::MessageType::*;
+    matches!(
+        kind,
+        MsgRequestVote | MsgRequestVoteResponse | MsgRequestPreVote | MsgRequestPreVoteResponse
+    )
 }
 
 /// The library's message type, which must be one of the nineteen that both dialects share.
@@ -131,9 +150,7 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
     let metadata = snapshot.metadata.unwrap_or_default();
     let index = metadata.index.unwrap_or_default();
     let conf_state = metadata.conf_state.unwrap_or_default();
-    let simple = conf_state.learners.is_empty()
-        && conf_state.voters_outgoing.is_empty()
-        && conf_state.learners_next.is_empty();
+    let simple = conf_state.voters_outgoing.is_empty() && conf_state.learners_next.is_empty();
     if !simple {
         return Err(ConvertError::SnapshotConfiguration(index));
     }
@@ -155,6 +172,9 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
 pub fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message> {
     if message.get_msg_type() == eraftpb::MessageType::MsgPropose {
         return None;
+    }
+    if carries_commit_term(message.get_msg_type()) {
+        message.reject_hint = message.commit_term;
     }
     let snapshot = message.snapshot.take().filter(|s| !s.is_empty());
     let entries = message.take_entries().into_iter().map(entry_to_wire);
@@ -218,11 +238,28 @@ pub fn decode_conf_change(
         Ok(raftpb::ConfChangeType::ConfChangeAddNode) => ChangeKind::Add,
         Ok(raftpb::ConfChangeType::ConfChangeRemoveNode) => ChangeKind::Remove,
         Ok(raftpb::ConfChangeType::ConfChangeUpdateNode) => ChangeKind::Update,
-        Ok(raftpb::ConfChangeType::ConfChangeAddLearnerNode) | Err(_) => {
+        Ok(raftpb::ConfChangeType::ConfChangeAddLearnerNode) => ChangeKind::AddLearner,
+        Err(_) => {
             return Err(ConvertError::ConfChangeType { index, kind });
         }
     };
     Ok((known, change))
+}
+
+/// Returns a configuration change in SwarmKit's encoding.
+pub fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::ConfChange {
+    let kind = match kind {
+        ChangeKind::Add => raftpb::ConfChangeType::ConfChangeAddNode,
+        ChangeKind::AddLearner => raftpb::ConfChangeType::ConfChangeAddLearnerNode,
+        ChangeKind::Remove => raftpb::ConfChangeType::ConfChangeRemoveNode,
+        ChangeKind::Update => raftpb::ConfChangeType::ConfChangeUpdateNode,
+    };
+    raftpb::ConfChange {
+        id: Some(id),
+        r#type: Some(kind as i32),
+        node_id: Some(member.raft_id),
+        context: Some(member.encode_to_vec()),
+    }
 }
 
 /// The log entry of a configuration change; its place in the log is still to be filled in.
@@ -445,7 +482,7 @@ mod tests {
                 Err(ConvertError::EntryType { index: 4, kind })
             );
         }
-        for kind in [3, 4] {
+        for kind in [4, -1] {
             let data = conf_change(kind, 5).encode_to_vec();
             assert_eq!(
                 entry_from_wire(entry(1, data)),

@@ -1,24 +1,23 @@
-//! What can go wrong in the raft group, with the texts that API clients and other managers see.
+//! Errors of the raft module.
 
-use crate::storage::ProposeError;
-use crate::storage::store::proposal::HistoryError;
+use super::storage::DiskError;
 
-/// Errors of membership calls and of the member's own life. `Display` of the variants that name the
-/// group ("raft: …", "membership: …") is part of the wire contract.
+/// An error from a membership operation or from the member itself. The texts that start with
+/// "raft:" or "membership:" are SwarmKit's and must not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// The node has not finished joining, or was removed or stopped.
     #[error("raft: node is not yet part of a raft cluster")]
     NoRaftMember,
-    /// A call that only the leader serves reached another member.
+    /// A leader-only request reached a follower.
     #[error("raft: failed to process the request: node lost leader status")]
     LostLeadership,
-    /// The quorum rule forbids the removal.
+    /// The removal would leave no reachable quorum.
     #[error("raft: member cannot be removed, because removing it may result in loss of quorum")]
     CannotRemoveMember,
     #[error("raft: no elected cluster leader")]
     NoClusterLeader,
-    /// Sent to a member whose raft ID was removed; it stops its manager when it reads this.
+    /// The recipient's raft ID was removed. It stops its manager on this error.
     #[error("raft: member was removed from the cluster")]
     MemberRemoved,
     #[error("membership: can't add node to cluster, node id is a duplicate")]
@@ -27,14 +26,10 @@ pub enum RaftError {
     IdRemoved,
     #[error("membership: member not found in cluster list")]
     IdNotFound,
-    #[error("membership: ConfChange type should be either AddNode, RemoveNode or UpdateNode")]
-    ConfChangeInvalid,
-    #[error("membership: cannot unmarshal configuration change")]
-    CannotUnmarshalConfig,
-    /// The member ended to start anew on the state that another one has sent.
-    #[error("raft: starting anew on a received snapshot")]
+    /// The member stopped in order to reopen its data, after an unusable snapshot or a full disk.
+    #[error("the raft member must be restarted")]
     RestartRequired,
-    /// The member ended; the text says why.
+    /// The member failed.
     #[error("the raft member has stopped: {0}")]
     Stopped(String),
     /// The member could not be started.
@@ -42,20 +37,17 @@ pub enum RaftError {
     Start(String),
 }
 
-/// Why a running member cannot go on. Every variant ends the process, so each says what was attempted
-/// and what to do next.
+/// A condition that stops the raft loop or the applier.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// The raft log could not be read or written.
     #[error("raft log: {0}")]
     Log(String),
-    /// The state machine refused a committed entry or could not write it.
-    #[error("applying committed entries {from} to {to} to the object store failed: {reason}")]
-    Apply { from: u64, to: u64, reason: String },
-    /// The object store's write-ahead log could not be synced.
-    #[error("syncing the object store failed: {0}")]
-    Sync(String),
-    /// A committed entry that this program does not understand; going on would split the group.
+    /// The state machine rejected a committed entry or could not be written.
+    #[error("cannot write the store after entry {applied}: {reason}")]
+    Apply { applied: u64, reason: String },
+    /// A committed entry is not supported by this release. Skipping it would diverge from the
+    /// group.
     #[error(
         "committed log entry {index} of term {term} cannot be processed: {reason}; \
          this manager is probably older than another one in the group: upgrade it"
@@ -65,27 +57,28 @@ pub enum Fatal {
         term: u64,
         reason: String,
     },
-    /// The consensus library refused something that it must accept.
+    /// An invariant of raft-rs or of the raft loop was violated.
     #[error("consensus: {0}")]
-    Library(String),
-    /// Not a failure: the group goes on without this member.
+    Internal(String),
+    /// Not a failure: the group removed this member.
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
-    /// Not a failure: a received snapshot is to become the state at the next start.
+    /// Not a failure: see [`RaftError::RestartRequired`].
     #[error("{}", RaftError::RestartRequired)]
     RestartRequired,
-    /// The other of the two threads is gone.
-    #[error("the {0} thread has ended")]
+    /// The other thread has exited.
+    #[error("the {0} thread has exited")]
     ThreadGone(&'static str),
 }
 
 impl From<raft::Error> for Fatal {
     fn from(error: raft::Error) -> Self {
-        Fatal::Library(error.to_string())
+        Fatal::Internal(error.to_string())
     }
 }
 
-/// The member ended while the request waited.
-pub(super) fn history_stopped() -> HistoryError {
-    HistoryError::Log(ProposeError::Stopped.to_string())
+impl From<DiskError> for Fatal {
+    fn from(error: DiskError) -> Self {
+        Fatal::Log(error.to_string())
+    }
 }

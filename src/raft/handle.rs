@@ -1,43 +1,53 @@
-//! The member as the rest of the program sees it.
-//!
-//! A [`Handle`] is cheap to clone and never blocks, except for history reads. It stays valid after the
-//! member has ended; every call then says so.
+//! The interface to a running member.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-
-use arc_swap::ArcSwap;
-use parking_lot::Mutex;
-use raft::eraftpb::Message;
-use tokio::sync::watch;
-
+use super::config::Config;
+use super::convert::ChangeKind;
 use super::error::RaftError;
 use super::membership::Members;
-use super::node::inbox::{Inbox, Request};
+use super::membership::conf_change::{Change, ChangeError};
+use super::membership::learners::CatchUp;
+use super::node::inbox::{Inbox, Progress, Request};
 use super::node::watchdog::StallDetector;
-use super::transport::handshake::Capabilities;
+use super::storage::HistoryPart;
+use crate::api::admin::CapabilitiesResponse;
+use crate::api::types::RaftMember;
 use crate::storage::crypto::rotation::{LogKeys, RotationError};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use raft::SnapshotStatus;
+use raft::eraftpb::Message;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
-/// Requests of one history call may take this much memory; more has to be asked for in parts.
+/// The most bytes that one history call returns.
 const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The delay before retrying a configuration change while another is in flight.
+const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
+/// The timeout for a configuration change. A live quorum needs less than a second.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The wait for a new leader before a transfer is retried; about one election timeout.
+const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The timeout for all attempts of a transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// What a subscriber learns about leadership.
+/// This member's role as announced to the services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leadership {
-    /// This member leads in this raft term, has applied its whole log, and the store accepts
-    /// transactions.
+    /// This member is leader, has applied its whole log, and accepts transactions.
     Leader { term: u64 },
-    /// It does not lead, or not yet. The leader's raft ID, if one is known.
+    /// This member is not serving as leader. `leader` is the leader's raft ID, if known.
     Follower { leader: Option<u64> },
 }
 
 impl Leadership {
-    /// The term, on the signalled leader.
+    /// Returns the raft term if this member is leader.
     pub fn term(self) -> Option<u64> {
         match self {
             Leadership::Leader { term } => Some(term),
@@ -46,177 +56,318 @@ impl Leadership {
     }
 }
 
-/// One member as this one sees it.
+/// The local view of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberView {
     pub raft_id: u64,
     pub node_id: String,
-    /// Where the member serves its peers, `host:port`.
+    /// The member's advertised address, `host:port`.
     pub addr: String,
     pub leader: bool,
+    /// The member is still catching up and does not count towards the quorum.
+    pub learner: bool,
+    /// A learner's progress. Only the leader knows it.
+    pub catch_up: Option<CatchUp>,
     pub reachable: bool,
-    /// Highest log index known to be stored by the member; 0 if this member does not lead.
+    /// The highest index that the member is known to store; 0 on followers.
     pub match_index: u64,
-    /// Highest log index that the member may have acknowledged, to this leader or to an earlier one; 0 if this member
-    /// does not lead.
+    /// The highest index that the member may have acknowledged to any leader; 0 on followers.
     pub promised_index: u64,
-    /// What another member has said of itself, if it was heard.
-    pub about: Option<Arc<Capabilities>>,
+    /// The capabilities that the peer last reported.
+    pub about: Option<Arc<CapabilitiesResponse>>,
 }
 
-/// The member's state, at most one tick old; the indexes may be a few entries apart.
+/// A member's state, at most one tick old. The indexes are not read atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
     pub raft_id: u64,
     pub term: u64,
-    /// The leader's raft ID.
+    /// The leader's raft ID, if known.
     pub leader: Option<u64>,
-    /// True on the signalled leader.
+    /// True once this member has announced its leadership.
     pub is_leader: bool,
+    /// The first index in the log.
     pub first: u64,
+    /// The last index in the log.
     pub last: u64,
     pub commit: u64,
     pub applied: u64,
-    /// All members by raft ID.
+    /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
-    /// Why writes are refused at present, if they are.
+    /// The reason this member cannot store writes: it is out of space or was rolled back.
     pub refusal: Option<String>,
-    /// Committed entries wait, and none has been applied for long, or the raft thread of a leader hangs. A disk that is
-    /// full is no such case.
+    /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,
+    /// The last log corruption that was repaired by compaction since the member started.
+    pub log_repair: Option<String>,
 }
 
-/// How the member ended.
+/// A member's exit status.
 pub type End = Result<(), RaftError>;
 
-/// What the raft thread publishes and the handles read.
-pub(crate) struct Shared {
-    pub raft_id: u64,
-    pub tick: Duration,
-    /// Shortest time after which a member that hears nothing of a leader stands for election.
+/// The state shared between the raft loop and its handles.
+pub(super) struct Shared {
+    raft_id: u64,
+    tick: Duration,
     pub election_timeout: Duration,
-    pub inbox: Inbox,
-    pub leadership: watch::Sender<Leadership>,
-    /// Term of the signalled leadership, 0 for none.
-    pub signalled: AtomicU64,
-    pub commit: AtomicU64,
-    pub last: AtomicU64,
+    pub inbox: Arc<Inbox>,
+    leadership: watch::Sender<Leadership>,
+    /// The term of the announced leadership, or 0. A lock-free copy for the write path.
+    leader_term: AtomicU64,
+    commit: AtomicU64,
+    last: AtomicU64,
     pub status: Mutex<Status>,
-    pub book: ArcSwap<Members>,
-    /// Members whose removal need not leave a quorum (`removal`).
-    pub insisted: Mutex<BTreeSet<u64>>,
-    pub pulse: Mutex<StallDetector>,
+    pub members: ArcSwap<Members>,
+    /// Members whose removal skips the quorum check.
+    pub forced_removals: Mutex<BTreeSet<u64>>,
+    pub stall_detector: Mutex<StallDetector>,
     /// `None` while the member runs.
-    pub ended: watch::Sender<Option<End>>,
+    ended: watch::Sender<Option<End>>,
 }
 
 impl Shared {
-    /// Says that the member has ended.
+    pub fn new(config: &Config, progress: Progress, members: Members) -> Shared {
+        Shared {
+            raft_id: config.raft_id,
+            tick: config.tick,
+            election_timeout: config.election_timeout(),
+            inbox: Arc::new(Inbox::new(progress)),
+            leadership: watch::Sender::new(Leadership::Follower { leader: None }),
+            leader_term: AtomicU64::new(0),
+            commit: AtomicU64::new(0),
+            last: AtomicU64::new(0),
+            status: Mutex::default(),
+            members: ArcSwap::from_pointee(members),
+            forced_removals: Mutex::default(),
+            stall_detector: Mutex::default(),
+            ended: watch::Sender::new(None),
+        }
+    }
+
+    pub fn set_indexes(&self, last: u64, commit: u64) {
+        self.last.store(last, Ordering::Release);
+        self.commit.store(commit, Ordering::Release);
+    }
+
+    pub fn announce(&self, leadership: Leadership) {
+        self.leader_term
+            .store(leadership.term().unwrap_or(0), Ordering::Release);
+        self.leadership.send_replace(leadership);
+    }
+
+    /// Updates the leader that a follower announces.
+    pub fn set_known_leader(&self, leader: Option<u64>) {
+        self.leadership.send_if_modified(|current| match current {
+            Leadership::Follower { leader: known } => std::mem::replace(known, leader) != leader,
+            Leadership::Leader { .. } => false,
+        });
+    }
+
+    /// Marks the member as stopped.
     pub fn close(&self, end: End) {
         self.inbox.close();
-        self.signalled.store(0, Ordering::Release);
-        let follower = Leadership::Follower { leader: None };
-        self.leadership.send_replace(follower);
+        self.announce(Leadership::Follower { leader: None });
         self.ended.send_replace(Some(end));
+    }
+
+    fn leader_term(&self) -> Option<u64> {
+        Some(self.leader_term.load(Ordering::Acquire)).filter(|term| *term != 0)
     }
 }
 
-/// A running member of the raft group. See the module's comment.
+/// A handle to a raft member.
+///
+/// It is cheap to clone and blocks only to read history or reseal the log. It stays valid after the
+/// member has stopped; calls then fail.
 #[derive(Clone)]
 pub struct Handle {
     pub(super) shared: Arc<Shared>,
 }
 
 impl Handle {
+    /// Returns this member's raft ID.
     pub fn raft_id(&self) -> u64 {
         self.shared.raft_id
     }
 
-    /// Length of a tick.
+    /// Returns the tick interval.
     pub fn tick(&self) -> Duration {
         self.shared.tick
     }
 
-    /// Leadership now and its changes. A receiver that is slow sees the newest state only.
+    /// Subscribes to leadership changes. A slow receiver sees only the latest state.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.subscribe()
     }
 
-    /// What the member published last; the ends of its log are those of now.
+    /// Returns the last published status, with the current last and commit indexes.
     pub fn status(&self) -> Status {
         let mut status = self.shared.status.lock().clone();
         status.last = status.last.max(self.shared.last.load(Ordering::Acquire));
         status.commit = status
             .commit
             .max(self.shared.commit.load(Ordering::Acquire));
-        if status.is_leader {
-            let own = status
-                .members
-                .iter_mut()
-                .find(|member| member.raft_id == status.raft_id);
-            if let Some(own) = own {
-                own.match_index = status.last;
-            }
+        if status.is_leader
+            && let Some(own) = status.members.iter_mut().find(|member| member.leader)
+        {
+            own.match_index = status.last;
         }
         status
     }
 
-    /// Whether the member runs.
+    /// Returns whether the member is running.
     pub fn is_member(&self) -> bool {
         self.shared.ended.borrow().is_none()
     }
 
-    /// The members and removed IDs at the newest committed configuration.
+    /// Returns the latest committed configuration.
+    //@ configuration
     pub fn book(&self) -> Arc<Members> {
-        self.shared.book.load_full()
+        self.shared.members.load_full()
     }
 
-    /// Whether there was contact with another member of late, at most one tick ago as far as known here.
-    pub(super) fn reaches(&self, raft_id: u64) -> bool {
+    /// Returns whether a peer was reachable at the last tick.
+    pub fn reaches(&self, raft_id: u64) -> bool {
         let status = self.shared.status.lock();
-        let found = status
+        status
             .members
             .iter()
-            .find(|member| member.raft_id == raft_id);
-        found.is_some_and(|member| member.reachable)
+            .any(|member| member.raft_id == raft_id && member.reachable)
     }
 
-    /// Hands a message from another member to the library; dropped when too many wait.
+    /// Queues a peer's message, or drops it if the inbox is full.
     pub fn step(&self, message: Message) {
         if !self.shared.inbox.message(message) {
-            tracing::debug!("dropping a raft message: too many wait, or the member has ended");
+            tracing::debug!("raft message dropped: inbox full or closed");
         }
     }
 
-    /// Makes sure that this member leads now, and returns an index: a reader that has applied it sees
-    /// everything acknowledged before the call. Alone in the group this costs nothing.
+    /// Confirms leadership with a quorum and returns a read index. A reader that has applied it sees
+    /// every write acknowledged before the call.
     pub async fn confirm_leader(&self) -> Result<u64, ProposeError> {
-        let (reply, answer) = tokio::sync::oneshot::channel();
         if !self.is_member() {
             return Err(ProposeError::Stopped);
         }
-        let signalled = self.shared.signalled.load(Ordering::Acquire);
-        if signalled == 0 {
+        if self.shared.leader_term().is_none() {
             return Err(ProposeError::LostLeadership);
         }
-        if self.shared.book.load().is_alone(self.shared.raft_id) {
+        if self.is_sole_voter() {
             return Ok(self.shared.commit.load(Ordering::Acquire));
         }
+        let (reply, response) = oneshot::channel();
         if !self.shared.inbox.request(Request::ReadIndex { reply }) {
             return Err(ProposeError::Busy);
         }
-        // The member drops the reply when it ends.
-        answer.await.unwrap_or(Err(ProposeError::Stopped))
+        response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Ends the member in an orderly way: what is already queued is still committed and applied, both
-    /// stores are synced, the threads end. Waits for that; calling it again is harmless.
+    /// Returns whether no other member could become leader.
+    pub fn is_sole_voter(&self) -> bool {
+        self.shared.members.load().is_sole_voter(self.raft_id())
+    }
+
+    /// Changes a member's address, and returns once the change is committed.
+    pub async fn update_member(&self, member: RaftMember) -> Result<(), RaftError> {
+        self.change(ChangeKind::Update, member).await
+    }
+
+    /// Removes a member, and returns once the change is committed. Fails with
+    /// [`RaftError::CannotRemoveMember`] if no reachable quorum would remain.
+    pub async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+        let member = RaftMember {
+            raft_id,
+            ..RaftMember::default()
+        };
+        self.change(ChangeKind::Remove, member).await
+    }
+
+    /// Makes a configuration change. After a timeout or lost leadership it may still commit.
+    pub(super) async fn change(
+        &self,
+        kind: ChangeKind,
+        member: RaftMember,
+    ) -> Result<(), RaftError> {
+        let attempts = async {
+            loop {
+                let (change, result) = Change::new(kind, member.clone());
+                self.shared.inbox.request(Request::Change(change));
+                match result.await.map_err(|_| RaftError::NoRaftMember)? {
+                    Ok(()) => return Ok(()),
+                    Err(ChangeError::Failed(error)) => return Err(error),
+                    Err(ChangeError::Busy) => tokio::time::sleep(CHANGE_BACKOFF).await,
+                }
+            }
+        };
+        let result = tokio::time::timeout(CHANGE_TIMEOUT, attempts).await;
+        result.unwrap_or(Err(RaftError::NoClusterLeader))
+    }
+
+    /// Sets whether removing this member skips the quorum check, for the rest of this leader's term.
+    /// The last voter can never be removed.
+    //@ set_force_removal
+    pub fn insist_on_removal(&self, raft_id: u64, force: bool) {
+        let members = self.book();
+        let mut forced = self.shared.forced_removals.lock();
+        if force {
+            forced.insert(raft_id);
+        } else {
+            forced.remove(&raft_id);
+        }
+        forced.retain(|raft_id| members.member(*raft_id).is_some());
+    }
+
+    /// Returns whether removing this member skips the quorum check.
+    //@ is_removal_forced
+    pub fn is_removal_insisted(&self, raft_id: u64) -> bool {
+        self.shared.forced_removals.lock().contains(&raft_id)
+    }
+
+    /// Transfers leadership to the most up-to-date reachable voter, and waits for the new leader.
+    pub async fn transfer_leadership(&self) -> Result<(), RaftError> {
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let mut leadership = self.leadership();
+        loop {
+            let (reply, response) = oneshot::channel();
+            self.shared.inbox.request(Request::Transfer { reply });
+            response.await.unwrap_or(Err(RaftError::NoRaftMember))?;
+            let replaced = leadership.wait_for(|state| {
+                matches!(state, Leadership::Follower { leader: Some(id) } if *id != self.raft_id())
+            });
+            match tokio::time::timeout(TRANSFER_ATTEMPT_TIMEOUT, replaced).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(_)) => return Err(RaftError::NoRaftMember),
+                Err(_) if Instant::now() >= deadline => return Err(RaftError::NoClusterLeader),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Announces the end of leadership whenever the raft thread stalls. Never returns.
+    //@ detect_stalls
+    pub async fn watch_turns(&self) {
+        loop {
+            tokio::time::sleep(self.shared.election_timeout).await;
+            // Holding the lock keeps the raft thread from starting an iteration in between.
+            let mut detector = self.shared.stall_detector.lock();
+            if detector.poll() && self.shared.leader_term().is_some() && !self.is_sole_voter() {
+                tracing::error!("raft thread stalled, probably in a disk write; stepping down");
+                detector.resign();
+                let mut status = self.shared.status.lock();
+                (status.is_leader, status.leader, status.wedged) = (false, None, true);
+                drop(status);
+                self.shared.announce(Leadership::Follower { leader: None });
+            }
+        }
+    }
+
+    /// Stops the member gracefully: commits and applies queued proposals, syncs, and joins both
+    /// threads. Idempotent.
     pub async fn stop(&self) -> End {
         self.shared.inbox.stop();
         self.ended().await
     }
 
-    /// Waits until the member has ended, for whatever reason.
+    /// Waits until the member has stopped for any reason.
     pub async fn ended(&self) -> End {
         let mut ended = self.shared.ended.subscribe();
         match ended.wait_for(Option::is_some).await {
@@ -225,33 +376,63 @@ impl Handle {
         }
     }
 
-    fn history(&self, from: u64, to: u64) -> Result<super::node::inbox::HistoryPart, HistoryError> {
-        let (reply, answer) = crossbeam_channel::bounded(1);
-        let request = Request::History { from, to, reply };
-        if !self.shared.inbox.request(request) {
-            return Err(super::error::history_stopped());
-        }
-        answer
+    /// Reports that a message could not be delivered to a peer.
+    pub(super) fn report_unreachable(&self, raft_id: u64) {
+        self.shared.inbox.request(Request::Unreachable { raft_id });
+    }
+
+    /// Reports that a peer's process has exited: it closed its connections and refuses new ones.
+    pub(super) fn report_gone(&self, raft_id: u64) {
+        self.shared.inbox.request(Request::Gone { raft_id });
+    }
+
+    /// Reports how many bytes of a snapshot a peer has stored.
+    pub(super) fn report_snapshot_progress(&self, raft_id: u64, bytes: u64) {
+        self.shared
+            .inbox
+            .request(Request::SnapshotProgress { raft_id, bytes });
+    }
+
+    /// Reports the end of a snapshot transfer. Until then raft-rs sends the peer no entries.
+    pub(super) fn report_snapshot(&self, raft_id: u64, delivered: bool) {
+        let status = if delivered {
+            SnapshotStatus::Finish
+        } else {
+            SnapshotStatus::Failure
+        };
+        self.shared
+            .inbox
+            .request(Request::SnapshotSent { raft_id, status });
+    }
+
+    /// Reports that a peer lists this member as removed.
+    pub(super) fn report_removed(&self) {
+        self.shared.inbox.request(Request::Removed);
+    }
+
+    fn history(&self, from: u64, to: u64) -> Result<HistoryPart, HistoryError> {
+        let (reply, response) = crossbeam_channel::bounded(1);
+        self.shared
+            .inbox
+            .request(Request::History { from, to, reply });
+        response
             .recv()
-            .unwrap_or_else(|_| Err(super::error::history_stopped()))
+            .map_err(|_| HistoryError::Log(ProposeError::Stopped.to_string()))?
     }
 }
 
 impl LogKeys for Handle {
-    /// Has the raft thread do it.
     fn reseal(&self, ring: DekRing, durable: u64) -> Result<Option<u64>, RotationError> {
-        let stopped = || RotationError::Log(ProposeError::Stopped.to_string());
-        let (reply, answer) = crossbeam_channel::bounded(1);
-        let request = Request::Reseal {
+        let (reply, response) = crossbeam_channel::bounded(1);
+        self.shared.inbox.request(Request::Reseal {
             ring,
             durable,
             reply,
-        };
-        if !self.shared.inbox.request(request) {
-            return Err(stopped());
-        }
-        let resealed = answer.recv().map_err(|_| stopped())?;
-        resealed.map_err(|error| RotationError::Log(error.to_string()))
+        });
+        response
+            .recv()
+            .map_err(|_| RotationError::Log(ProposeError::Stopped.to_string()))?
+            .map_err(|error| RotationError::Log(error.to_string()))
     }
 }
 
@@ -261,12 +442,8 @@ impl Proposer for Handle {
     }
 
     fn position(&self) -> Option<Position> {
-        if !self.is_member() {
-            return None;
-        }
-        let term = self.shared.signalled.load(Ordering::Acquire);
-        Some(Position {
-            leader_term: (term != 0).then_some(term),
+        self.is_member().then(|| Position {
+            leader_term: self.shared.leader_term(),
             commit: self.shared.commit.load(Ordering::Acquire),
             last: self.shared.last.load(Ordering::Acquire),
         })
@@ -282,7 +459,7 @@ impl Proposer for Handle {
         if to > self.shared.commit.load(Ordering::Acquire) {
             return Err(HistoryError::OutOfBounds);
         }
-        let mut found = Vec::new();
+        let mut requests = Vec::new();
         let mut bytes = 0;
         let mut reached = from;
         while reached < to {
@@ -295,12 +472,12 @@ impl Proposer for Handle {
             if bytes > HISTORY_BYTES_MAX {
                 return Err(HistoryError::Log(format!(
                     "the changes between {from} and {to} exceed {HISTORY_BYTES_MAX} bytes: \
-                     ask for fewer at a time"
+                     request a smaller range"
                 )));
             }
             reached = part.through;
-            found.extend(part.requests);
+            requests.extend(part.requests);
         }
-        Ok(found)
+        Ok(requests)
     }
 }

@@ -1,12 +1,29 @@
-//! The consensus library logs through slog; this passes its records on to tracing.
-//!
-//! Records below "info" are dropped before they are formatted: the library writes one per message.
+//! Logging helpers: the bridge from raft-rs's `slog` to `tracing`, and a rate limiter.
 
 use std::fmt::{self, Write as _};
+use std::time::{Duration, Instant};
 
 use slog::{Drain, KV, Level, Never, OwnedKVList, Record, Serializer};
 
-/// The logger to give to the library.
+/// The minimum interval between repetitions of a log message.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A rate limiter for one recurring log message.
+#[derive(Debug, Default)]
+pub struct LogRateLimiter(Option<Instant>);
+
+impl LogRateLimiter {
+    /// Returns whether the message may be logged now.
+    pub fn allow(&mut self, now: Instant) -> bool {
+        let is_due = self.0.is_none_or(|last| now - last >= REPEAT_INTERVAL);
+        if is_due {
+            self.0 = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Returns the logger for raft-rs. It drops debug records unformatted; there is one per message.
 pub fn logger() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())
 }
@@ -26,7 +43,7 @@ impl Drain for Bridge {
             return Ok(());
         }
         let mut text = Text(record.msg().to_string());
-        // The list is printed as far as it can be: a record is not worth an error.
+        // On a formatting error, log the partial text.
         let _ = record.kv().serialize(record, &mut text);
         let _ = values.serialize(record, &mut text);
         match record.level() {
@@ -69,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn records_from_info_up_arrive_with_their_values() {
+    fn info_records_are_forwarded_with_their_fields() {
         let sink = Sink::default();
         let writer = sink.clone();
         let subscriber = tracing_subscriber::fmt()

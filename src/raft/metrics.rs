@@ -1,4 +1,4 @@
-//! What tells of an unstable leader before anybody complains, in the default registry of metrics.
+//! Raft metrics in the default Prometheus registry.
 
 use std::sync::LazyLock;
 
@@ -6,18 +6,26 @@ use prometheus::IntCounter;
 
 use crate::storage::metrics::{Spans, registered};
 
-/// Terms with a leader that this member has seen begin.
+/// The number of terms in which this member saw a leader.
 pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_leader_changes_total",
-        "Times that a manager has taken the lead, as seen by this one"
+        "Number of leader changes seen by this manager"
     ))
 });
 
-/// Writes to the log, each with its sync.
+/// The latency of log writes.
 pub static LOG_WRITES: Spans = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_raft_log_write_seconds",
-        "Time that a write to the raft log takes, until the disk has it"
+        "Latency of raft log writes, including fsync"
+    ))
+});
+
+/// The number of compactions caused by a corrupt applied entry.
+pub static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+    registered(prometheus::register_int_counter!(
+        "swarm_raft_log_repairs_total",
+        "Number of times a corrupt applied entry was dropped from the raft log"
     ))
 });

@@ -1,122 +1,200 @@
-//! What the member needs from its log on disk, and the library's view of that log.
-//!
-//! [`LogStore`] is the boundary to the storage room: the real log, and a log in memory for tests.
-//! [`LogView`] is what the consensus library reads through. It adds three things:
-//!
-//! * a cache of the newest entries, because an entry is read back right after it was written, when it is
-//!   committed, and again for every follower that is slightly behind;
-//! * a gate: while the applier is behind, no further committed entries are handed out, so that the
-//!   backlog in memory stays bounded without ever blocking the raft thread;
-//! * the reason of a failed read. The library ends the thread on any error but "compacted"; the
-//!   supervisor then reports this reason instead of the library's bare panic.
-//!
-//! The member on the real stores: the raft log on disk and the object store.
+//! The raft log as seen by the raft loop ([`LogStore`]) and by raft-rs ([`LogView`]).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
 
-use super::apply::Machine;
-use super::error::RaftError;
-use super::handle::Handle;
-use super::membership::bootstrap::{first_log, new_raft_id};
-use super::node::compaction::Retention;
-use super::node::start::{Applied, Config, start};
-use super::transport::Outbox;
-use crate::api::types::{Cluster, RaftMember};
+use super::convert;
+use crate::storage::Membership;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::log::{self, Identity, LogPosition, RaftLog};
-use crate::storage::snapshot::{Incoming, SnapshotError};
-use crate::storage::{
-    By, CommittedEntry, Interest, Membership, ProposeError, Store, Subscription, Table,
-};
+use crate::storage::log::{self, LogPosition, RaftLog};
+use crate::storage::store::proposal::HistoryError;
 
-/// Why the log, or the state machine, could not be read or written.
+/// The interval between attempts to write to a full disk.
+pub const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The size of the entry cache.
+const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The memory used by an entry besides its data.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
+/// Entry bytes per history read, limited to keep an iteration short.
+const HISTORY_PART_BYTES: u64 = 1024 * 1024;
+/// The log marker that holds `raft_id:lost_index`. A new raft ID voids it.
+const ROLLBACK_MARKER: &str = "rolled-back";
+
+/// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
-    /// The disk is full. Nothing was acknowledged; the same write may be tried again.
+    /// The disk is full. Nothing was acknowledged, and the write can be retried.
     #[error("{0}")]
     Full(String),
-    /// Anything else: damage, an I/O error. There is no going on.
+    /// The disk is full, and the write can be retried only after reopening the database.
+    #[error("{0}")]
+    NeedsReopen(String),
+    /// Corruption or an I/O error.
     #[error("{0}")]
     Broken(String),
 }
 
-/// Time between two attempts to write to a full disk.
-pub const RETRY_AFTER: Duration = Duration::from_millis(250);
-
-/// A raft log on disk. Only the raft thread uses it.
+/// A durable raft log. Only the raft loop uses it.
 pub trait LogStore: Send + 'static {
-    /// Index after the last compacted entry, 1 for a log that was never compacted.
+    /// Returns the index after the last compacted entry; 1 if the log was never compacted.
     fn first_index(&self) -> u64;
-    /// Index of the newest entry; `first_index() - 1` when there is none.
+    /// Returns the last index, or `first_index() - 1` if the log is empty.
     fn last_index(&self) -> u64;
-    /// Term of an entry, or of the last compacted one. Indexes outside of that range are errors.
+    /// Returns the term of an entry in `first_index() - 1..=last_index()`.
     fn term(&self, index: u64) -> Result<u64, DiskError>;
-    /// Entries of `[low, high)`, which lies within the log: at least the first one, then as many as fit
-    /// into `bytes_max` bytes of data.
+    /// Returns the entries of `[low, high)` that fit into `bytes_max`, and at least one.
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError>;
-    /// The stored hard state.
+    /// Returns the stored hard state.
     fn hard_state(&self) -> HardState;
-    /// Writes entries, cutting off what the log held from the first of them on, and the hard state, as
-    /// one batch; durable on return. A mere change of the commit index may stay in memory until the
-    /// next batch.
+    /// Writes entries and the hard state atomically and durably, replacing any conflicting suffix.
+    /// A change of only the commit index may stay in memory until the next write.
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError>;
-    /// Forgets the entries up to and including `index`. Whoever calls this knows that the state machine
-    /// holds their effect durably.
+    /// Drops the entries up to and including `index`, which must be durable in the state machine.
     fn compact(&mut self, index: u64) -> Result<(), DiskError>;
-    /// Forgets all entries, durably, and begins anew behind this one: an installed state stands for them.
+    /// Durably drops all entries and restarts the log after an installed snapshot.
     fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError>;
-    /// Gives the space of forgotten entries back to the file system.
-    fn purge(&mut self) -> Result<(), DiskError>;
-    /// Seals from now on with the ring's current key, and everything in the log anew, durably. It may
-    /// forget entries up to the first of `forget` that makes the log short enough. Returns the number of
-    /// entries sealed anew, `None` if they are too many. A log that seals nothing has none.
-    fn reseal(&mut self, ring: &DekRing, forget: &[u64]) -> Result<Option<u64>, DiskError> {
-        let _ = (ring, forget);
+    /// Returns the space of dropped entries to the file system.
+    fn purge(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
+    /// Rewrites the log under the ring's current key. If it is too long, compacts up to the first
+    /// sufficient index in `targets`. Returns the entry count, or `None` if it is still too long.
+    fn reseal(&mut self, _ring: &DekRing, _targets: &[u64]) -> Result<Option<u64>, DiskError> {
         Ok(Some(0))
     }
-    /// Bytes of log files on disk.
+    /// Returns the highest index that this member is known to have acknowledged and lost, or 0.
+    fn lost_index(&self) -> Result<u64, DiskError>;
+    /// Durably sets [`LogStore::lost_index`].
+    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError>;
+    /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
-    /// Makes the end of the log known to the next opening, durably.
-    fn mark(&mut self) -> Result<(), DiskError>;
-    /// Writes what is still only in memory; the last call.
+    /// Durably records the end of the log, so that the next start can detect a lost tail.
+    fn mark(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
+    /// Writes what is still in memory. No call may follow.
     fn close(&mut self) -> Result<(), DiskError>;
 }
 
-/// The reason of a failed read, shared with the thread's supervisor.
+impl LogStore for RaftLog {
+    fn first_index(&self) -> u64 {
+        RaftLog::first_index(self)
+    }
+
+    fn last_index(&self) -> u64 {
+        RaftLog::last_index(self)
+    }
+
+    fn term(&self, index: u64) -> Result<u64, DiskError> {
+        Ok(RaftLog::term(self, index)?)
+    }
+
+    fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {
+        Ok(RaftLog::entries(self, low, high, bytes_max)?)
+    }
+
+    fn hard_state(&self) -> HardState {
+        RaftLog::hard_state(self)
+    }
+
+    fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
+        Ok(RaftLog::append(self, entries, Some(hard_state))?)
+    }
+
+    fn compact(&mut self, index: u64) -> Result<(), DiskError> {
+        Ok(RaftLog::compact(self, index)?)
+    }
+
+    fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError> {
+        Ok(RaftLog::reset(self, LogPosition { index, term })?)
+    }
+
+    fn purge(&mut self) -> Result<(), DiskError> {
+        Ok(RaftLog::purge(self)?)
+    }
+
+    fn reseal(&mut self, ring: &DekRing, targets: &[u64]) -> Result<Option<u64>, DiskError> {
+        Ok(RaftLog::reseal(self, ring.clone(), targets)?)
+    }
+
+    fn lost_index(&self) -> Result<u64, DiskError> {
+        let marker = self.marker(ROLLBACK_MARKER)?.unwrap_or_default();
+        let index = marker.strip_prefix(&rollback_prefix(self));
+        Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
+    }
+
+    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
+        let marker = (index != 0).then(|| format!("{}{index}", rollback_prefix(self)));
+        Ok(self.set_marker(ROLLBACK_MARKER, marker.as_deref())?)
+    }
+
+    fn size_bytes(&self) -> u64 {
+        RaftLog::size_bytes(self)
+    }
+
+    fn mark(&mut self) -> Result<(), DiskError> {
+        Ok(RaftLog::mark(self)?)
+    }
+
+    fn close(&mut self) -> Result<(), DiskError> {
+        Ok(RaftLog::close(self)?)
+    }
+}
+
+impl From<log::LogError> for DiskError {
+    fn from(error: log::LogError) -> DiskError {
+        let text = error.to_string();
+        match error {
+            log::LogError::NoSpace { .. } => DiskError::Full(text),
+            _ => DiskError::Broken(text),
+        }
+    }
+}
+
+fn rollback_prefix(log: &RaftLog) -> String {
+    format!("{}:", log.identity().map_or(0, |identity| identity.raft_id))
+}
+
+/// The cause of a fatal read. raft-rs panics on one, and this is reported instead of the panic.
 pub type ReadFailure = Arc<Mutex<Option<String>>>;
 
-/// Budget of the entry cache, 16 MiB.
-const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The indexes and data of the normal entries up to index `through`.
+pub struct HistoryPart {
+    pub requests: Vec<(u64, Vec<u8>)>,
+    pub through: u64,
+}
 
-/// What an entry costs beside its data: the struct, its allocation, the deque slot.
-const ENTRY_OVERHEAD_BYTES: u64 = 128;
-
-/// The log as the consensus library sees it.
+/// The [`raft::Storage`] adapter for a [`LogStore`].
+///
+/// It caches recent entries, withholds committed entries while the applier is behind, and hides
+/// corruption in applied entries from raft-rs until a compaction has dropped them.
 pub struct LogView<L> {
     log: L,
-    cache: RefCell<Cache>,
+    cache: Cache,
     conf_state: ConfState,
-    /// True while committed entries may be handed out.
-    gate_open: Cell<bool>,
+    applied: u64,
+    withhold_committed: bool,
+    corruption: RefCell<Option<String>>,
     failure: ReadFailure,
 }
 
 impl<L: LogStore> LogView<L> {
-    /// `conf_state` is the configuration at the state machine's applied index.
-    pub fn new(log: L, conf_state: ConfState, failure: ReadFailure) -> LogView<L> {
+    /// Wraps a log. `membership` is the configuration at index `applied`.
+    pub fn new(log: L, applied: u64, membership: &Membership) -> LogView<L> {
         LogView {
             log,
-            cache: RefCell::new(Cache::default()),
-            conf_state,
-            gate_open: Cell::new(true),
-            failure,
+            cache: Cache::default(),
+            conf_state: convert::conf_state_to_library(membership.conf_state.clone()),
+            applied,
+            withhold_committed: false,
+            corruption: RefCell::default(),
+            failure: ReadFailure::default(),
         }
     }
 
@@ -128,52 +206,119 @@ impl<L: LogStore> LogView<L> {
         &mut self.log
     }
 
-    /// Writes one batch; see [`LogStore::append`].
+    pub fn read_failure(&self) -> ReadFailure {
+        self.failure.clone()
+    }
+
+    pub fn set_applied(&mut self, applied: u64) {
+        self.applied = applied;
+    }
+
+    /// Sets whether reads of entries to apply return nothing. Reads for peers are unaffected.
+    pub fn withhold_committed(&mut self, withhold: bool) {
+        self.withhold_committed = withhold;
+    }
+
+    /// Returns the last read error since the previous call that compaction may repair.
+    pub fn take_corruption(&self) -> Option<String> {
+        self.corruption.take()
+    }
+
+    /// See [`LogStore::append`].
     pub fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
         self.log.append(entries, hard_state)?;
-        self.cache.get_mut().append(entries);
+        self.cache.append(entries);
         Ok(())
     }
 
-    /// Forgets entries; see [`LogStore::compact`].
+    /// See [`LogStore::compact`]. Does nothing if the entry at `index` is corrupt, because its term
+    /// is needed; the repair then compacts at a later index.
     pub fn compact(&mut self, index: u64) -> Result<(), DiskError> {
+        if let Err(error) = self.log.term(index) {
+            return self.schedule_repair(index, error);
+        }
         self.log.compact(index)?;
-        self.cache.get_mut().forget(index);
+        self.cache.compact(index);
         Ok(())
     }
 
-    /// Begins anew behind an installed state; see [`LogStore::reset`].
-    pub fn reset(&mut self, index: u64, term: u64, conf_state: ConfState) -> Result<(), DiskError> {
+    /// See [`LogStore::purge`]. It rewrites live entries, and so may find corruption.
+    pub fn purge(&mut self) -> Result<(), DiskError> {
+        self.log
+            .purge()
+            .or_else(|error| self.schedule_repair(self.log.first_index(), error))
+    }
+
+    /// See [`LogStore::reset`].
+    pub fn reset(
+        &mut self,
+        index: u64,
+        term: u64,
+        membership: &Membership,
+    ) -> Result<(), DiskError> {
         self.log.reset(index, term)?;
-        *self.cache.get_mut() = Cache::default();
-        self.conf_state = conf_state;
+        self.cache = Cache::default();
+        self.conf_state = convert::conf_state_to_library(membership.conf_state.clone());
         Ok(())
     }
 
-    /// Writes the log again under another data key; see [`LogStore::reseal`].
-    pub fn reseal(&mut self, ring: &DekRing, forget: &[u64]) -> Result<Option<u64>, DiskError> {
-        let resealed = self.log.reseal(ring, forget);
-        self.cache.get_mut().forget(self.log.first_index() - 1);
-        resealed
+    /// See [`LogStore::reseal`].
+    pub fn reseal(&mut self, ring: &DekRing, targets: &[u64]) -> Result<Option<u64>, DiskError> {
+        let resealed = self.log.reseal(ring, targets);
+        let first = self.log.first_index();
+        self.cache.compact(first - 1);
+        resealed.or_else(|error| self.schedule_repair(first, error).map(|()| None))
     }
 
-    /// Runs `f`, a call of the library that hands out committed entries, with the gate open or shut.
-    pub fn set_gate(&self, open: bool) {
-        self.gate_open.set(open);
+    /// Returns a bounded prefix of the normal entries in `(from, to]`.
+    pub fn history(&self, from: u64, to: u64, committed: u64) -> Result<HistoryPart, HistoryError> {
+        if from >= to || to > committed.min(self.log.last_index()) {
+            return Err(HistoryError::OutOfBounds);
+        }
+        let low = from + 1;
+        if low < self.log.first_index() {
+            return Err(HistoryError::Compacted);
+        }
+        let entries = self
+            .read(low, to + 1, HISTORY_PART_BYTES)
+            .map_err(|error| match self.schedule_repair(low, error) {
+                Ok(()) => HistoryError::Compacted,
+                Err(error) => HistoryError::Log(error.to_string()),
+            })?;
+        let missing = || HistoryError::Log(format!("entry {low} is missing"));
+        let through = entries.last().ok_or_else(missing)?.index;
+        let requests = entries
+            .into_iter()
+            .filter(|entry| entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty())
+            .map(|entry| (entry.index, entry.data.to_vec()))
+            .collect();
+        Ok(HistoryPart { requests, through })
     }
 
-    /// Entries of `[low, high)` from the cache as far as it reaches, else from disk.
-    pub fn read(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {
-        let cache = self.cache.borrow();
-        let cached_from = cache.first().unwrap_or(u64::MAX);
+    fn read(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {
+        let cached_from = self.cache.first().unwrap_or(u64::MAX);
         if low >= cached_from {
-            return Ok(cache.range(low, high, bytes_max));
+            return Ok(self.cache.range(low, high, bytes_max));
         }
         self.log.entries(low, high.min(cached_from), bytes_max)
     }
 
-    fn fail(&self, attempt: String, error: DiskError) -> Error {
-        let reason = format!("{attempt}: {error}");
+    /// Records a failed read that started at `index`, or returns the error if that entry is not
+    /// applied. If the corruption lies further on, it fails again after the repair.
+    fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
+        match error {
+            DiskError::Broken(text) if index <= self.applied => {
+                // The remedy after the semicolon is for unapplied entries.
+                self.corruption
+                    .replace(text.split("; ").next().map(str::to_owned));
+                Ok(())
+            }
+            error => Err(error),
+        }
+    }
+
+    fn fail(&self, operation: String, error: DiskError) -> Error {
+        let reason = format!("{operation}: {error}");
         *self.failure.lock() = Some(reason.clone());
         Error::Store(StorageError::Other(reason.into()))
     }
@@ -197,18 +342,20 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         if low < self.log.first_index() {
             return Err(Error::Store(StorageError::Compacted));
         }
-        // The library asks for entries to hand out with a context that cannot wait; those for
-        // followers can. The gate is only shut while the library collects entries to hand out.
-        if !self.gate_open.get() && !context.can_async() {
+        // Only reads for peers have an asynchronous context.
+        if self.withhold_committed && !context.can_async() {
             return Ok(Vec::new());
         }
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
         self.read(low, high, bytes_max)
-            .map_err(|error| self.fail(format!("reading entries {low} to {}", high - 1), error))
+            .map_err(|error| match self.schedule_repair(low, error) {
+                Ok(()) => Error::Store(StorageError::LogTemporarilyUnavailable),
+                Err(error) => self.fail(format!("reading entries {low} to {}", high - 1), error),
+            })
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if let Some(term) = self.cache.borrow().term(index) {
+        if let Some(term) = self.cache.term(index) {
             return Ok(term);
         }
         if index + 1 < self.log.first_index() {
@@ -219,7 +366,10 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         }
         self.log
             .term(index)
-            .map_err(|error| self.fail(format!("reading the term of entry {index}"), error))
+            .map_err(|error| match self.schedule_repair(index, error) {
+                Ok(()) => Error::Store(StorageError::Compacted),
+                Err(error) => self.fail(format!("reading the term of entry {index}"), error),
+            })
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -230,24 +380,21 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         Ok(self.log.last_index())
     }
 
+    /// Returns a placeholder. The transport sends the current state with its own metadata.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        // The library needs to know that there is one that reaches to the beginning of the log. The
-        // transport sends the newest state, and its place with it.
         let index = self.log.first_index() - 1;
         if index == 0 {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let mut snapshot = Snapshot::default();
-        snapshot.mut_metadata().index = index;
-        snapshot.mut_metadata().term = raft::Storage::term(self, index)?;
-        snapshot
-            .mut_metadata()
-            .set_conf_state(self.conf_state.clone());
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (index, raft::Storage::term(self, index)?);
+        metadata.set_conf_state(self.conf_state.clone());
         Ok(snapshot)
     }
 }
 
-/// The newest entries, without a gap, within [`CACHE_BYTES_MAX`].
+/// A contiguous suffix of the log, limited to [`CACHE_BYTES_MAX`].
 #[derive(Default)]
 struct Cache {
     entries: VecDeque<Entry>,
@@ -259,7 +406,7 @@ impl Cache {
         self.entries.front().map(|entry| entry.index)
     }
 
-    /// Position of an index, if it is cached.
+    /// Returns the position of an index, if it is cached.
     fn position(&self, index: u64) -> Option<usize> {
         let position = index.checked_sub(self.first()?)?;
         usize::try_from(position)
@@ -313,7 +460,7 @@ impl Cache {
         }
     }
 
-    fn forget(&mut self, through: u64) {
+    fn compact(&mut self, through: u64) {
         while self.first().is_some_and(|first| first <= through) {
             self.drop_front();
         }
@@ -332,232 +479,7 @@ impl Cache {
     }
 }
 
-/// Bytes of memory that an entry stands for.
+/// Returns the memory used by an entry, in bytes.
 pub fn entry_cost(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
-}
-
-/// Name of the one cluster object whose settings count.
-const DEFAULT_CLUSTER: &str = "default";
-
-/// Makes an unclaimed log that of the first member of a new group, and returns its raft ID. `addr` is
-/// where other managers will reach this one.
-pub fn bootstrap(
-    log: &mut RaftLog,
-    node_id: &str,
-    cluster_id: &str,
-    addr: &str,
-) -> Result<u64, log::LogError> {
-    let raft_id = new_raft_id();
-    let member = RaftMember {
-        raft_id,
-        node_id: node_id.to_owned(),
-        addr: addr.to_owned(),
-        status: None,
-    };
-    let (hard_state, entries) = first_log(&[member]);
-    let created = SystemTime::now().duration_since(UNIX_EPOCH);
-    let identity = Identity {
-        raft_id,
-        node_id: node_id.to_owned(),
-        cluster_id: cluster_id.to_owned(),
-        address: addr.to_owned(),
-        created_unix_s: created.map_or(0, |since| since.as_secs()),
-    };
-    log.claim(identity, &hard_state, &entries)?;
-    Ok(raft_id)
-}
-
-impl Handle {
-    /// Starts the member whose log this is, and makes it the store's proposer. Log and database must
-    /// have been opened together, which checks them against each other.
-    pub fn start(
-        config: Config,
-        log: RaftLog,
-        store: Store,
-        outbox: Box<dyn Outbox>,
-    ) -> Result<Handle, RaftError> {
-        let mut machine = StoreMachine::new(store.clone(), config.incoming.clone());
-        let applied = Applied {
-            index: store.applied(),
-            membership: store.membership(),
-            retention: machine.retention(),
-        };
-        // The proposer comes first: the store may be told of a term as soon as the threads run.
-        start(config, log, machine, applied, outbox, |handle| {
-            store.set_proposer(Arc::new(handle.clone()));
-        })
-    }
-}
-
-impl LogStore for RaftLog {
-    fn first_index(&self) -> u64 {
-        RaftLog::first_index(self)
-    }
-
-    fn last_index(&self) -> u64 {
-        RaftLog::last_index(self)
-    }
-
-    fn term(&self, index: u64) -> Result<u64, DiskError> {
-        Ok(RaftLog::term(self, index)?)
-    }
-
-    fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {
-        Ok(RaftLog::entries(self, low, high, bytes_max)?)
-    }
-
-    fn hard_state(&self) -> HardState {
-        RaftLog::hard_state(self)
-    }
-
-    fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
-        Ok(RaftLog::append(self, entries, Some(hard_state))?)
-    }
-
-    fn compact(&mut self, index: u64) -> Result<(), DiskError> {
-        Ok(RaftLog::compact(self, index)?)
-    }
-
-    fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError> {
-        Ok(RaftLog::reset(self, LogPosition { index, term })?)
-    }
-
-    fn purge(&mut self) -> Result<(), DiskError> {
-        Ok(RaftLog::purge(self)?)
-    }
-
-    fn reseal(&mut self, ring: &DekRing, forget: &[u64]) -> Result<Option<u64>, DiskError> {
-        Ok(RaftLog::reseal(self, ring.clone(), forget)?)
-    }
-
-    fn size_bytes(&self) -> u64 {
-        RaftLog::size_bytes(self)
-    }
-
-    fn mark(&mut self) -> Result<(), DiskError> {
-        Ok(RaftLog::mark(self)?)
-    }
-
-    fn close(&mut self) -> Result<(), DiskError> {
-        Ok(RaftLog::close(self)?)
-    }
-}
-
-impl From<log::LogError> for DiskError {
-    fn from(error: log::LogError) -> DiskError {
-        let text = error.to_string();
-        match error {
-            log::LogError::NoSpace { .. } => DiskError::Full(text),
-            _ => DiskError::Broken(text),
-        }
-    }
-}
-
-/// The object store as state machine.
-struct StoreMachine {
-    store: Store,
-    /// Where the states of other members arrive.
-    incoming: Option<Arc<Incoming>>,
-    /// Changes of the cluster object.
-    clusters: Subscription,
-    retention: Retention,
-}
-
-impl StoreMachine {
-    fn new(store: Store, incoming: Option<Arc<Incoming>>) -> StoreMachine {
-        let (retention, clusters) = watch_retention(&store);
-        StoreMachine {
-            store,
-            incoming,
-            clusters,
-            retention,
-        }
-    }
-}
-
-impl Machine for StoreMachine {
-    fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
-        self.store
-            .apply(entries)
-            .map_err(|error| disk_error(error.to_string()))
-    }
-
-    fn begin_term(&mut self, term: u64) {
-        self.store.begin_term(term);
-    }
-
-    fn end_term(&mut self, why: ProposeError) {
-        self.store.end_term(why);
-    }
-
-    fn sync(&mut self) -> Result<(), DiskError> {
-        self.store
-            .sync()
-            .map_err(|error| disk_error(error.to_string()))
-    }
-
-    fn log_followed(&mut self) -> Result<(), DiskError> {
-        self.store
-            .forget_installation()
-            .map_err(|error| disk_error(error.to_string()))
-    }
-
-    fn install(&mut self, go_on: &dyn Fn() -> bool) -> Result<Option<Membership>, DiskError> {
-        let Some(incoming) = &self.incoming else {
-            return Ok(None);
-        };
-        // Whatever was written for it is gone again: also a full write-ahead log can be waited out.
-        incoming.install(go_on).map_err(|error| {
-            let text = error.to_string();
-            let waits = matches!(error, SnapshotError::Full | SnapshotError::Interrupted);
-            match waits || text.contains("No space left") {
-                true => DiskError::Full(text),
-                false => DiskError::Broken(text),
-            }
-        })
-    }
-
-    /// Looks at the cluster object only when it changed.
-    fn retention(&mut self) -> Retention {
-        match self.clusters.try_recv() {
-            Ok(None) => {}
-            // One change or an overrun queue: starting over is right in both cases, and rare.
-            Ok(Some(_)) | Err(_) => {
-                (self.retention, self.clusters) = watch_retention(&self.store);
-            }
-        }
-        self.retention
-    }
-}
-
-/// The store's errors are texts by the time they get here. A flush that found no space may be waited out:
-/// RocksDB resumes by itself. After a failed append to its write-ahead log it does not, and no further
-/// write may reach that file; then only a new start helps.
-fn disk_error(text: String) -> DiskError {
-    let full = text.contains("No space left");
-    match full && !text.contains(".log: No space left") {
-        true => DiskError::Full(text),
-        false => DiskError::Broken(text),
-    }
-}
-
-/// The retention in force, and what tells of its changes.
-fn watch_retention(store: &Store) -> (Retention, Subscription) {
-    store.view_and_watch(&[Interest::Table(Table::Cluster)], |tx| {
-        let found = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.into()));
-        let found = found.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the raft settings of the cluster object");
-            Vec::new()
-        });
-        match found.as_slice() {
-            [cluster] => {
-                let spec = cluster.spec.as_ref();
-                let raft = spec.and_then(|spec| spec.raft.as_ref());
-                raft.map(Retention::from).unwrap_or_default()
-            }
-            // Until there is exactly one, the defaults apply.
-            _ => Retention::default(),
-        }
-    })
 }

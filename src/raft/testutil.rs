@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use raft::eraftpb::{Entry, HardState};
 
-use super::apply::Machine;
-use super::node::compaction::Retention;
+use super::apply::{Installed, Machine};
+use super::config::Retention;
 use super::storage::{DiskError, LogStore};
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
@@ -69,6 +69,7 @@ pub struct MemState {
     /// A write is waiting.
     pub waiting: bool,
     pub closed: bool,
+    pub lost_index: u64,
 }
 
 /// A log in memory.
@@ -169,16 +170,17 @@ impl LogStore for MemLog {
         })
     }
 
-    fn purge(&mut self) -> Result<(), DiskError> {
+    fn lost_index(&self) -> Result<u64, DiskError> {
+        Ok(self.0.with(|log| log.lost_index))
+    }
+
+    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
+        self.0.with(|log| log.lost_index = index);
         Ok(())
     }
 
     fn size_bytes(&self) -> u64 {
         0
-    }
-
-    fn mark(&mut self) -> Result<(), DiskError> {
-        Ok(())
     }
 
     fn close(&mut self) -> Result<(), DiskError> {
@@ -282,12 +284,15 @@ impl Machine for NotingMachine {
         })
     }
 
-    /// No state ever arrives here.
-    fn install(&mut self, _go_on: &dyn Fn() -> bool) -> Result<Option<Membership>, DiskError> {
-        Ok(None)
+    fn accepts_snapshots(&self) -> bool {
+        false
     }
 
-    fn log_followed(&mut self) -> Result<(), DiskError> {
+    fn install(&mut self, _: u64, _: u64, _: &dyn Fn() -> bool) -> Result<Installed, DiskError> {
+        Ok(Installed::Unusable)
+    }
+
+    fn finish_install(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
 

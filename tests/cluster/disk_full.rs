@@ -76,9 +76,11 @@ async fn writes_stop_before_the_disk_is_full_and_come_back_alone() {
     node.wait_ready();
     let mut client = node.control().await;
     create(&mut client, "before").await.expect("a write");
-    // Below the reserve nothing is written any more, though the disk is not full.
+    create(&mut client, "obsolete").await.expect("a write");
+    // Below the reserve, only deletions are accepted.
     disk.fill(90 << 20);
     create_until_refused(&mut client, "refused").await;
+    node.ctl(&["config", "rm", "obsolete"]);
     assert!(names(&mut client).await.contains(&"before".to_owned()));
     // Now nothing at all is free, and nobody is surprised.
     disk.fill(0);

@@ -36,7 +36,9 @@ fn reachable(node: &Swarmd) -> usize {
     let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let members = status["members"].as_array().cloned().unwrap_or_default();
-    let up = members.iter().filter(|member| member["reachable"] == true);
+    let up = members
+        .iter()
+        .filter(|member| member["reachable"] == true && member["learner"] != true);
     up.count()
 }
 

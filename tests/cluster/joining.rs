@@ -73,12 +73,7 @@ async fn a_second_member_that_dies_at_once_comes_back() {
     node.wait_line("joining, stage snapshot: waiting for");
     node.kill();
     node.release();
-    wait_for("the first one has no quorum", SOON, || {
-        match status(&group.nodes[0])["isLeader"] == true {
-            true => Err("it leads".to_owned()),
-            false => Ok(()),
-        }
-    });
+    create(&group.nodes[0], "written-without-the-learner").await;
     node.spawn();
     node.wait_line("has the state of the group and is registered");
     group.nodes.push(node);
@@ -104,24 +99,6 @@ async fn a_second_member_that_was_struck_off_at_once_joins_again() {
     group.wait_whole().await;
 }
 
-// The same when it only takes long, and the first one leads no more when it is asked for the unlock key.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_second_member_that_takes_long_needs_no_leader() {
-    let mut group = Group::start_apart(1).await;
-    let mut node = joiner(&group, "join::admitted");
-    wait_for("the first one has no quorum", SOON, || {
-        match status(&group.nodes[0])["isLeader"] == true {
-            true => Err("it leads".to_owned()),
-            false => Ok(()),
-        }
-    });
-    node.release();
-    node.wait_line("has the state of the group and is registered");
-    group.nodes.push(node);
-    group.wait_whole().await;
-}
-
-// The same for one that gives its old data up: they are moved aside already when it dies.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_member_that_dies_while_it_rejoins_comes_back() {
     let mut nodes = group(2);
@@ -137,12 +114,7 @@ async fn a_second_member_that_dies_while_it_rejoins_comes_back() {
     nodes[1].spawn();
     assert!(!nodes[1].ready_or_ended());
     nodes[1].wait_end();
-    wait_for("the first one has no quorum", SOON, || {
-        match status(&nodes[0])["isLeader"] == true {
-            true => Err("it leads".to_owned()),
-            false => Ok(()),
-        }
-    });
+    create(&nodes[0], "written-without-the-learner").await;
     nodes[1].variables.clear();
     nodes[1].spawn();
     nodes[1].wait_line("has the state of the group and is registered");
@@ -177,7 +149,7 @@ async fn a_newcomer_with_a_damaged_state_gets_another_copy() {
     });
     std::fs::write(&accepted, [0; 64]).unwrap();
     node.release();
-    node.wait_line("starting anew without the received state");
+    node.wait_line("snapshot is unusable");
     nodes.push(node);
     wait_whole(&nodes);
 }

@@ -27,6 +27,8 @@ mod history_checker;
 #[cfg(feature = "failpoints")]
 mod joining;
 mod kills;
+#[cfg(feature = "failpoints")]
+mod learners;
 mod leave;
 mod linearizability;
 mod membership;

@@ -115,7 +115,10 @@ async fn a_leader_that_came_while_a_member_was_away_is_found() {
                     .as_array()
                     .cloned()
                     .unwrap_or_default();
-                members.iter().filter(|m| m["reachable"] == true).count()
+                members
+                    .iter()
+                    .filter(|m| m["reachable"] == true && m["learner"] != true)
+                    .count()
             });
             match up.min() {
                 Some(3) => Ok(()),

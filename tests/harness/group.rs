@@ -167,7 +167,9 @@ impl Group {
                     continue;
                 };
                 let goal = *goal.get_or_insert(status.commit_index);
-                let has = |member: &&MemberStatus| member.reachable && member.match_index >= goal;
+                let has = |member: &&MemberStatus| {
+                    member.reachable && !member.learner && member.match_index >= goal
+                };
                 if status.members.iter().filter(has).count() == self.nodes.len() {
                     return at;
                 }

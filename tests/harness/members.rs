@@ -64,7 +64,10 @@ pub fn wait_whole(nodes: &[Swarmd]) {
         for node in nodes {
             let status = status(node);
             let members = status["members"].as_array().cloned().unwrap_or_default();
-            let up = members.iter().filter(|m| m["reachable"] == true).count();
+            let up = members
+                .iter()
+                .filter(|m| m["reachable"] == true && m["learner"] != true)
+                .count();
             if members.len() != nodes.len() || up != nodes.len() {
                 return Err(status.to_string());
             }

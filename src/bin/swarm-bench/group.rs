@@ -178,7 +178,8 @@ impl Member {
         self.status().await.is_ok_and(|status| {
             let last = status.last_index;
             let up = status.members.iter();
-            let up = up.filter(|member| member.reachable && member.match_index == last);
+            let up = up
+                .filter(|member| member.reachable && !member.learner && member.match_index == last);
             status.is_leader && up.count() == count
         })
     }

@@ -175,7 +175,7 @@ pub(super) async fn confirm(member: &Handle) -> Result<(), ManagerError> {
         }
     }
     let book = member.book();
-    if !book.is_alone(member.raft_id()) {
+    if !book.is_sole_voter(member.raft_id()) {
         return Err(wrong(format!("the group has {} members", book.len())));
     }
     tracing::warn!(

@@ -1,39 +1,26 @@
-//! The first member of a new group.
-//!
-//! What it writes is what any later member replays: one configuration change that adds it, at index 1 of
-//! term 1, already committed.
+//! The initial log of a new group: one committed configuration change that adds its first member.
 
-use prost::Message as _;
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use raft::eraftpb::{Entry, HardState};
 
-use crate::api::raftpb;
 use crate::api::types::RaftMember;
-use crate::raft::convert;
+use crate::raft::convert::{self, ChangeKind};
+use crate::storage::log::{self, Identity, RaftLog};
 
-/// Term of the first entry.
 const FIRST_TERM: u64 = 1;
 
-/// A raft ID: uniformly random in 1 to 2^63. Drawn again by whoever needs it to
-/// differ from others.
+/// Returns a random raft ID in `1..=2^63`, SwarmKit's range.
 pub fn new_raft_id() -> u64 {
-    rand::Rng::random_range(&mut rand::rng(), 1..=1 << 63)
+    rand::random_range(1..=1 << 63)
 }
 
-/// The hard state and the entries with which the log of a group's first members begins; a new group
-/// has one of them.
+/// Returns the initial hard state and entries of a group with these voters.
 pub fn first_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
-    let entries = members.iter().zip(1..).map(|(member, index)| {
-        let change = raftpb::ConfChange {
-            id: Some(0),
-            r#type: Some(raftpb::ConfChangeType::ConfChangeAddNode as i32),
-            node_id: Some(member.raft_id),
-            context: Some(member.encode_to_vec()),
-        };
-        Entry {
-            term: FIRST_TERM,
-            index,
-            ..convert::conf_change_entry(&change)
-        }
+    let entries = members.iter().zip(1..).map(|(member, index)| Entry {
+        term: FIRST_TERM,
+        index,
+        ..convert::conf_change_entry(&convert::conf_change(0, ChangeKind::Add, member))
     });
     let hard_state = HardState {
         term: FIRST_TERM,
@@ -43,10 +30,38 @@ pub fn first_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
     (hard_state, entries.collect())
 }
 
+/// Initializes an unclaimed log for the first member of a new group, which advertises `addr`.
+/// Returns its raft ID.
+pub fn bootstrap(
+    log: &mut RaftLog,
+    node_id: &str,
+    cluster_id: &str,
+    addr: &str,
+) -> Result<u64, log::LogError> {
+    let raft_id = new_raft_id();
+    let member = RaftMember {
+        raft_id,
+        node_id: node_id.to_owned(),
+        addr: addr.to_owned(),
+        status: None,
+    };
+    let (hard_state, entries) = first_log(&[member]);
+    let created = SystemTime::now().duration_since(UNIX_EPOCH);
+    let identity = Identity {
+        raft_id,
+        node_id: node_id.to_owned(),
+        cluster_id: cluster_id.to_owned(),
+        address: addr.to_owned(),
+        created_unix_s: created.map_or(0, |since| since.as_secs()),
+    };
+    log.claim(identity, &hard_state, &entries)?;
+    Ok(raft_id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::convert::ChangeKind;
+    use prost::Message as _;
 
     #[test]
     fn the_first_entry_adds_the_member() {

@@ -1,17 +1,8 @@
-//! Who belongs to the group: raft IDs, node IDs, addresses, and the IDs that may never return.
-//!
-//! The book follows the committed configuration changes in log order. It is pure: deciding what a change
-//! means for the network or for the library is the caller's work. Processing a change twice has the
-//! effect of processing it once, because a member replays its log after a crash.
-//!
-//! The quorum rule: how many members a group needs, and whether a change leaves it enough.
-//!
-//! Everybody who counts members asks here: the guards of promotion, demotion and removal, the texts about a lost
-//! quorum, the tools. A change is allowed if, after it, a majority of the members can be reached now; a
-//! newcomer counts as reachable once it was dialled.
+//! The group's configuration and the quorum rule. See `docs/design/membership.md`.
 
 pub mod bootstrap;
 pub(super) mod conf_change;
+pub(super) mod learners;
 pub(super) mod recovery;
 pub(super) mod service;
 
@@ -24,46 +15,101 @@ use super::convert::ChangeKind;
 use super::error::RaftError;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
+use crate::storage::Membership;
 
-/// The members and the removed IDs at one point of the log.
+/// The voters, learners and removed raft IDs at one log index.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Members {
     members: BTreeMap<u64, RaftMember>,
+    /// The subset of `members` that does not vote.
+    learners: BTreeSet<u64>,
     removed: BTreeSet<u64>,
 }
 
-/// What a processed change did to the book.
+/// The effect of a committed configuration change.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    Added(RaftMember),
+    AddedVoter(RaftMember),
+    AddedLearner(RaftMember),
+    Promoted(RaftMember),
     /// The member's address changed.
     Moved(RaftMember),
     Removed(u64),
     Unchanged,
 }
 
-impl Members {
-    pub fn new(members: Vec<RaftMember>, removed: Vec<u64>) -> Members {
-        let members = members.into_iter().map(|member| (member.raft_id, member));
+impl Outcome {
+    /// Returns whether the set of voters or learners changed.
+    pub fn changes_configuration(&self) -> bool {
+        !matches!(self, Outcome::Moved(_) | Outcome::Unchanged)
+    }
+}
+
+impl From<&Membership> for Members {
+    fn from(stored: &Membership) -> Members {
         Members {
-            members: members.collect(),
+            learners: stored.conf_state.learners.iter().copied().collect(),
+            ..Members::new(stored.members.clone(), stored.removed.clone())
+        }
+    }
+}
+
+impl Members {
+    /// Creates a configuration without learners.
+    pub fn new(voters: Vec<RaftMember>, removed: Vec<u64>) -> Members {
+        Members {
+            members: voters
+                .into_iter()
+                .map(|member| (member.raft_id, member))
+                .collect(),
+            learners: BTreeSet::new(),
             removed: removed.into_iter().collect(),
         }
     }
 
-    /// All members by raft ID.
+    /// Returns the form that the state machine stores.
+    pub fn to_membership(&self) -> Membership {
+        Membership {
+            conf_state: raftpb::ConfState {
+                voters: self.voters().collect(),
+                learners: self.learners().collect(),
+                auto_leave: Some(false),
+                ..Default::default()
+            },
+            members: self.members().cloned().collect(),
+            removed: self.removed().collect(),
+        }
+    }
+
+    /// Returns all voters and learners, ordered by raft ID.
     pub fn members(&self) -> impl Iterator<Item = &RaftMember> {
         self.members.values()
     }
 
+    /// Returns the voters' raft IDs in ascending order.
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        self.members
+            .keys()
+            .copied()
+            .filter(|id| !self.is_learner(*id))
+    }
+
+    /// Returns the learners' raft IDs in ascending order.
+    pub fn learners(&self) -> impl Iterator<Item = u64> {
+        self.learners.iter().copied()
+    }
+
+    /// Returns the raft IDs that can never be used again.
     pub fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
 
+    /// Returns the voter or learner with this raft ID.
     pub fn member(&self, raft_id: u64) -> Option<&RaftMember> {
         self.members.get(&raft_id)
     }
 
+    /// Returns the number of voters and learners.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -72,105 +118,96 @@ impl Members {
         self.members.is_empty()
     }
 
+    pub fn is_voter(&self, raft_id: u64) -> bool {
+        self.members.contains_key(&raft_id) && !self.is_learner(raft_id)
+    }
+
+    pub fn is_learner(&self, raft_id: u64) -> bool {
+        self.learners.contains(&raft_id)
+    }
+
     pub fn is_removed(&self, raft_id: u64) -> bool {
         self.removed.contains(&raft_id)
     }
 
-    /// Whether `raft_id` is the only member.
-    pub fn is_alone(&self, raft_id: u64) -> bool {
-        self.members.len() == 1 && self.members.contains_key(&raft_id)
+    /// Returns whether `raft_id` is the only voter. There may be learners.
+    pub fn is_sole_voter(&self, raft_id: u64) -> bool {
+        self.voters().eq([raft_id])
     }
 
-    /// The verdict that the change's proposer receives. The change is processed either way.
-    pub fn validate(&self, kind: ChangeKind, change: &raftpb::ConfChange) -> Result<(), RaftError> {
-        let id = change.node_id.unwrap_or_default();
-        if self.is_removed(id) {
-            return Err(RaftError::IdRemoved);
-        }
-        let known = self.members.contains_key(&id);
+    /// Checks whether a change may be proposed.
+    pub fn validate(&self, kind: ChangeKind, raft_id: u64) -> Result<(), RaftError> {
+        let exists = self.members.contains_key(&raft_id);
         match kind {
-            ChangeKind::Add if known => Err(RaftError::IdExists),
-            ChangeKind::Update | ChangeKind::Remove if !known => Err(RaftError::IdNotFound),
-            ChangeKind::Remove => Ok(()),
-            ChangeKind::Add | ChangeKind::Update => decode_member(change)
-                .map(|_| ())
-                .ok_or(RaftError::CannotUnmarshalConfig),
+            _ if self.is_removed(raft_id) => Err(RaftError::IdRemoved),
+            ChangeKind::AddLearner if exists => Err(RaftError::IdExists),
+            ChangeKind::Add if self.is_voter(raft_id) => Err(RaftError::IdExists),
+            ChangeKind::Update | ChangeKind::Remove if !exists => Err(RaftError::IdNotFound),
+            ChangeKind::Remove if self.is_sole_voter(raft_id) => Err(RaftError::CannotRemoveMember),
+            _ => Ok(()),
         }
     }
 
-    /// Processes a committed change.
+    /// Applies a committed change. Applying it twice has no further effect.
     pub fn process(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> Outcome {
-        let id = change.node_id.unwrap_or_default();
-        if id == 0 {
+        let raft_id = change.node_id();
+        if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
             return Outcome::Unchanged;
         }
-        match kind {
-            ChangeKind::Remove => self.remove(id),
-            ChangeKind::Add | ChangeKind::Update => match decode_member(change) {
-                Some(member) if !self.is_removed(id) => self.put(kind, id, member),
-                _ => Outcome::Unchanged,
-            },
+        if kind == ChangeKind::Remove {
+            self.removed.insert(raft_id);
+            self.learners.remove(&raft_id);
+            let removed = self.members.remove(&raft_id);
+            return removed.map_or(Outcome::Unchanged, |_| Outcome::Removed(raft_id));
         }
-    }
-
-    fn put(&mut self, kind: ChangeKind, id: u64, mut member: RaftMember) -> Outcome {
-        member.raft_id = id;
-        member.status = None;
-        match self.members.get(&id) {
-            None if kind == ChangeKind::Update => Outcome::Unchanged,
-            None => {
-                self.members.insert(id, member.clone());
-                Outcome::Added(member)
+        let Ok(member) = RaftMember::decode(change.context()) else {
+            return Outcome::Unchanged;
+        };
+        let member = RaftMember {
+            raft_id,
+            status: None,
+            ..member
+        };
+        let outcome = match (self.members.get(&raft_id), kind) {
+            (None, ChangeKind::Add) => Outcome::AddedVoter,
+            (None, ChangeKind::AddLearner) => {
+                self.learners.insert(raft_id);
+                Outcome::AddedLearner
             }
-            // An address never moves from one node to another under the same raft ID.
-            Some(known) if kind == ChangeKind::Update && known.node_id != member.node_id => {
-                Outcome::Unchanged
+            (Some(_), ChangeKind::Add) if self.is_learner(raft_id) => {
+                self.learners.remove(&raft_id);
+                Outcome::Promoted
             }
-            Some(known) if *known == member => Outcome::Unchanged,
-            Some(_) => {
-                self.members.insert(id, member.clone());
-                Outcome::Moved(member)
-            }
-        }
-    }
-
-    /// The ID is struck off for ever, even if it never was a member.
-    fn remove(&mut self, id: u64) -> Outcome {
-        self.removed.insert(id);
-        match self.members.remove(&id) {
-            Some(_) => Outcome::Removed(id),
-            None => Outcome::Unchanged,
-        }
+            // A raft ID never moves to another node.
+            (Some(old), _) if old.node_id == member.node_id && *old != member => Outcome::Moved,
+            _ => return Outcome::Unchanged,
+        };
+        self.members.insert(raft_id, member.clone());
+        outcome(member)
     }
 }
 
-fn decode_member(change: &raftpb::ConfChange) -> Option<RaftMember> {
-    RaftMember::decode(change.context.as_deref().unwrap_or_default()).ok()
+/// Returns the size of a majority of `voters`.
+pub const fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
 }
 
-/// How many of so many members have to agree.
-pub const fn quorum(members: usize) -> usize {
-    members / 2 + 1
-}
-
-/// Members of a group, and how many of them can be reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The number of voters, and how many of them are reachable.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QuorumStatus {
     pub members: usize,
     pub reachable: usize,
 }
 
 impl QuorumStatus {
-    /// Counts members by whether they can be reached; who asks counts as reachable.
-    pub fn of(members: impl IntoIterator<Item = bool>) -> QuorumStatus {
-        let none = QuorumStatus {
-            members: 0,
-            reachable: 0,
-        };
-        members.into_iter().fold(none, QuorumStatus::with)
+    /// Counts voters, given whether each is reachable.
+    pub fn of(voters: impl IntoIterator<Item = bool>) -> QuorumStatus {
+        voters
+            .into_iter()
+            .fold(QuorumStatus::default(), QuorumStatus::with)
     }
 
-    /// With one more member.
+    /// Returns the status with one more voter.
     #[must_use]
     pub fn with(self, reachable: bool) -> QuorumStatus {
         QuorumStatus {
@@ -179,11 +216,12 @@ impl QuorumStatus {
         }
     }
 
+    /// Returns the size of a quorum.
     pub const fn needed(self) -> usize {
         quorum(self.members)
     }
 
-    /// Whether the group can go on.
+    /// Returns whether a quorum is reachable.
     pub const fn holds(self) -> bool {
         self.reachable >= self.needed()
     }
@@ -200,120 +238,92 @@ impl fmt::Display for QuorumStatus {
     }
 }
 
-/// Why a member must stay: too few reachable ones would remain.
+/// A removal that would leave no reachable quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("without it {reachable} managers are reachable, {needed} are needed")]
 pub struct Shortage {
-    /// Reachable members without the one in question.
+    /// The reachable voters that would remain.
     pub reachable: usize,
-    /// How many of them the group needs.
+    /// The size of a quorum after the removal.
     pub needed: usize,
 }
 
-/// Whether enough reachable members remain without `raft_id`. `members` are all members, each
-/// with whether it can be reached; who asks counts as reachable.
+/// Checks that a reachable quorum remains without `raft_id`. `voters` yields each voter's raft ID and
+/// whether it is reachable.
 pub fn check_removal(
-    members: impl IntoIterator<Item = (u64, bool)>,
+    voters: impl IntoIterator<Item = (u64, bool)>,
     raft_id: u64,
 ) -> Result<(), Shortage> {
-    let rest = members.into_iter().filter(|(id, _)| *id != raft_id);
+    let rest = voters.into_iter().filter(|(id, _)| *id != raft_id);
     let rest = QuorumStatus::of(rest.map(|(_, reachable)| reachable));
-    match rest.holds() {
-        true => Ok(()),
-        false => Err(Shortage {
-            reachable: rest.reachable,
-            needed: rest.needed(),
-        }),
+    if rest.holds() {
+        return Ok(());
     }
+    Err(Shortage {
+        reachable: rest.reachable,
+        needed: rest.needed(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ChangeKind::{Add, AddLearner, Remove, Update};
     use super::*;
+    use crate::raft::convert::conf_change;
 
-    fn member(raft_id: u64, addr: &str) -> RaftMember {
+    fn member(raft_id: u64, node_id: &str, addr: &str) -> RaftMember {
         RaftMember {
             raft_id,
-            node_id: format!("node{raft_id}"),
+            node_id: node_id.into(),
             addr: addr.into(),
             status: None,
         }
     }
 
-    fn change(id: u64, addr: &str) -> raftpb::ConfChange {
-        raftpb::ConfChange {
-            node_id: Some(id),
-            context: Some(member(id, addr).encode_to_vec()),
-            ..Default::default()
-        }
-    }
-
     #[test]
     fn changes_are_idempotent() {
-        let mut book = Members::default();
-        let add = change(1, "a:1");
-        assert_eq!(
-            book.process(ChangeKind::Add, &add),
-            Outcome::Added(member(1, "a:1"))
-        );
-        assert_eq!(book.process(ChangeKind::Add, &add), Outcome::Unchanged);
-        let update = change(1, "b:1");
-        assert_eq!(
-            book.process(ChangeKind::Update, &update),
-            Outcome::Moved(member(1, "b:1"))
-        );
-        assert_eq!(
-            book.process(ChangeKind::Update, &update),
-            Outcome::Unchanged
-        );
-        assert_eq!(book.process(ChangeKind::Remove, &add), Outcome::Removed(1));
-        assert_eq!(book.process(ChangeKind::Remove, &add), Outcome::Unchanged);
-        assert!(book.is_empty() && book.is_removed(1));
-    }
-
-    #[test]
-    fn a_removed_id_never_returns() {
-        let mut book = Members::new(Vec::new(), vec![1]);
-        assert_eq!(
-            book.validate(ChangeKind::Add, &change(1, "a:1")),
-            Err(RaftError::IdRemoved)
-        );
-        book.process(ChangeKind::Add, &change(1, "a:1"));
-        assert!(book.is_empty());
-    }
-
-    #[test]
-    fn verdicts() {
-        let book = Members::new(vec![member(1, "a:1")], Vec::new());
-        let verdict = |kind, change: &raftpb::ConfChange| book.validate(kind, change);
-        assert_eq!(
-            verdict(ChangeKind::Add, &change(1, "a:1")),
-            Err(RaftError::IdExists)
-        );
-        for kind in [ChangeKind::Update, ChangeKind::Remove] {
-            assert_eq!(verdict(kind, &change(2, "b:1")), Err(RaftError::IdNotFound));
+        let (old, moved) = (member(1, "n", "a:1"), member(1, "n", "b:1"));
+        let mut members = Members::default();
+        for (kind, member, outcome) in [
+            (Update, &old, Outcome::Unchanged),
+            (AddLearner, &old, Outcome::AddedLearner(old.clone())),
+            (Update, &moved, Outcome::Moved(moved.clone())),
+            (Add, &moved, Outcome::Promoted(moved.clone())),
+            (AddLearner, &moved, Outcome::Unchanged),
+            (Update, &member(1, "other", "c:1"), Outcome::Unchanged),
+            (Remove, &moved, Outcome::Removed(1)),
+            (Add, &old, Outcome::Unchanged),
+        ] {
+            let change = conf_change(0, kind, member);
+            assert_eq!(members.process(kind, &change), outcome);
+            assert_eq!(members.process(kind, &change), Outcome::Unchanged);
+            assert_eq!(Members::from(&members.to_membership()), members);
         }
-        let mut garbled = change(2, "b:1");
-        garbled.context = Some(vec![0xff]);
-        assert_eq!(
-            verdict(ChangeKind::Add, &garbled),
-            Err(RaftError::CannotUnmarshalConfig)
-        );
-        assert_eq!(verdict(ChangeKind::Add, &change(2, "b:1")), Ok(()));
     }
 
     #[test]
-    fn an_update_for_another_node_changes_nothing() {
-        let mut book = Members::new(vec![member(1, "a:1")], Vec::new());
-        let mut foreign = member(1, "b:1");
-        foreign.node_id = "other".into();
-        let mut update = change(1, "b:1");
-        update.context = Some(foreign.encode_to_vec());
-        assert_eq!(
-            book.process(ChangeKind::Update, &update),
-            Outcome::Unchanged
+    fn invalid_changes_are_rejected() {
+        let mut members = Members::new(vec![member(1, "voter", "a:1")], vec![3]);
+        members.process(
+            AddLearner,
+            &conf_change(0, AddLearner, &member(2, "learner", "b:1")),
         );
-        assert_eq!(book.member(1), Some(&member(1, "a:1")));
+        for (kind, raft_id, expected) in [
+            (Add, 1, Err(RaftError::IdExists)),
+            (Remove, 1, Err(RaftError::CannotRemoveMember)),
+            (AddLearner, 2, Err(RaftError::IdExists)),
+            (Add, 2, Ok(())),
+            (Remove, 2, Ok(())),
+            (AddLearner, 3, Err(RaftError::IdRemoved)),
+            (Update, 4, Err(RaftError::IdNotFound)),
+            (Remove, 4, Err(RaftError::IdNotFound)),
+        ] {
+            assert_eq!(
+                members.validate(kind, raft_id),
+                expected,
+                "{kind:?} {raft_id}"
+            );
+        }
     }
 
     #[test]
@@ -333,41 +343,37 @@ mod tests {
         ];
         for (count, down, removed, allowed) in cases {
             let members = (1..=count).map(|id| (id, !down.contains(&id)));
-            let verdict = check_removal(members, removed);
+            let result = check_removal(members, removed);
             assert_eq!(
-                verdict.is_ok(),
+                result.is_ok(),
                 allowed,
-                "{count} members, {down:?} down, removing {removed}: {verdict:?}"
+                "{count} members, {down:?} down, removing {removed}: {result:?}"
             );
         }
         let shortage = check_removal([(1, true), (2, false), (3, true)], 3).unwrap_err();
         assert_eq!((shortage.reachable, shortage.needed), (1, 2));
     }
-
-    // The rule is exact, for removals and for additions: a majority of those who are members afterwards can be
-    // reached.
     #[test]
-    fn a_majority_remains_after_every_change_that_is_allowed() {
+    fn allowed_changes_leave_a_reachable_majority() {
         for count in 1..=7u64 {
             for up in 1..=count {
                 let members = || (1..=count).map(|id| (id, id <= up));
-                let tally = QuorumStatus::of(members().map(|(_, reachable)| reachable));
+                let status = QuorumStatus::of(members().map(|(_, reachable)| reachable));
                 for removed in 1..=count {
                     let (rest, rest_up) = (count - 1, up - u64::from(removed <= up));
                     let majority = rest > 0 && 2 * rest_up > rest;
-                    let verdict = check_removal(members(), removed);
+                    let result = check_removal(members(), removed);
                     assert_eq!(
-                        verdict.is_ok(),
+                        result.is_ok(),
                         majority,
                         "{count}, {up} up, without {removed}"
                     );
                 }
-                for newcomer in [false, true] {
-                    let majority = 2 * (up + u64::from(newcomer)) > count + 1;
-                    let verdict = tally.with(newcomer).holds();
-                    assert_eq!(verdict, majority, "{count}, {up} up, {newcomer}");
-                    // Whoever was dialled never costs a group its quorum, with however many down.
-                    assert!(verdict || !newcomer || !tally.holds());
+                for joiner in [false, true] {
+                    let majority = 2 * (up + u64::from(joiner)) > count + 1;
+                    let result = status.with(joiner).holds();
+                    assert_eq!(result, majority, "{count}, {up} up, {joiner}");
+                    assert!(result || !joiner || !status.holds());
                 }
             }
         }

@@ -177,6 +177,7 @@ fn members_at<F: FileSystem>(
     end: u64,
 ) -> Result<(BTreeSet<u64>, BTreeMap<u64, RaftMember>), ForceError> {
     let mut voters: BTreeSet<u64> = membership.conf_state.voters.iter().copied().collect();
+    voters.extend(&membership.conf_state.learners);
     let known = membership.members.iter().cloned();
     let mut members: BTreeMap<u64, RaftMember> =
         known.map(|member| (member.raft_id, member)).collect();
@@ -198,7 +199,7 @@ fn members_at<F: FileSystem>(
                 })?;
             let id = change.node_id.unwrap_or_default();
             match kind {
-                ChangeKind::Add => voters.insert(id),
+                ChangeKind::Add | ChangeKind::AddLearner => voters.insert(id),
                 ChangeKind::Remove => voters.remove(&id),
                 ChangeKind::Update => false,
             };

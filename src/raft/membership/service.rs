@@ -16,14 +16,15 @@ use futures::future::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::QuorumStatus;
+use super::Members;
 use super::bootstrap::new_raft_id;
 use crate::api::types::raft_membership_server::RaftMembership;
 use crate::api::types::{JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, RaftMember};
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Caller, SecurityConfig};
+use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
-use crate::raft::handle;
+use crate::raft::handle::MemberView;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{RaftRpc, plain};
 
@@ -33,6 +34,8 @@ pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member is looked for at the address that it is said to have left.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The feature level that introduced learners.
+const LEARNER_FEATURE_LEVEL: u32 = 2;
 /// How the refusal of a newcomer begins that cannot be reached; Docker's users know it.
 const UNREACHABLE: &str =
     "could not connect to prospective new cluster member using its advertised address";
@@ -97,13 +100,63 @@ fn joiner_address(wanted: &str, caller: Option<SocketAddr>) -> Result<String, St
     }
 }
 
-/// The raft ID that the newcomer goes on with; 0 if it has none, or less in its log than it may have acknowledged.
-fn raft_id_to_keep(found: &Capabilities, before: &handle::Status) -> u64 {
-    let member = before.members.iter();
-    let mut member = member.filter(|member| member.raft_id == found.raft_id);
-    match member.any(|member| member.promised_index > found.last_index) {
-        true => 0,
-        false => found.raft_id,
+/// The configuration changes that admit a joiner.
+#[derive(Debug, PartialEq)]
+pub struct JoinPlan {
+    /// The raft ID that the joiner must use.
+    pub raft_id: u64,
+    pub changes: Vec<(ChangeKind, RaftMember)>,
+}
+
+/// Plans the admission of a joiner whose log ends at `last_index`. `views` must have been taken
+/// before that index was read. Repeating a completed join changes nothing.
+///
+/// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, it belongs to a
+/// log of another group, or its log lacks entries that it may have acknowledged.
+pub fn plan_join(
+    members: &Members,
+    views: &[MemberView],
+    joiner: RaftMember,
+    last_index: u64,
+    fresh_id: u64,
+) -> JoinPlan {
+    let raft_id = joiner.raft_id;
+    let rolled_back = views
+        .iter()
+        .any(|view| view.raft_id == raft_id && view.promised_index > last_index);
+    let raft_id = match members.member(raft_id) {
+        Some(member) if member.node_id == joiner.node_id && !rolled_back => {
+            let update = (member.addr != joiner.addr).then_some((ChangeKind::Update, joiner));
+            return JoinPlan {
+                raft_id,
+                changes: Vec::from_iter(update),
+            };
+        }
+        None if raft_id != 0 && last_index == 0 && !members.is_removed(raft_id) => raft_id,
+        _ => fresh_id,
+    };
+    let mut changes: Vec<_> = members
+        .members()
+        .filter(|member| member.node_id == joiner.node_id)
+        .map(|member| (ChangeKind::Remove, member.clone()))
+        .collect();
+    changes.push((ChangeKind::AddLearner, RaftMember { raft_id, ..joiner }));
+    JoinPlan { raft_id, changes }
+}
+
+/// Fails if the joiner or another member runs a release that rejects learner entries.
+fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<(), Status> {
+    let peers = views.iter().filter(|view| view.node_id != joiner.node_id);
+    let mut all = peers
+        .filter_map(|view| view.about.as_deref())
+        .chain([joiner]);
+    match all.find(|manager| manager.feature_level < LEARNER_FEATURE_LEVEL) {
+        Some(old) => Err(final_refusal(format!(
+            "cannot add a manager: node {} runs version {}, which does not support learners; \
+             upgrade it first",
+            old.node_id, old.version
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -117,19 +170,6 @@ impl RaftRpc {
             Some(_) => Ok(()),
             None => Err(RaftError::LostLeadership),
         }
-    }
-
-    /// The group as it will be with this node, which can be reached.
-    fn with_newcomer(&self, node_id: &str) -> QuorumStatus {
-        let status = self.member.status();
-        let others = self.member.book();
-        let others = others.members().filter(|member| member.node_id != node_id);
-        let reachable = others.map(|other| {
-            let seen = status.members.iter();
-            let mut seen = seen.filter(|seen| seen.raft_id == other.raft_id);
-            seen.any(|seen| seen.reachable)
-        });
-        QuorumStatus::of(reachable).with(true)
     }
 
     /// The members that are this node: one, or none.
@@ -211,48 +251,6 @@ impl RaftRpc {
             _ => Ok(()),
         }
     }
-
-    /// Lets a node in, or brings what the group knows of it up to date; returns its raft ID.
-    async fn admit(&self, node_id: &str, addr: &str, stored: u64) -> Result<u64, RaftError> {
-        let known = self.known(node_id);
-        if let Some(member) = known.iter().find(|member| member.raft_id == stored) {
-            if member.addr != addr {
-                let moved = RaftMember {
-                    addr: addr.to_owned(),
-                    ..member.clone()
-                };
-                self.member.update_member(moved).await?;
-            }
-            return Ok(stored);
-        }
-        for old in known {
-            tracing::info!(
-                node_id,
-                raft_id = format!("{:x}", old.raft_id),
-                "the node comes back without its raft data; its old raft ID is struck off"
-            );
-            match self.member.remove_member(old.raft_id).await {
-                Ok(()) | Err(RaftError::IdRemoved | RaftError::IdNotFound) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let book = self.member.book();
-        let raft_id = loop {
-            let id = new_raft_id();
-            if book.member(id).is_none() && !book.is_removed(id) {
-                break id;
-            }
-        };
-        self.member
-            .add_member(RaftMember {
-                raft_id,
-                node_id: node_id.to_owned(),
-                addr: addr.to_owned(),
-                status: None,
-            })
-            .await?;
-        Ok(raft_id)
-    }
 }
 
 #[tonic::async_trait]
@@ -273,23 +271,33 @@ impl RaftMembership for RaftRpc {
         // Before the newcomer is asked: what it has acknowledged by now is in its log.
         let before = self.member.status();
         let found = self.examine(&caller.node_id, &addr).await?;
-        let stored = raft_id_to_keep(&found, &before);
-        let after = self.with_newcomer(&caller.node_id);
-        if !after.holds() {
-            return Err(Status::failed_precondition(format!(
-                "this manager would cost the group its quorum: {after}"
-            )));
+        let joiner = RaftMember {
+            raft_id: found.raft_id,
+            node_id: caller.node_id.clone(),
+            addr: addr.clone(),
+            status: None,
+        };
+        let JoinPlan { raft_id, changes } = plan_join(
+            &self.member.book(),
+            &before.members,
+            joiner,
+            found.last_index,
+            new_raft_id(),
+        );
+        if changes
+            .iter()
+            .any(|(kind, _)| *kind == ChangeKind::AddLearner)
+        {
+            check_learner_support(&found, &before.members)?;
         }
-        let raft_id = self
-            .admit(&caller.node_id, &addr, stored)
-            .await
-            .map_err(refusal)?;
+        for (kind, member) in changes {
+            self.member.change(kind, member).await.map_err(refusal)?;
+        }
         tracing::info!(
             node_id = caller.node_id,
             addr,
             raft_id = format!("{raft_id:x}"),
-            %after,
-            "a manager is in the raft group"
+            "admitted manager"
         );
         Ok(Response::new(JoinResponse {
             raft_id,

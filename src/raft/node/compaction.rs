@@ -1,307 +1,284 @@
-//! What the raft thread does beside consensus: keeping the log short, marking how far it reaches.
+//! Log compaction, file purging and the watermark.
 //!
-//! How long the raft log is kept.
-//!
-//! The log exists to bring followers up to date and to replay what the object store lost in a crash.
-//! Once the object store holds an entry durably, and no follower is likely to need it, it may go. Here
-//! is only the arithmetic; the raft thread acts on it.
+//! An entry may be dropped only once its effect is durable in the state machine. A compaction
+//! therefore has two steps: request a sync from the applier, then truncate the log.
 
+use super::inbox::Progress;
+use crate::raft::config::Retention;
+use crate::raft::storage::{DiskError, LogStore, LogView};
 use std::time::{Duration, Instant};
 
-use raft::StateRole;
+/// The interval between size checks and between watermark updates.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between purges of log files.
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+/// The retention of an oversized log. The counts are small because an entry can hold 1.5 MiB.
+const OVERSIZED: Retention = Retention {
+    interval: 100,
+    slow: 50,
+};
+/// The multiple of its size limit that the log may reach while a peer is catching up.
+const CATCH_UP_SIZE_FACTOR: u64 = 4;
 
-use super::Node;
-use super::inbox::Progress;
-use crate::api::types::RaftConfig;
-use crate::raft::apply::Task;
-use crate::raft::error::Fatal;
-use crate::raft::storage::{DiskError, LogStore};
-
-/// Time between two looks at the log's size, and between two marks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time between two purges of log files.
-const PURGE_EVERY: Duration = Duration::from_secs(60);
-
-/// State of the upkeep.
-pub(crate) struct Upkeep {
-    pub life: LogLife,
-    /// Bytes of log above which it is compacted early.
-    pub log_bytes_max: u64,
-    next_look: Instant,
-    next_purge: Instant,
-    above_ceiling: bool,
-    /// Something was written since the last mark.
-    unmarked: bool,
+/// The highest indexes that can be compacted without forcing peers to take a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PeerNeeds {
+    /// For reachable voters.
+    pub followers: u64,
+    /// For learners and snapshot receivers. Their snapshot is useless without the entries after it.
+    pub catching_up: u64,
 }
 
-impl Upkeep {
-    pub fn new(life: LogLife, log_bytes_max: u64) -> Upkeep {
-        let now = Instant::now();
-        Upkeep {
-            life,
-            log_bytes_max,
-            next_look: now,
-            next_purge: now + PURGE_EVERY,
-            above_ceiling: false,
-            unmarked: true,
-        }
-    }
-
-    /// The log was written.
-    pub fn wrote(&mut self) {
-        self.unmarked = true;
-    }
-
-    pub fn waits_for_sync(&self) -> bool {
-        self.life.is_waiting()
-    }
+impl PeerNeeds {
+    pub const NONE: PeerNeeds = PeerNeeds {
+        followers: u64::MAX,
+        catching_up: u64::MAX,
+    };
 }
 
-impl<L: LogStore> Node<L> {
-    /// Once per tick.
-    pub(super) fn keep_up(&mut self, now: Instant) -> Result<(), Fatal> {
-        self.look_at_space(now);
-        if now >= self.upkeep.next_look {
-            self.upkeep.next_look = now + LOOK_EVERY;
-            let size = self.raw.store().log().size_bytes();
-            self.upkeep.above_ceiling = size > self.upkeep.log_bytes_max;
-            self.mark();
-        }
-        if now >= self.upkeep.next_purge {
-            self.purge(now)?;
-        }
-        Ok(())
-    }
-
-    /// Marks how far the log reaches. The mark only helps to notice damage, so a failure can wait.
-    fn mark(&mut self) {
-        if !self.upkeep.unmarked {
-            return;
-        }
-        match self.raw.mut_store().log_mut().mark() {
-            Ok(()) => self.upkeep.unmarked = false,
-            Err(error) => tracing::warn!(%error, "cannot mark the end of the raft log"),
-        }
-    }
-
-    /// Starts a compaction when one is due, and finishes it once the state machine is durable.
-    pub(crate) fn compact(&mut self, progress: &Progress) -> Result<(), Fatal> {
-        let retention = progress.retention;
-        let first = self.raw.store().log().first_index();
-        let above = self.upkeep.above_ceiling;
-        if let Some(target) = self.upkeep.life.synced(progress.synced, retention, first) {
-            let target = match above {
-                true => target,
-                false => target.min(self.sent_to_all()),
-            };
-            if target >= first {
-                let compacted = self.raw.mut_store().compact(target);
-                check(compacted)?;
-                tracing::debug!(target, "raft log compacted");
-                self.purge(Instant::now())?;
-            }
-        }
-        if self.upkeep.life.start(progress.applied, retention, above) {
-            self.send_task(Task::Sync)?;
-        }
-        Ok(())
-    }
-
-    /// The last entry that no member within reach has yet to be sent. One that is given the whole state needs what was
-    /// written meanwhile: without it that state would be of no use, and the next one neither.
-    fn sent_to_all(&self) -> u64 {
-        let raft = &self.raw.raft;
-        let members = raft.prs().iter().filter(|(id, progress)| {
-            let is_active = self.outbox.is_active(**id);
-            raft.state == StateRole::Leader && is_active.unwrap_or(progress.recent_active)
-        });
-        let sent = members.map(|(_, progress)| progress.next_idx.saturating_sub(1));
-        sent.min().unwrap_or(u64::MAX)
-    }
-
-    fn purge(&mut self, now: Instant) -> Result<(), Fatal> {
-        self.upkeep.next_purge = now + PURGE_EVERY;
-        let purged = self.raw.mut_store().log_mut().purge();
-        check(purged)
-    }
-}
-
-/// A full disk can wait: the same is tried again later. Anything else ends the member.
-fn check(result: Result<(), DiskError>) -> Result<(), Fatal> {
-    match result {
-        Ok(()) => Ok(()),
-        Err(DiskError::Full(reason)) => {
-            tracing::warn!(%reason, "upkeep of the raft log postponed");
-            Ok(())
-        }
-        Err(DiskError::Broken(reason)) => Err(Fatal::Log(reason)),
-    }
-}
-
-/// Applied entries between two compactions when the cluster object does not say.
-pub const SNAPSHOT_INTERVAL: u64 = 10_000;
-/// Entries kept for followers that are slightly behind.
-pub const SLOW_FOLLOWER_ENTRIES: u64 = 500;
-/// Entries between two compactions while the log is above its ceiling. Few, because an entry may have
-/// 1.5 MiB: a batch of many changes fills the log with few entries.
-const CEILING_INTERVAL: u64 = 100;
-/// Entries that are kept for slow followers then.
-const CEILING_SLOW_ENTRIES: u64 = 50;
-
-/// The settings in force.
+/// The cause of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retention {
-    /// Applied entries between two compactions; 0 leaves compaction to the size ceiling.
-    pub interval: u64,
-    /// Newest applied entries that are kept.
-    pub slow: u64,
+enum Cause {
+    Interval,
+    Size,
+    /// An applied entry is unreadable. Nothing is kept; lagging peers get a snapshot.
+    Corruption,
 }
 
-impl Default for Retention {
-    fn default() -> Retention {
-        Retention {
-            interval: SNAPSHOT_INTERVAL,
-            slow: SLOW_FOLLOWER_ENTRIES,
-        }
-    }
-}
-
-impl From<&RaftConfig> for Retention {
-    /// A count of 0 for slow followers means the default, an interval of 0 means "never".
-    fn from(config: &RaftConfig) -> Retention {
-        let slow = match config.log_entries_for_slow_followers {
-            0 => SLOW_FOLLOWER_ENTRIES,
-            entries => entries,
-        };
-        Retention {
-            interval: config.snapshot_interval,
-            slow,
-        }
-    }
-}
-
-/// When to compact, and up to where.
-#[derive(Debug)]
-pub struct LogLife {
-    /// Applied index at which the last compaction was started.
+/// The compaction schedule.
+pub(super) struct Compactor {
+    log_bytes_max: u64,
+    log_bytes: u64,
+    /// The applied index when the last compaction started.
     started_at: u64,
-    /// The state machine has been asked to become durable.
-    waiting: bool,
-    /// The log was above its ceiling at that time.
-    above_ceiling: bool,
+    /// A compaction to start regardless of the entry count.
+    requested: Option<Cause>,
+    /// The compaction that waits for the applier to sync.
+    syncing: Option<Cause>,
+    last_repair: Option<String>,
+    next_poll: Instant,
+    next_purge: Instant,
 }
 
-impl LogLife {
-    /// The life of a log whose entries up to `truncated` are gone. They were dropped when the state
-    /// machine was a slow follower's share further.
-    pub fn new(truncated: u64, retention: Retention) -> LogLife {
-        let started_at = match truncated {
-            0 => 0,
-            index => index + retention.slow,
-        };
-        LogLife {
-            started_at,
-            waiting: false,
-            above_ceiling: false,
+impl Compactor {
+    /// Creates the schedule for a log that starts after index `truncated`.
+    pub fn new(
+        truncated: u64,
+        retention: Retention,
+        log_bytes_max: u64,
+        now: Instant,
+    ) -> Compactor {
+        Compactor {
+            log_bytes_max,
+            log_bytes: 0,
+            started_at: if truncated == 0 {
+                0
+            } else {
+                truncated.saturating_add(retention.slow)
+            },
+            requested: None,
+            syncing: None,
+            last_repair: None,
+            next_poll: now,
+            next_purge: now + PURGE_INTERVAL,
         }
     }
 
-    /// Whether to start a compaction now: to have the state machine synced, that is.
-    pub fn start(&mut self, applied: u64, retention: Retention, above_ceiling: bool) -> bool {
-        let interval = match (retention.interval, above_ceiling) {
-            (0, false) => return false,
-            (0, true) => CEILING_INTERVAL,
-            (interval, true) => interval.min(CEILING_INTERVAL),
-            (interval, false) => interval,
-        };
-        let due = applied.saturating_sub(self.started_at) >= interval;
-        if self.waiting || !due {
+    /// Restarts the count after a snapshot at `index` replaced the log.
+    pub fn log_reset(&mut self, index: u64, retention: Retention) {
+        self.started_at = index.saturating_add(retention.slow);
+        (self.requested, self.syncing) = (None, None);
+    }
+
+    pub fn awaits_applier(&self) -> bool {
+        self.syncing.is_some()
+    }
+
+    /// Describes the last corruption found since the member started.
+    pub fn last_repair(&self) -> Option<&str> {
+        self.last_repair.as_deref()
+    }
+
+    /// Schedules dropping all applied entries. Returns false if that is already in progress.
+    pub fn request_repair(&mut self, reason: String, applied: u64) -> bool {
+        if [self.requested, self.syncing].contains(&Some(Cause::Corruption)) {
             return false;
         }
-        self.started_at = applied;
-        self.waiting = true;
-        self.above_ceiling = above_ceiling;
+        tracing::error!(
+            reason,
+            applied,
+            "corrupt applied entry; compacting the raft log"
+        );
+        self.requested = Some(Cause::Corruption);
+        self.last_repair = Some(reason);
         true
     }
 
-    /// Whether a compaction is under way.
-    pub fn is_waiting(&self) -> bool {
-        self.waiting
+    /// Runs the periodic work. Call it once per tick.
+    pub fn tick<L: LogStore>(
+        &mut self,
+        log: &mut LogView<L>,
+        now: Instant,
+    ) -> Result<(), DiskError> {
+        if now >= self.next_poll {
+            self.next_poll = now + POLL_INTERVAL;
+            self.log_bytes = log.log().size_bytes();
+            // The watermark only helps to detect corruption, so a failure can wait.
+            if let Err(error) = log.log_mut().mark() {
+                tracing::warn!(%error, "cannot update the raft log watermark");
+            }
+        }
+        if now >= self.next_purge {
+            // Without this, an idle member would keep up to `log_bytes_max` of deleted data.
+            if self.log_bytes > self.log_bytes_max / 8 * 3 {
+                self.requested.get_or_insert(Cause::Size);
+            }
+            self.purge(log, now)?;
+        }
+        Ok(())
     }
 
-    /// The last entry to drop, now that the state machine is durable up to `synced`.
-    pub fn synced(&mut self, synced: u64, retention: Retention, first_index: u64) -> Option<u64> {
-        if !self.waiting || synced < self.started_at {
-            return None;
+    /// Starts a compaction if one is due. On true, the caller must have the applier sync.
+    pub fn start(&mut self, progress: &Progress) -> bool {
+        if self.syncing.is_some() {
+            return false;
         }
-        self.waiting = false;
-        let slow = match self.above_ceiling {
-            true => retention.slow.min(CEILING_SLOW_ENTRIES),
-            false => retention.slow,
+        let count = progress.applied.saturating_sub(self.started_at);
+        let interval = progress.retention.interval;
+        let is_due = interval != 0 && count >= interval;
+        let scheduled = if self.log_bytes > self.log_bytes_max {
+            (is_due || count >= OVERSIZED.interval).then_some(Cause::Size)
+        } else {
+            is_due.then_some(Cause::Interval)
         };
-        let target = synced.checked_sub(slow)?;
-        (target >= first_index).then_some(target)
+        self.syncing = self.requested.take().or(scheduled);
+        if self.syncing.is_some() {
+            self.started_at = progress.applied;
+        }
+        self.syncing.is_some()
     }
+
+    /// Truncates the log once the applier has synced.
+    pub fn finish<L: LogStore>(
+        &mut self,
+        log: &mut LogView<L>,
+        progress: &Progress,
+        needs: PeerNeeds,
+        now: Instant,
+    ) -> Result<(), DiskError> {
+        if let Some(index) = self.take_target(progress, needs)
+            && index >= log.log().first_index()
+        {
+            postpone_if_full(log.compact(index))?;
+            tracing::debug!(index, "compacted raft log");
+            self.purge(log, now)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the last index to drop, if the applier has synced.
+    fn take_target(&mut self, progress: &Progress, needs: PeerNeeds) -> Option<u64> {
+        let keep = match self
+            .syncing
+            .take_if(|_| progress.synced >= self.started_at)?
+        {
+            Cause::Corruption => return Some(progress.synced),
+            Cause::Size => progress.retention.slow.min(OVERSIZED.slow),
+            Cause::Interval => progress.retention.slow,
+        };
+        let mut target = progress.synced.checked_sub(keep)?;
+        if self.log_bytes <= self.log_bytes_max {
+            target = target.min(needs.followers);
+        }
+        if self.log_bytes <= self.log_bytes_max.saturating_mul(CATCH_UP_SIZE_FACTOR) {
+            target = target.min(needs.catching_up);
+        }
+        Some(target)
+    }
+
+    fn purge<L: LogStore>(&mut self, log: &mut LogView<L>, now: Instant) -> Result<(), DiskError> {
+        self.next_purge = now + PURGE_INTERVAL;
+        postpone_if_full(log.purge())
+    }
+}
+
+fn postpone_if_full(result: Result<(), DiskError>) -> Result<(), DiskError> {
+    if let Err(DiskError::Full(reason)) = &result {
+        tracing::warn!(%reason, "raft log compaction postponed");
+        return Ok(());
+    }
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NINE: Retention = Retention {
+    const RETENTION: Retention = Retention {
         interval: 9,
         slow: 2,
     };
+    const LIMIT: u64 = 1000;
 
-    #[test]
-    fn zeros_in_the_cluster_object() {
-        let config = RaftConfig::default();
-        let retention = Retention::from(&config);
-        assert_eq!((retention.interval, retention.slow), (0, 500));
+    fn compactor(truncated: u64) -> Compactor {
+        Compactor::new(truncated, RETENTION, LIMIT, Instant::now())
+    }
+
+    fn at(index: u64) -> Progress {
+        Progress {
+            applied: index,
+            synced: index,
+            retention: RETENTION,
+            ..Progress::default()
+        }
     }
 
     #[test]
-    fn compaction_comes_once_per_interval() {
-        let mut life = LogLife::new(0, NINE);
-        assert!(!life.start(8, NINE, false));
-        assert!(life.start(9, NINE, false));
-        assert!(!life.start(20, NINE, false), "one at a time");
-        assert_eq!(life.synced(8, NINE, 1), None, "not durable that far");
-        assert_eq!(life.synced(20, NINE, 1), Some(18));
-        assert!(!life.start(17, NINE, false));
-        assert!(life.start(18, NINE, false));
+    fn compacts_once_per_interval_after_a_sync() {
+        let mut compactor = compactor(0);
+        assert!(!compactor.start(&at(8)));
+        assert!(compactor.start(&at(9)));
+        assert!(!compactor.start(&at(20)), "one at a time");
+        assert_eq!(compactor.take_target(&at(8), PeerNeeds::NONE), None);
+        assert_eq!(compactor.take_target(&at(20), PeerNeeds::NONE), Some(18));
+        assert!(!compactor.start(&at(17)));
+        assert!(compactor.start(&at(18)));
     }
 
     #[test]
-    fn a_restart_continues_the_count() {
-        let mut life = LogLife::new(18, NINE);
-        assert!(!life.start(28, NINE, false));
-        assert!(life.start(29, NINE, false));
+    fn restart_continues_the_count() {
+        assert!(!compactor(18).start(&at(28)));
+        assert!(compactor(18).start(&at(29)));
     }
 
     #[test]
-    fn nothing_to_drop() {
-        let mut life = LogLife::new(0, NINE);
-        let wide = Retention {
-            interval: 9,
-            slow: 500,
-        };
-        assert!(life.start(9, wide, false));
-        assert_eq!(life.synced(9, wide, 1), None);
-        assert!(life.start(18, wide, false), "the next one is not blocked");
-    }
-
-    #[test]
-    fn the_ceiling_overrules_interval_zero() {
-        let never = Retention {
+    fn size_limit_overrides_interval_zero() {
+        let retention = Retention {
             interval: 0,
             slow: 500,
         };
-        let mut life = LogLife::new(0, never);
-        assert!(!life.start(1_000_000, never, false));
-        assert!(life.start(1_000_000, never, true));
-        assert_eq!(life.synced(1_000_000, never, 1), Some(999_950));
-        assert!(!life.start(1_000_099, never, true));
-        assert!(life.start(1_000_100, never, true));
+        let progress = Progress {
+            retention,
+            ..at(1000)
+        };
+        let mut compactor = compactor(0);
+        assert!(!compactor.start(&progress));
+        compactor.log_bytes = LIMIT + 1;
+        assert!(compactor.start(&progress));
+        assert_eq!(compactor.take_target(&progress, PeerNeeds::NONE), Some(950));
+    }
+
+    #[test]
+    fn lagging_peers_hold_the_log_only_up_to_a_size() {
+        let needs = PeerNeeds {
+            followers: 10,
+            catching_up: 20,
+        };
+        for (bytes, target) in [(LIMIT, 10), (4 * LIMIT, 20), (4 * LIMIT + 1, 98)] {
+            let mut compactor = compactor(0);
+            compactor.log_bytes = bytes;
+            assert!(compactor.start(&at(100)));
+            assert_eq!(compactor.take_target(&at(100), needs), Some(target));
+        }
     }
 }

@@ -1,171 +1,150 @@
-//! Disk space: refusing writes in time, and living through a disk that is full nevertheless.
+//! Tracking of low and exhausted disk space.
 //!
-//! Three things can be in the way of a write: less free space than the reserve, a log that could not be
-//! written, an object store that could not be written. While one of them is, proposals are refused with
-//! the reason; reads go on. In the last two cases the transactions under way fail as well, because nobody
-//! knows when they can be finished; if they are in the log they are applied later all the same.
-//!
-//! A leader that refuses writes hands leadership over: the disks of the others may have room.
+//! Below the reserve, only deletions are accepted. If a write to the log or the store fails, all
+//! proposals are rejected and the transactions in flight fail; those already in the log are still
+//! applied later. Reads continue in both cases, and a leader transfers leadership.
 
+use super::inbox::{Progress, Restriction};
+use super::watchdog::HAND_OVER_PAUSE;
+use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raft::StateRole;
+/// The minimum interval between free space checks; too short for writes to fill the reserve.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-use super::Node;
-use super::inbox::Progress;
-use super::watchdog::HAND_OVER_PAUSE;
-use crate::raft::error::Fatal;
-use crate::raft::storage::LogStore;
-use crate::storage::{ProposeError, files};
-
-/// Time between two looks while there are writes. In that time nobody should be able to fill the reserve:
-/// the object store survives a full disk only if it never has to write to one.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-
-/// What is in the way of writes.
-pub(crate) struct Space {
-    /// Where to look for free space.
-    dir: PathBuf,
-    /// Free bytes below which writes are refused.
-    reserve_bytes: u64,
-    next_look: Instant,
-    /// Too little space is free.
-    low: Option<String>,
-    /// The log could not be written.
-    log: Option<String>,
-    /// The object store could not be written.
-    tables: Option<String>,
-    /// How often the applier had found the disk full at the last look.
-    shortages: u64,
-    /// Not before then is leadership handed over for want of space again: the others may be as badly off.
-    next_hand_over: Instant,
+/// A change in the ability to write.
+pub(super) enum Event {
+    /// The transactions in flight must fail with this error.
+    WriteFailed(ProposeError),
+    Resumed,
 }
 
-impl Space {
-    pub fn new(dir: PathBuf, reserve_bytes: u64) -> Space {
-        Space {
+/// The current space shortages, each with its description.
+pub(super) struct DiskSpace {
+    dir: PathBuf,
+    reserve_bytes: u64,
+    next_poll: Instant,
+    below_reserve: Option<String>,
+    log_full: Option<String>,
+    store_full: Option<String>,
+    /// The last seen [`Progress::full_count`].
+    store_full_count: u64,
+    /// Limits transfers, because the other members may be out of space too.
+    next_transfer: Instant,
+}
+
+impl DiskSpace {
+    pub fn new(dir: PathBuf, reserve_bytes: u64, now: Instant) -> DiskSpace {
+        DiskSpace {
             dir,
             reserve_bytes,
-            next_look: Instant::now(),
-            low: None,
-            log: None,
-            tables: None,
-            shortages: 0,
-            next_hand_over: Instant::now(),
+            next_poll: now,
+            below_reserve: None,
+            log_full: None,
+            store_full: None,
+            store_full_count: 0,
+            next_transfer: now,
         }
     }
 
-    /// Why writes are refused at present.
-    pub fn refusal(&self) -> Option<ProposeError> {
-        let reason = self.log.as_ref().or(self.tables.as_ref());
-        reason
-            .or(self.low.as_ref())
-            .cloned()
-            .map(ProposeError::DiskFull)
+    /// Returns the restriction on new proposals.
+    pub fn restriction(&self) -> Option<Restriction> {
+        let full = self.log_full.as_ref().or(self.store_full.as_ref());
+        Some(Restriction {
+            error: ProposeError::DiskFull(full.or(self.below_reserve.as_ref())?.clone()),
+            allows_deletions: full.is_none(),
+        })
     }
 
-    /// Free space against the reserve; a quarter more must be free before writes are accepted again.
-    fn judge(&self, free: u64) -> Option<String> {
-        let (stop, resume) = (self.reserve_bytes, self.resume_bytes());
-        let wanted = if self.low.is_none() { stop } else { resume };
-        (free < wanted).then(|| {
+    pub fn error(&self) -> Option<ProposeError> {
+        self.restriction().map(|restriction| restriction.error)
+    }
+
+    pub fn is_log_full(&self) -> bool {
+        self.log_full.is_some()
+    }
+
+    /// Checks the free space if a check is due. Returns whether the restriction changed.
+    pub fn poll(&mut self, now: Instant) -> bool {
+        if self.reserve_bytes == 0 || now < self.next_poll {
+            return false;
+        }
+        self.next_poll = now + POLL_INTERVAL;
+        match files::free_bytes(&self.dir) {
+            Ok(free) => self.observe_free(free),
+            Err(error) => {
+                tracing::debug!(%error, "cannot determine free disk space");
+                false
+            }
+        }
+    }
+
+    fn observe_free(&mut self, free: u64) -> bool {
+        let stop = self.reserve_bytes;
+        let resume = stop.saturating_add(stop / 4);
+        let required = if self.below_reserve.is_none() {
+            stop
+        } else {
+            resume
+        };
+        let shortage = (free < required).then(|| {
             format!(
-                "{} MiB free at {}; writes stop below {} MiB and come back at {} MiB: free some space",
+                "{} MiB free at {}; writes stop below {} MiB and resume at {} MiB: free some space",
                 free >> 20,
                 self.dir.display(),
                 stop >> 20,
                 resume >> 20
             )
-        })
-    }
-
-    fn resume_bytes(&self) -> u64 {
-        self.reserve_bytes.saturating_add(self.reserve_bytes / 4)
-    }
-}
-
-impl<L: LogStore> Node<L> {
-    /// Refuses writes while the disk is nearly full. A look that fails decides nothing. To be called
-    /// before proposals are taken, and once per tick.
-    pub(super) fn look_at_space(&mut self, now: Instant) {
-        if now < self.space.next_look {
-            return;
-        }
-        self.space.next_look = now + LOOK_EVERY;
-        let free = match files::free_bytes(&self.space.dir) {
-            Ok(free) => free,
-            Err(error) => {
-                tracing::debug!(%error, "cannot determine the free disk space");
-                return;
-            }
-        };
-        let low = self.space.judge(free);
-        match (&low, &self.space.low) {
-            (Some(reason), None) => tracing::error!("refusing writes: {reason}"),
-            (None, Some(_)) => {
-                tracing::info!("there is enough disk space again: accepting writes");
-            }
+        });
+        match (&shortage, &self.below_reserve) {
+            (Some(reason), None) => tracing::error!(%reason, "low disk space; rejecting writes"),
+            (None, Some(_)) => tracing::info!("disk space recovered; accepting writes"),
             _ => {}
         }
-        if low != self.space.low {
-            self.space.low = low;
-            self.refuse_while_full();
+        std::mem::replace(&mut self.below_reserve, shortage) != self.below_reserve
+    }
+
+    /// Records the result of a log write: `full` is its error if the disk was full.
+    pub fn observe_log(&mut self, full: Option<String>) -> Option<Event> {
+        if full.is_some() == self.log_full.is_some() {
+            return None;
         }
-    }
-
-    /// The log cannot be written for this reason, or can again.
-    pub(super) fn log_is_full(&mut self, reason: Option<String>) -> Result<(), Fatal> {
-        self.space.log.clone_from(&reason);
-        self.fail_while_full(reason)
-    }
-
-    /// Follows whether the applier can write the object store. Each time it could not it has ended the term,
-    /// which then has to begin again, even if there is space by now.
-    pub(super) fn tables_are_full(&mut self, progress: &Progress) -> Result<(), Fatal> {
-        let is_new = self.space.shortages != progress.shortages;
-        if !is_new && self.space.tables == progress.full {
-            return Ok(());
-        }
-        self.space.shortages = progress.shortages;
-        self.space.tables.clone_from(&progress.full);
-        let over = || is_new.then(|| "there was no space for a moment".to_owned());
-        self.fail_while_full(progress.full.clone().or_else(over))
-    }
-
-    fn fail_while_full(&mut self, reason: Option<String>) -> Result<(), Fatal> {
-        self.refuse_while_full();
-        let Some(reason) = reason else {
-            return Ok(());
+        self.log_full.clone_from(&full);
+        let Some(reason) = full else {
+            tracing::info!("raft log writes resumed");
+            return Some(Event::Resumed);
         };
-        let why = ProposeError::DiskFull(reason);
-        if self.book.is_alone(self.raw.raft.id) {
-            return self.interrupt(why);
-        }
-        // A leader that cannot write is none; the others choose a new one when they miss its heartbeats.
-        match self.phase.lose() {
-            Some(effect) => self.take_effect(effect, why),
-            None => Ok(()),
-        }
+        tracing::error!(%reason, "cannot write the raft log; waiting for disk space");
+        Some(Event::WriteFailed(ProposeError::DiskFull(reason)))
     }
 
-    /// Hands leadership over if this leader refuses writes.
-    pub(super) fn make_way_while_full(&mut self, now: Instant) {
-        let leads = self.raw.raft.state == StateRole::Leader && self.book.len() > 1;
-        let waits = self.handing.is_some() || now < self.space.next_hand_over;
-        if !leads || waits || self.space.refusal().is_none() {
-            return;
+    /// Records the applier's state. The applier ends the term whenever a write fails, so that is
+    /// reported even if it has resumed since.
+    pub fn observe_store(&mut self, progress: &Progress) -> Option<Event> {
+        let failed = self.store_full_count != progress.full_count;
+        if !failed && self.store_full == progress.full {
+            return None;
         }
-        self.space.next_hand_over = now + HAND_OVER_PAUSE;
-        tracing::warn!("this leader has no room for writes: leadership goes to another manager");
-        let (reply, _) = tokio::sync::oneshot::channel();
-        self.transfer(reply);
+        self.store_full_count = progress.full_count;
+        self.store_full.clone_from(&progress.full);
+        if !failed {
+            return Some(Event::Resumed);
+        }
+        let reason = progress
+            .full
+            .as_deref()
+            .unwrap_or("the disk was briefly full");
+        Some(Event::WriteFailed(ProposeError::DiskFull(reason.into())))
     }
 
-    fn refuse_while_full(&self) {
-        let refusal = self.space.refusal();
-        self.shared.status.lock().refusal = refusal.as_ref().map(ToString::to_string);
-        self.shared.inbox.refuse(refusal);
+    /// Returns whether a leader should transfer leadership now.
+    pub fn should_transfer_leadership(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_transfer && self.restriction().is_some();
+        if is_due {
+            self.next_transfer = now + HAND_OVER_PAUSE;
+        }
+        is_due
     }
 }
 
@@ -174,19 +153,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_come_back_with_a_margin() {
-        let mut space = Space::new("/state".into(), 100 << 20);
-        assert_eq!(space.judge(100 << 20), None);
-        let low = space.judge((100 << 20) - 1);
-        assert_eq!(
-            low.as_deref(),
-            Some(
-                "99 MiB free at /state; writes stop below 100 MiB and come back at 125 MiB: free some \
-                 space"
-            )
-        );
-        space.low = low;
-        assert!(space.judge((125 << 20) - 1).is_some());
-        assert_eq!(space.judge(125 << 20), None);
+    fn writes_resume_with_hysteresis() {
+        let mut space = DiskSpace::new("/state".into(), 100 << 20, Instant::now());
+        for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
+            space.observe_free(mib << 20);
+            assert_eq!(space.restriction().is_some(), restricted, "{mib} MiB");
+        }
+    }
+
+    #[test]
+    fn deletions_are_allowed_until_a_write_fails() {
+        let mut space = DiskSpace::new("/state".into(), 100, Instant::now());
+        space.observe_free(99);
+        assert!(space.restriction().unwrap().allows_deletions);
+        space.observe_log(Some("full".into()));
+        assert!(!space.restriction().unwrap().allows_deletions);
     }
 }

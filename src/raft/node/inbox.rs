@@ -1,12 +1,10 @@
-//! Everything that waits for the raft thread, behind one lock and one wake-up.
+//! The raft loop's input queues, behind one lock and one condition variable.
 //!
-//! Callers on any thread put proposals, messages and requests in; the raft thread takes all of them in
-//! one go per turn. While it is inside an fsync the queue grows, and what has gathered becomes the next
-//! batch: that is group commit, without a timer. Every queue here is bounded, and putting something in
-//! never blocks: the caller is told at once when there is no room.
+//! The loop takes a batch per iteration. Whatever queues up during an fsync forms the next batch,
+//! which gives group commit without a timer. Every queue is bounded and pushing never blocks.
 //!
-//! The decision whether a proposal is welcome is made under the same lock as the queue itself. So when
-//! leadership ends, nothing of the old term can slip in behind the marker that fails its transactions.
+//! A proposal's term is checked under the queue's lock, so no proposal of an old term can be queued
+//! after that term's transactions have been failed.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -14,143 +12,141 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 use raft::eraftpb::Message;
 
-use super::compaction::Retention;
+use crate::raft::config::Retention;
 use crate::raft::error::RaftError;
 use crate::raft::membership::conf_change::Change;
-use crate::raft::storage::DiskError;
+use crate::raft::storage::{DiskError, HistoryPart};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
+use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
+use crate::storage::tables::object::Action;
 use crate::storage::{Proposal, ProposeError};
 
-/// Proposals that may wait: more than the store lets be pending, so that writers wait there instead of
-/// failing here.
+/// Queued proposals. This exceeds the store's own limit, so writers wait there instead of failing.
 const PROPOSALS_MAX: usize = 8192;
-/// Bytes of proposals that may wait, 48 MiB; also above the store's own limit.
+/// Queued proposal bytes; also above the store's limit.
 const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
-/// Proposals taken per turn, so that ticks and heartbeats are not starved.
-const PROPOSALS_PER_TURN: usize = 1024;
-/// Bytes of proposals taken per turn; at least one is.
-const PROPOSAL_BYTES_PER_TURN: usize = 1024 * 1024;
-/// Messages from other members that may wait; the protocol repairs what is dropped.
+/// Proposals per batch, limited so that ticks and heartbeats are not starved.
+const BATCH_PROPOSALS_MAX: usize = 1024;
+/// Proposal bytes per batch. A larger proposal is taken alone.
+const BATCH_PROPOSAL_BYTES_MAX: usize = 1024 * 1024;
+/// Queued peer messages. Raft retransmits what is dropped.
 const MESSAGES_MAX: usize = 4096;
-/// Messages taken per turn.
-const MESSAGES_PER_TURN: usize = 1024;
-/// Requests that may wait.
+/// Messages per batch.
+const BATCH_MESSAGES_MAX: usize = 1024;
+/// Queued requests.
 const REQUESTS_MAX: usize = 4096;
 
-/// A piece of history: requests of normal entries, and the index up to which it reaches.
-pub struct HistoryPart {
-    pub requests: Vec<(u64, Vec<u8>)>,
-    pub through: u64,
+/// A limit on new proposals while disk space is short.
+pub struct Restriction {
+    pub error: ProposeError,
+    /// Deletions may use the reserve, because they are the way to free space.
+    pub allows_deletions: bool,
 }
 
-/// What is asked of the raft thread apart from proposals and messages.
+/// An input other than a proposal or a peer message.
 pub enum Request {
-    /// Entries of `(from, to]`, as many as one bounded read gives.
+    /// Read a bounded prefix of the entries in `(from, to]`.
     History {
         from: u64,
         to: u64,
         reply: crossbeam_channel::Sender<Result<HistoryPart, HistoryError>>,
     },
-    /// The log under another data key. It may forget entries up to `durable`.
+    /// Reseal the log with a new data key. Entries up to `durable` may be dropped.
     Reseal {
         ring: DekRing,
         durable: u64,
         reply: crossbeam_channel::Sender<Result<Option<u64>, DiskError>>,
     },
-    /// An index that is current now: whoever has applied it reads nothing stale.
+    /// Get the index for a linearizable read.
     ReadIndex {
         reply: tokio::sync::oneshot::Sender<Result<u64, ProposeError>>,
     },
-    /// Another configuration of the group.
+    /// Change the configuration.
     Change(Change),
-    /// Leadership is to go to another member; answered when that has begun.
+    /// Transfer leadership. The reply is sent when the transfer starts.
     Transfer {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     },
-    /// A message did not reach a member.
+    /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
-    /// A member's process has ended.
+    /// A peer's process has exited.
     Gone { raft_id: u64 },
-    /// A snapshot was delivered to a member, or not.
-    SnapshotSent { raft_id: u64, delivered: bool },
-    /// Another member says that this one was removed.
+    /// A snapshot transfer ended.
+    SnapshotSent {
+        raft_id: u64,
+        status: raft::SnapshotStatus,
+    },
+    /// A peer has stored this many bytes of a snapshot.
+    SnapshotProgress { raft_id: u64, bytes: u64 },
+    /// A peer lists this member as removed.
     Removed,
 }
 
-/// How far the applier is. The newest report replaces older ones.
+/// The applier's latest report. Counters start at 0 when the member starts.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
-    /// Index of the last applied entry.
+    /// The last applied index.
     pub applied: u64,
-    /// Cost of the entries that were handed to the applier and have been applied since the start.
+    /// The total cost of the applied entries.
     pub applied_bytes: u64,
-    /// How many terms the state machine was told to begin since the start, and has begun.
-    pub begun: u64,
-    /// Applied index at the last sync of the state machine.
+    /// The number of terms that the state machine has begun.
+    pub terms_begun: u64,
+    /// The applied index at the last sync.
     pub synced: u64,
-    /// Why nothing can be applied at present: the disk is full.
+    /// The write error, while the disk is full.
     pub full: Option<String>,
-    /// How often that has begun: it may be over before the raft thread looks.
-    pub shortages: u64,
-    /// How long the log is to be kept, as the cluster object says at `applied`.
+    /// The number of times the disk was full. A shortage may end before the raft loop sees it.
+    pub full_count: u64,
+    /// The log retention as of `applied`.
     pub retention: Retention,
+    /// The state machine accepts no more writes until it is reopened.
+    pub needs_reopen: bool,
 }
 
-/// What the raft thread took for one turn.
+/// The input of one iteration.
 #[derive(Default)]
 pub struct InboxBatch {
     pub proposals: Vec<Proposal>,
     pub messages: Vec<Message>,
     pub requests: Vec<Request>,
     pub progress: Progress,
-    /// An orderly stop was asked for.
+    /// A graceful stop was requested.
     pub stop: bool,
 }
 
-/// What ends the raft thread's wait before the deadline.
+/// The inputs that wake the raft loop, in addition to requests and a stop.
 #[derive(Debug, Clone, Copy)]
 pub struct WakeOn {
-    /// Proposals are welcome. False while too much is uncommitted or unapplied.
+    /// Take proposals. False while too much is uncommitted or unapplied.
     pub proposals: bool,
-    /// Something waits for the applier.
+    /// Wake on a report from the applier. Every batch includes the latest report regardless.
     pub progress: bool,
-    /// Messages and progress may be processed. False while a write is being retried.
-    pub all: bool,
-}
-
-impl WakeOn {
-    /// Nothing but requests, and the wish to stop.
-    pub const ONLY_REQUESTS: WakeOn = WakeOn {
-        proposals: false,
-        progress: false,
-        all: false,
-    };
+    /// Take peer messages. False while a write is pending.
+    pub messages: bool,
 }
 
 #[derive(Default)]
 struct State {
     /// The term whose proposals are accepted.
     term: Option<u64>,
-    /// Why proposals are refused, whatever their term.
-    refusal: Option<ProposeError>,
+    restriction: Option<Restriction>,
     proposals: VecDeque<Proposal>,
     proposal_bytes: usize,
     messages: VecDeque<Message>,
     requests: VecDeque<Request>,
     progress: Progress,
-    /// Progress was reported since the raft thread looked.
-    news: bool,
-    /// An orderly stop was asked for and the raft thread has not seen it yet.
+    /// The applier has reported since the last batch.
+    reported: bool,
+    /// A stop was requested since the last batch.
     stop: bool,
-    /// Proposals are refused for good.
+    /// A stop was requested at any time.
     stopping: bool,
     closed: bool,
-    /// What the sleeping raft thread waits for; `None` while it is awake.
+    /// The condition that the raft thread sleeps on; `None` while it is awake.
     asleep: Option<WakeOn>,
 }
 
-/// The queue in front of the raft thread.
+/// The input queues of one member.
 #[derive(Default)]
 pub struct Inbox {
     state: Mutex<State>,
@@ -169,8 +165,6 @@ impl Inbox {
         }
     }
 
-    // ------------------------------------------------------------------------------- for callers
-
     /// Queues a proposal of the accepted term.
     pub fn propose(&self, proposal: Proposal) -> Result<(), ProposeError> {
         if proposal.data.len() > MAX_REQUEST_BYTES {
@@ -180,8 +174,10 @@ impl Inbox {
         if state.closed || state.stopping {
             return Err(ProposeError::Stopped);
         }
-        if let Some(refusal) = &state.refusal {
-            return Err(refusal.clone());
+        if let Some(restriction) = &state.restriction
+            && !(restriction.allows_deletions && is_deletion(&proposal.data))
+        {
+            return Err(restriction.error.clone());
         }
         if state.term != Some(proposal.term) {
             return Err(ProposeError::LostLeadership);
@@ -196,7 +192,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Queues a message from another member; false if it had to be dropped.
+    /// Queues a peer's message. Returns false if it was dropped.
     pub fn message(&self, message: Message) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.messages.len() >= MESSAGES_MAX {
@@ -207,7 +203,8 @@ impl Inbox {
         true
     }
 
-    /// Queues a request; false if the member has ended or is overrun, and the reply is dropped.
+    /// Queues a request. If the inbox is full or closed, drops it with its reply channel and
+    /// returns false.
     pub fn request(&self, request: Request) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.requests.len() >= REQUESTS_MAX {
@@ -218,7 +215,7 @@ impl Inbox {
         true
     }
 
-    /// Asks for an orderly stop. Proposals are refused from here on; those that wait are still served.
+    /// Requests a graceful stop. New proposals are rejected; queued ones are still processed.
     pub fn stop(&self) {
         let mut state = self.state.lock();
         state.stop = true;
@@ -226,19 +223,15 @@ impl Inbox {
         self.wake_up(state);
     }
 
-    // --------------------------------------------------------------------------- for the applier
-
-    /// Changes the progress report. The raft thread is only woken if it waits for news.
+    /// Updates the applier's report.
     pub fn report(&self, change: impl FnOnce(&mut Progress)) {
         let mut state = self.state.lock();
         change(&mut state.progress);
-        state.news = true;
+        state.reported = true;
         self.wake_up(state);
     }
 
-    // ----------------------------------------------------------------------- for the raft thread
-
-    /// Accepts proposals of `term`; with `None`, of no term, and forgets those that wait.
+    /// Accepts proposals of `term`. `None` rejects all and drops those that are queued.
     pub fn accept(&self, term: Option<u64>) {
         let mut state = self.state.lock();
         state.term = term;
@@ -248,17 +241,17 @@ impl Inbox {
         }
     }
 
-    /// Refuses proposals for this reason, or no longer. Those that wait stay.
-    pub fn refuse(&self, refusal: Option<ProposeError>) {
-        self.state.lock().refusal = refusal;
+    /// Sets or lifts the restriction on new proposals.
+    pub fn restrict(&self, restriction: Option<Restriction>) {
+        self.state.lock().restriction = restriction;
     }
 
-    /// Whether an orderly stop was asked for.
+    /// Returns whether a stop was requested.
     pub fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
 
-    /// How long the log is to be kept, as last reported.
+    /// Returns the last reported log retention.
     pub fn retention(&self) -> Retention {
         self.state.lock().progress.retention
     }
@@ -267,21 +260,21 @@ impl Inbox {
         !self.state.lock().proposals.is_empty()
     }
 
-    /// Waits for something that `wishes` names, until `deadline` at most, and takes it.
-    pub fn wait(&self, wishes: WakeOn, deadline: Instant) -> InboxBatch {
+    /// Takes a batch as soon as `wake_on` is satisfied, or at `deadline`.
+    pub fn wait(&self, wake_on: WakeOn, deadline: Instant) -> InboxBatch {
         let mut state = self.state.lock();
-        while !state.satisfies(wishes) {
-            state.asleep = Some(wishes);
+        while !state.satisfies(wake_on) {
+            state.asleep = Some(wake_on);
             let timed_out = self.wake.wait_until(&mut state, deadline).timed_out();
             state.asleep = None;
             if timed_out {
                 break;
             }
         }
-        state.take(wishes)
+        state.take(wake_on)
     }
 
-    /// Refuses everything from here on and forgets what waits.
+    /// Drops all queued inputs and rejects new ones.
     pub fn close(&self) {
         let mut state = self.state.lock();
         let progress = state.progress.clone();
@@ -293,52 +286,61 @@ impl Inbox {
     }
 
     fn wake_up(&self, state: parking_lot::MutexGuard<'_, State>) {
-        let wanted = state.asleep.is_some_and(|wishes| state.satisfies(wishes));
+        let should_wake = state.asleep.is_some_and(|wake_on| state.satisfies(wake_on));
         drop(state);
-        if wanted {
+        if should_wake {
             self.wake.notify_one();
         }
     }
 }
 
+/// Returns whether an encoded request removes an object and creates none.
+fn is_deletion(data: &[u8]) -> bool {
+    proposal::decode(data.to_vec().into()).is_ok_and(|request| {
+        let has = |action| {
+            request
+                .actions
+                .iter()
+                .any(|change| change.action == Some(action))
+        };
+        has(Action::Remove) && !has(Action::Create)
+    })
+}
+
 impl State {
-    fn satisfies(&self, wishes: WakeOn) -> bool {
+    fn satisfies(&self, wake_on: WakeOn) -> bool {
         if self.stop || !self.requests.is_empty() {
             return true;
         }
-        if !wishes.all {
-            return false;
-        }
-        !self.messages.is_empty()
-            || (wishes.proposals && !self.proposals.is_empty())
-            || (wishes.progress && self.news)
+        (wake_on.messages && !self.messages.is_empty())
+            || (wake_on.proposals && !self.proposals.is_empty())
+            || (wake_on.progress && self.reported)
     }
 
-    fn take(&mut self, wishes: WakeOn) -> InboxBatch {
-        let mut intake = InboxBatch {
+    fn take(&mut self, wake_on: WakeOn) -> InboxBatch {
+        let mut batch = InboxBatch {
             requests: std::mem::take(&mut self.requests).into(),
             progress: self.progress.clone(),
             ..InboxBatch::default()
         };
-        // Whoever waits for the disk cannot stop yet: the wish stays for the next turn.
-        if !wishes.all {
-            return intake;
+
+        batch.stop = std::mem::take(&mut self.stop);
+        self.reported = false;
+        if wake_on.messages {
+            let count = self.messages.len().min(BATCH_MESSAGES_MAX);
+            batch.messages = self.messages.drain(..count).collect();
         }
-        intake.stop = std::mem::take(&mut self.stop);
-        self.news = false;
-        let count = self.messages.len().min(MESSAGES_PER_TURN);
-        intake.messages = self.messages.drain(..count).collect();
-        if wishes.proposals {
-            intake.proposals = self.take_proposals();
+        if wake_on.proposals {
+            batch.proposals = self.take_proposals();
         }
-        intake
+        batch
     }
 
     fn take_proposals(&mut self) -> Vec<Proposal> {
         let mut count = 0;
         let mut bytes = 0;
-        for proposal in self.proposals.iter().take(PROPOSALS_PER_TURN) {
-            if count > 0 && bytes + proposal.data.len() > PROPOSAL_BYTES_PER_TURN {
+        for proposal in self.proposals.iter().take(BATCH_PROPOSALS_MAX) {
+            if count > 0 && bytes + proposal.data.len() > BATCH_PROPOSAL_BYTES_MAX {
                 break;
             }
             bytes += proposal.data.len();
@@ -356,7 +358,7 @@ mod tests {
     const EVERYTHING: WakeOn = WakeOn {
         proposals: true,
         progress: true,
-        all: true,
+        messages: true,
     };
 
     fn proposal(term: u64, bytes: usize) -> Proposal {
@@ -376,15 +378,15 @@ mod tests {
     #[test]
     fn only_the_accepted_term_may_propose() {
         let inbox = Inbox::default();
-        let refused = Err(ProposeError::LostLeadership);
-        assert_eq!(inbox.propose(proposal(1, 0)), refused);
+        let rejected = Err(ProposeError::LostLeadership);
+        assert_eq!(inbox.propose(proposal(1, 0)), rejected);
         inbox.accept(Some(2));
-        assert_eq!(inbox.propose(proposal(1, 0)), refused);
+        assert_eq!(inbox.propose(proposal(1, 0)), rejected);
         assert_eq!(inbox.propose(proposal(2, 0)), Ok(()));
         inbox.accept(None);
-        assert_eq!(inbox.propose(proposal(2, 0)), refused);
-        let intake = inbox.wait(EVERYTHING, Instant::now());
-        assert!(intake.proposals.is_empty());
+        assert_eq!(inbox.propose(proposal(2, 0)), rejected);
+        let batch = inbox.wait(EVERYTHING, Instant::now());
+        assert!(batch.proposals.is_empty());
     }
 
     #[test]
@@ -410,13 +412,13 @@ mod tests {
     }
 
     #[test]
-    fn oversized_proposals_are_refused() {
+    fn oversized_proposal_is_rejected() {
         let next = accepting(1).propose(proposal(1, MAX_REQUEST_BYTES + 1));
         assert_eq!(next, Err(ProposeError::TooLarge));
     }
 
     #[test]
-    fn a_turn_takes_a_bounded_share_in_order() {
+    fn batches_are_bounded_and_ordered() {
         let inbox = accepting(1);
         for id in 0..1500 {
             let mut next = proposal(1, 1);
@@ -426,18 +428,20 @@ mod tests {
         let first = inbox.wait(EVERYTHING, Instant::now()).proposals;
         let second = inbox.wait(EVERYTHING, Instant::now()).proposals;
         let ids = first.iter().chain(&second).map(|next| next.request_id);
-        assert_eq!(first.len(), PROPOSALS_PER_TURN);
+        assert_eq!(first.len(), BATCH_PROPOSALS_MAX);
         assert!(ids.eq(0..1500));
 
         let inbox = accepting(1);
         for _ in 0..3 {
-            inbox.propose(proposal(1, PROPOSAL_BYTES_PER_TURN)).unwrap();
+            inbox
+                .propose(proposal(1, BATCH_PROPOSAL_BYTES_MAX))
+                .unwrap();
         }
         assert_eq!(inbox.wait(EVERYTHING, Instant::now()).proposals.len(), 1);
     }
 
     #[test]
-    fn unwanted_proposals_stay_in_the_queue() {
+    fn proposals_stay_queued_under_backpressure() {
         let inbox = accepting(1);
         inbox.propose(proposal(1, 1)).unwrap();
         let unwanted = WakeOn {
@@ -449,30 +453,22 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_stop() {
+    fn restriction_and_stop_reject_only_new_proposals() {
         let inbox = accepting(1);
         inbox.propose(proposal(1, 1)).unwrap();
-        inbox.refuse(Some(ProposeError::DiskFull("x".into())));
+        inbox.restrict(Some(Restriction {
+            error: ProposeError::DiskFull("x".into()),
+            allows_deletions: true,
+        }));
         let full = Err(ProposeError::DiskFull("x".into()));
         assert_eq!(inbox.propose(proposal(1, 1)), full);
-        inbox.refuse(None);
+        inbox.restrict(None);
         inbox.stop();
         assert_eq!(inbox.propose(proposal(1, 1)), Err(ProposeError::Stopped));
-        let intake = inbox.wait(EVERYTHING, Instant::now());
-        assert!(intake.stop);
-        assert_eq!(intake.proposals.len(), 1);
+        let batch = inbox.wait(EVERYTHING, Instant::now());
+        assert!(batch.stop);
+        assert_eq!(batch.proposals.len(), 1);
         inbox.close();
         assert!(!inbox.message(Message::default()));
-    }
-
-    #[test]
-    fn a_stop_stays_until_a_whole_turn_takes_it() {
-        let inbox = accepting(1);
-        inbox.stop();
-        for _ in 0..2 {
-            assert!(!inbox.wait(WakeOn::ONLY_REQUESTS, Instant::now()).stop);
-        }
-        assert!(inbox.wait(EVERYTHING, Instant::now()).stop);
-        assert!(!inbox.wait(EVERYTHING, Instant::now()).stop);
     }
 }

@@ -1,162 +1,184 @@
-//! From winning an election to being relied on, and back.
+//! The steps from winning an election to serving, and leadership transfer.
 //!
-//! Winning is not enough to serve: the new leader first applies its whole log, including the empty entry
-//! that opens its term, then tells the state machine that a term begins, and only then lets the services
-//! know. [`Phase`] is the pure part of that: what the raft thread observes goes in,
-//! what it has to do comes out.
-//!
-//! Elections that do not wait for a timeout: the leader's process has ended, and its closed connections have told
-//! the followers.
-//!
-//! A follower that learns of it forgets its leader, so that it grants others their votes, and stands for
-//! election after a moment that depends on its place among the members: one of them is first, and the others
-//! are there if that one cannot win. Everything else is the library's as ever: a pre-vote comes first, and a
-//! leader that is alive and reaches a majority is not disturbed by somebody who has lost it from sight.
+//! A new leader first applies its whole log, including the empty entry that opens its term. It then
+//! begins the term in the state machine, and only then announces itself to the services.
 
+use crate::raft::error::RaftError;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
-use raft::StateRole;
+/// How long a transfer waits for transactions in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-use super::Node;
-use crate::raft::error::Fatal;
-use crate::raft::storage::LogStore;
-
-/// Where this member stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
-    /// Not the leader.
+enum Phase {
     Follower,
-    /// Leader; the log is to be applied up to `through` first.
-    Elected { term: u64, through: u64 },
-    /// The state machine has been told to begin the term and has not answered yet.
-    Beginning { term: u64 },
-    /// The services know.
-    Signalled { term: u64 },
+    /// Waiting for the entries up to `through` to reach the applier.
+    Elected {
+        term: u64,
+        through: u64,
+    },
+    /// Waiting for the state machine to begin the term.
+    Beginning {
+        term: u64,
+    },
+    Announced {
+        term: u64,
+    },
 }
 
-/// What a change of phase asks for.
+/// An action that a phase change requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
-    /// Accept proposals of the term and have the state machine begin it, behind the entries that it
-    /// was handed.
+pub(super) enum Effect {
+    /// Accept proposals and begin the term in the state machine.
     Begin { term: u64 },
-    /// Tell the services.
-    Signal { term: u64 },
-    /// Refuse proposals, tell the services, and have the state machine end the term, if it was told to
-    /// begin it.
+    /// Announce leadership to the services.
+    Announce { term: u64 },
+    /// Reject proposals and notify the services. End the state machine's term if it `began`.
     Lose { began: bool },
 }
 
-impl Phase {
-    /// The term this member leads in.
-    pub fn term(self) -> Option<u64> {
-        match self {
-            Phase::Follower => None,
-            Phase::Elected { term, .. } | Phase::Beginning { term } | Phase::Signalled { term } => {
-                Some(term)
-            }
+/// This member's progress towards serving as leader.
+pub(super) struct LeaderState {
+    phase: Phase,
+    /// The last term in which this member was elected, and the index of that term's first entry.
+    elected: (u64, u64),
+    /// The number of [`Effect::Begin`] returned so far.
+    terms_begun: u64,
+    /// The last term with a known leader.
+    last_led_term: u64,
+}
+
+impl LeaderState {
+    pub fn new(term: u64) -> LeaderState {
+        LeaderState {
+            phase: Phase::Follower,
+            elected: (0, 0),
+            terms_begun: 0,
+            last_led_term: term,
         }
     }
 
-    /// The library's role now: the term it leads in, if it does, and the last index of its log.
-    pub fn observe(&mut self, leads: Option<u64>, last: u64) -> Option<Effect> {
-        if self.term() == leads {
+    /// Returns the term in which this member is leader.
+    pub fn term(&self) -> Option<u64> {
+        (self.phase != Phase::Follower).then_some(self.elected.0)
+    }
+
+    /// Returns the index of the first entry of this leader's term.
+    pub fn term_start(&self) -> u64 {
+        self.elected.1
+    }
+
+    pub fn is_announced(&self) -> bool {
+        matches!(self.phase, Phase::Announced { .. })
+    }
+
+    pub fn awaits_applier(&self) -> bool {
+        matches!(self.phase, Phase::Beginning { .. })
+    }
+
+    /// Records that `term` has a leader. Returns true the first time for each term.
+    pub fn saw_leader(&mut self, term: u64) -> bool {
+        std::mem::replace(&mut self.last_led_term, term) != term
+    }
+
+    /// Records the raft-rs role: `leader_term` is the current term if this member is leader.
+    pub fn observe(&mut self, leader_term: Option<u64>, last_index: u64) -> Option<Effect> {
+        if self.term() == leader_term {
             return None;
         }
         let lost = self.lose();
-        if let Some(term) = leads {
-            *self = Phase::Elected {
+        if let Some(term) = leader_term {
+            self.phase = Phase::Elected {
                 term,
-                through: last,
+                through: last_index,
             };
+            if term != self.elected.0 {
+                self.elected = (term, last_index);
+            }
         }
         lost
     }
 
-    /// Entries up to `handed` are on their way to the state machine.
-    pub fn handed(&mut self, handed: u64) -> Option<Effect> {
-        match *self {
-            Phase::Elected { term, through } if handed >= through => {
-                *self = Phase::Beginning { term };
+    /// Records that the entries up to `index` were sent to the applier.
+    pub fn dispatched(&mut self, index: u64) -> Option<Effect> {
+        match self.phase {
+            Phase::Elected { term, through } if index >= through => {
+                self.phase = Phase::Beginning { term };
+                self.terms_begun += 1;
                 Some(Effect::Begin { term })
             }
             _ => None,
         }
     }
 
-    /// The state machine has begun every term it was told to begin, or not.
-    pub fn began(&mut self, all: bool) -> Option<Effect> {
-        match *self {
-            Phase::Beginning { term } if all => {
-                *self = Phase::Signalled { term };
-                Some(Effect::Signal { term })
+    /// Records how many terms the state machine has begun.
+    pub fn began(&mut self, terms_begun: u64) -> Option<Effect> {
+        match self.phase {
+            Phase::Beginning { term } if terms_begun == self.terms_begun => {
+                self.phase = Phase::Announced { term };
+                Some(Effect::Announce { term })
             }
             _ => None,
         }
     }
 
-    /// Leadership ends, or is interrupted.
+    /// Ends leadership.
     pub fn lose(&mut self) -> Option<Effect> {
-        let began = match *self {
-            Phase::Follower => return None,
-            Phase::Elected { .. } => false,
-            Phase::Beginning { .. } | Phase::Signalled { .. } => true,
-        };
-        *self = Phase::Follower;
-        Some(Effect::Lose { began })
+        match std::mem::replace(&mut self.phase, Phase::Follower) {
+            Phase::Follower => None,
+            Phase::Elected { .. } => Some(Effect::Lose { began: false }),
+            Phase::Beginning { .. } | Phase::Announced { .. } => Some(Effect::Lose { began: true }),
+        }
     }
 
-    /// Whether something is expected from the applier.
-    pub fn waits(self) -> bool {
-        matches!(self, Phase::Beginning { .. })
+    /// Goes back to applying the log within the same term. Returns whether the term had begun.
+    pub fn restart(&mut self, last_index: u64) -> bool {
+        let term = self.term();
+        let lost = self.lose();
+        self.observe(term, last_index);
+        lost == Some(Effect::Lose { began: true })
     }
 }
 
-/// When the first one stands for election, in halves of a tick: the others need a moment to learn of it too.
-const FIRST_HALF_TICKS: u32 = 1;
-/// Between one member and the next, in halves of a tick: an election takes a few milliseconds.
-const NEXT_HALF_TICKS: u32 = 3;
+pub(super) type TransferReply = oneshot::Sender<Result<(), RaftError>>;
 
-/// How long the member at this place waits.
-fn delay(place: usize, tick: Duration) -> Duration {
-    let place = u32::try_from(place).unwrap_or(u32::MAX);
-    tick / 2
-        * place
-            .saturating_mul(NEXT_HALF_TICKS)
-            .saturating_add(FIRST_HALF_TICKS)
+/// A leadership transfer that waits for the transactions in flight, so that none of them fails.
+#[derive(Default)]
+pub(super) struct LeaderTransfer {
+    deadline: Option<Instant>,
+    replies: Vec<TransferReply>,
+    drained: bool,
 }
 
-impl<L: LogStore> Node<L> {
-    /// The process of a member has ended.
-    pub(super) fn member_gone(&mut self, raft_id: u64, now: Instant) {
-        let raft = &mut self.raw.raft;
-        if raft.state != StateRole::Follower || raft.leader_id != raft_id {
-            return;
-        }
-        let own = raft.id;
-        let others = self.book.members().map(|member| member.raft_id);
-        let place = others.filter(|id| *id != raft_id).position(|id| id == own);
-        let Some(place) = place else { return };
-        tracing::info!(
-            leader = format!("{raft_id:x}"),
-            place,
-            "the leader's process has ended; electing another leader"
-        );
-        raft.leader_id = raft::INVALID_ID;
-        self.early = Some(now + delay(place, self.tick));
+impl LeaderTransfer {
+    /// Requests a transfer, or joins the pending one.
+    pub fn request(&mut self, reply: Option<TransferReply>, now: Instant) {
+        self.deadline.get_or_insert(now + DRAIN_TIMEOUT);
+        self.replies.extend(reply);
     }
 
-    /// Stands for election if the time has come and nobody leads yet.
-    pub(super) fn campaign_early(&mut self, now: Instant) -> Result<(), Fatal> {
-        if self.early.take_if(|at| *at <= now).is_none() {
-            return Ok(());
+    pub fn is_pending(&self) -> bool {
+        self.deadline.is_some()
+    }
+
+    pub fn is_due(&self, drained: bool, now: Instant) -> bool {
+        self.deadline
+            .is_some_and(|deadline| drained || now >= deadline)
+    }
+
+    /// Reports to all callers whether raft-rs started the transfer.
+    pub fn finish(&mut self, result: &Result<(), RaftError>, drained: bool) {
+        self.deadline = None;
+        self.drained = drained && result.is_ok();
+        for reply in self.replies.drain(..) {
+            let _ = reply.send(result.clone());
         }
-        let raft = &self.raw.raft;
-        let leaderless = raft.leader_id == raft::INVALID_ID && raft.state == StateRole::Follower;
-        if leaderless && raft.promotable() {
-            self.raw.campaign()?;
-        }
-        Ok(())
+    }
+
+    /// Returns whether the last transfer started with nothing in flight, and clears that flag.
+    pub fn take_drained(&mut self) -> bool {
+        std::mem::take(&mut self.drained)
     }
 }
 
@@ -165,50 +187,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_to_a_signalled_leader() {
-        let mut phase = Phase::Follower;
-        assert_eq!(phase.observe(None, 4), None);
-        assert_eq!(phase.observe(Some(2), 5), None);
-        assert_eq!(phase.handed(4), None);
-        assert_eq!(phase.handed(5), Some(Effect::Begin { term: 2 }));
-        assert_eq!(phase.handed(6), None);
-        assert_eq!(phase.began(false), None);
-        assert_eq!(phase.began(true), Some(Effect::Signal { term: 2 }));
-        assert_eq!(phase.began(true), None);
-        assert_eq!(phase.observe(Some(2), 9), None);
-        assert_eq!(phase.observe(None, 9), Some(Effect::Lose { began: true }));
-        assert_eq!(phase, Phase::Follower);
+    fn leader_is_announced_after_applying_its_log() {
+        let mut state = LeaderState::new(1);
+        assert_eq!(state.observe(Some(2), 5), None);
+        assert_eq!(state.dispatched(4), None);
+        assert_eq!(state.dispatched(5), Some(Effect::Begin { term: 2 }));
+        assert_eq!(state.dispatched(6), None);
+        assert_eq!(state.began(0), None);
+        assert_eq!(state.began(1), Some(Effect::Announce { term: 2 }));
+        assert_eq!(state.observe(Some(2), 9), None);
+        assert_eq!(state.observe(None, 9), Some(Effect::Lose { began: true }));
     }
 
     #[test]
-    fn losing_early_ends_no_term() {
-        let mut phase = Phase::Follower;
-        phase.observe(Some(2), 5);
-        assert_eq!(phase.observe(None, 5), Some(Effect::Lose { began: false }));
+    fn losing_before_begin_ends_no_term() {
+        let mut state = LeaderState::new(1);
+        state.observe(Some(2), 5);
+        assert_eq!(state.observe(None, 5), Some(Effect::Lose { began: false }));
     }
 
     #[test]
-    fn a_new_term_of_ones_own_starts_from_the_beginning() {
-        let mut phase = Phase::Signalled { term: 2 };
+    fn report_for_an_earlier_term_announces_nothing() {
+        let mut state = LeaderState::new(1);
+        state.observe(Some(2), 5);
+        state.dispatched(5);
         assert_eq!(
-            phase.observe(Some(3), 7),
+            state.observe(Some(3), 7),
             Some(Effect::Lose { began: true })
         );
-        assert_eq!(phase.handed(6), None);
-        assert_eq!(phase.handed(7), Some(Effect::Begin { term: 3 }));
-    }
-
-    #[test]
-    fn a_late_answer_of_the_state_machine_signals_nothing() {
-        let mut phase = Phase::Beginning { term: 2 };
-        phase.lose();
-        assert_eq!(phase.began(true), None);
-    }
-
-    #[test]
-    fn the_members_stand_one_after_the_other() {
-        let tick = Duration::from_millis(100);
-        let delays: Vec<u128> = (0..3).map(|place| delay(place, tick).as_millis()).collect();
-        assert_eq!(delays, [50, 200, 350]);
+        assert_eq!(state.dispatched(7), Some(Effect::Begin { term: 3 }));
+        assert_eq!(state.began(1), None);
+        assert_eq!(state.began(2), Some(Effect::Announce { term: 3 }));
     }
 }

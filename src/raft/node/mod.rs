@@ -1,354 +1,355 @@
-//! The raft thread: one turn after another over the consensus library and the log.
+//! The raft loop: a state machine around raft-rs and the log.
 //!
-//! A turn takes everything that waits in the inbox, lets the library process it, and then handles what
-//! the library has ready: one batch for the log with one fsync, messages, committed entries. Only this thread calls the library and the log.
+//! [`Node::step`] runs one iteration. It takes a batch from the inbox and the current time, and it
+//! never sleeps or waits for another thread. The raft thread (`start`) and the simulator both drive
+//! it. Each submodule owns one part of the state and returns actions, which `Node` carries out.
 //!
-//! The order within a turn matters. Messages are stepped before the clock ticks, so that a member that
-//! was paused hears its leader before it suspects him. Proposals become one library message, so that a
-//! turn costs one append per follower however many transactions it carries.
+//! The order within an iteration matters:
 //!
-//! Ticks come from deadlines, not from a counter: those missed during a pause or a slow fsync are
-//! dropped, never made up for.
-//!
-//! What the library has ready: entries for the log, messages for others, committed entries.
-//!
-//! The rule is to persist before promising: entries and hard state of one
-//! turn go into the log as one batch, and answers to other members leave only when it is durable. A
-//! leader's own messages may leave before, because a follower's fsync can then overlap with its own.
-//!
-//! A commit index alone is never worth an fsync, nor a write of its own: it travels with the next batch.
-//!
-//! Taking over the state of the group: what the log no longer holds comes as a whole.
-//!
-//! The transport has spooled it and the library has accepted it. The applier puts it in place while this thread
-//! answers requests and nothing else; the leader's messages wait. Then the log begins behind it. Nothing is
-//! acknowledged before that; a kill in between is made good by the next start.
+//! * Messages are stepped before the tick, so a member that was paused sees its leader's heartbeats
+//!   before its election timer fires. Missed ticks are dropped.
+//! * All proposals become one raft-rs message, one log batch and one fsync.
+//! * Responses are sent only after that fsync. A leader sends its appends first, so that the
+//!   followers' fsyncs overlap with its own.
 
-pub(super) mod compaction;
+mod compaction;
 mod disk_space;
+mod election;
 pub(super) mod inbox;
 mod leadership;
 mod read_index;
 pub(super) mod start;
 pub(super) mod watchdog;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-
-use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raft::{LightReady, RawNode, Ready, StateRole};
-
-use super::apply::{Handed, SendError, Task, TaskSender};
+use super::apply::{Applier, ApplyEntry, ApplyQueue, Installed, Machine, Task};
+use super::config::{Config, INFLIGHT_MAX, Retention};
 use super::convert::{self, ChangeKind};
-use super::error::Fatal;
-use super::handle::{Leadership, Shared};
-use super::membership::conf_change::{LeaderTransfer, Pending, Removal};
-use super::membership::{Members, Outcome};
-use super::metrics::{LEADERS, LOG_WRITES};
-use super::storage::{DiskError, LogStore, LogView, RETRY_AFTER, entry_cost};
+use super::error::{Fatal, RaftError};
+use super::handle::{Handle, Leadership, MemberView, Shared, Status};
+use super::logging::{self, LogRateLimiter};
+use super::membership::Members;
+use super::membership::conf_change::{Change, ChangeError, ConfChanges};
+use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
+use super::metrics::{LEADERS, LOG_REPAIRS, LOG_WRITES};
+use super::storage::{DiskError, LogStore, LogView, RETRY_AFTER};
 use super::transport::Outbox;
-use crate::api::raftpb;
+use crate::api::types::RaftMember;
+use crate::storage::crypto::seal::DekRing;
 use crate::storage::metrics::observe;
-use crate::storage::snapshot::Incoming;
 use crate::storage::{Membership, Proposal, ProposeError};
-use compaction::{LogLife, Upkeep};
-use disk_space::Space;
-use inbox::{InboxBatch, WakeOn};
-use leadership::{Effect, Phase};
-use read_index::Reads;
-use watchdog::Wedge;
+use compaction::{Compactor, PeerNeeds};
+use crossbeam_channel::{Receiver, TryRecvError};
+use disk_space::DiskSpace;
+use election::{ElectionTimer, RollbackGuard};
+use inbox::{InboxBatch, Progress, Request, WakeOn};
+use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
+use read_index::ReadIndex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use watchdog::ApplyWatchdog;
 
-/// Bytes of entries that may be handed to the applier and not be applied yet, 32 MiB. Beyond it,
-/// committed entries stay in the log until the applier has caught up.
-const APPLY_BACKLOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// Tasks that may wait for the applier; the gate shuts early enough for the markers of a turn.
-pub(super) const APPLY_TASKS_MAX: usize = 1024;
-const APPLY_TASKS_GATE: usize = APPLY_TASKS_MAX - 64;
-/// Bytes of proposals in the log but not yet handed to the applier, beyond which no new ones are taken.
+/// Proposals stay in the inbox while this many bytes are uncommitted.
 const UNCOMMITTED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// An orderly stop waits this long for queued proposals to be committed; alone it takes milliseconds.
-const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a graceful stop waits for queued proposals to commit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two complaints about the same trouble.
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(10);
-
-/// Lets the same trouble be told now and then.
-#[derive(Debug, Default)]
-pub(super) struct LogRateLimiter(Option<Instant>);
-
-impl LogRateLimiter {
-    /// Whether it may be told now.
-    pub fn may_tell(&mut self, now: Instant) -> bool {
-        let told = self.0;
-        let is_due = told.is_none_or(|told| now.duration_since(told) >= TELL_AGAIN_AFTER);
-        if is_due {
-            self.0 = Some(now);
-        }
-        is_due
-    }
+/// The state machine's position when the member starts.
+pub struct Applied {
+    pub index: u64,
+    pub membership: Membership,
+    pub retention: Retention,
 }
 
-/// The raft thread's state.
+/// The outcome of one iteration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Continue,
+    /// The member stopped gracefully and closed its log.
+    Stopped,
+}
+
+/// A `Ready` that is not durable yet. While one exists, raft-rs is neither stepped nor ticked.
+struct PendingReady {
+    ready: Ready,
+    stage: Stage,
+    /// The earliest time to retry after a full disk.
+    retry_at: Instant,
+}
+
+/// The next step in persisting a `Ready`. Without a snapshot, only `Append` is needed. A crash
+/// between the steps is completed at the next start; nothing is acknowledged before the last one.
+enum Stage {
+    /// Persist the term and vote, then send the snapshot to the applier.
+    SaveVote,
+    /// Wait for the applier to install the snapshot.
+    Install(Receiver<Installed>),
+    /// Restart the log after the snapshot's index.
+    ResetLog(Membership),
+    /// Write the entries and the hard state.
+    Append,
+}
+
+/// One member of a raft group.
 pub(super) struct Node<L: LogStore> {
-    pub raw: RawNode<LogView<L>>,
-    pub outbox: Box<dyn Outbox>,
-    pub applier: TaskSender<Task>,
-    pub shared: Arc<Shared>,
-    pub book: Members,
-    pub phase: Phase,
-    /// The term this member led in last, and the index of the entry that opened it.
-    pub opening: (u64, u64),
-    /// The newest term in which it knew a leader, or the one that it started in.
-    pub seen_term: u64,
-    /// Members that it has let in during that term: before, they had promised nothing to anybody.
-    pub newcomers: BTreeSet<u64>,
-    /// Begin markers sent to the applier.
-    pub begins: u64,
-    /// Last index handed to the applier, and the cost of all that was handed since the start.
-    pub handed: u64,
-    pub handed_bytes: u64,
-    /// What the applier has reported.
-    pub applied: u64,
-    pub applied_bytes: u64,
-    /// Campaign without waiting for an election timeout, if this member is alone.
-    pub campaign: bool,
-    pub reads: Reads,
-    /// The change of the group under way, and the number of the last one.
-    pub change: Option<Pending>,
-    pub last_change: u64,
-    /// When this member stands for election because its leader's process has ended.
-    pub early: Option<Instant>,
-    /// A removal that is not proposed yet.
-    pub removal: Option<Removal>,
-    /// Leadership is about to be handed over, as soon as everything in the log is applied.
-    pub handing: Option<LeaderTransfer>,
-    /// It was handed over with nothing under way: what waited had not been begun.
-    pub handed_over: bool,
-    /// This member was removed from the group.
-    pub removed: bool,
-    /// That this member's data does not fit what its leader knows.
-    pub data_loss: LogRateLimiter,
-    /// The last committed entry that this member once had and does not have any more, as its leader knows.
-    pub lost: u64,
-    /// That the disk is slow.
-    pub slow_disk: LogRateLimiter,
-    /// Where snapshots of other members arrive.
-    pub incoming: Option<Arc<Incoming>>,
-    pub upkeep: Upkeep,
-    pub space: Space,
-    pub wedge: Wedge,
-    pub tick: Duration,
-    pub next_tick: Instant,
-}
-
-/// What follows a turn.
-enum Next {
-    Turn,
-    /// An orderly stop was asked for.
-    Stop,
-    /// The same, while a write waits for space on the disk: it will never be made.
-    Abandon,
-    /// This member is not one of the group any more.
-    Removed,
+    raw: RawNode<LogView<L>>,
+    outbox: Box<dyn Outbox>,
+    shared: Arc<Shared>,
+    members: Members,
+    apply: ApplyQueue,
+    timer: ElectionTimer,
+    rollback: RollbackGuard,
+    leader_state: LeaderState,
+    transfer: LeaderTransfer,
+    reads: ReadIndex,
+    conf_changes: ConfChanges,
+    learners: Learners,
+    compactor: Compactor,
+    disk_space: DiskSpace,
+    watchdog: ApplyWatchdog,
+    slow_disk_log: LogRateLimiter,
+    pending: Option<PendingReady>,
+    /// Set once a graceful stop was requested.
+    drain_deadline: Option<Instant>,
+    removed: bool,
 }
 
 impl<L: LogStore> Node<L> {
-    /// Runs until an orderly stop.
-    pub fn run(&mut self) -> Result<(), Fatal> {
-        self.publish();
-        loop {
-            let deadline = match self.has_work() {
-                true => Instant::now(),
-                false => self.next_tick.min(self.early.unwrap_or(self.next_tick)),
+    /// Creates a member and its applier. The log and its commit index must reach `applied.index`;
+    /// raft-rs panics otherwise.
+    pub fn new<M: Machine>(
+        config: &Config,
+        log: LogView<L>,
+        machine: M,
+        applied: Applied,
+        mut outbox: Box<dyn Outbox>,
+        now: Instant,
+    ) -> Result<(Node<L>, Applier<M>), Fatal> {
+        let members = Members::from(&applied.membership);
+        outbox.follow(&members);
+        let progress = Progress {
+            applied: applied.index,
+            retention: applied.retention,
+            ..Progress::default()
+        };
+        let shared = Arc::new(Shared::new(config, progress, members.clone()));
+        let (apply, applier) = ApplyQueue::new(machine, shared.inbox.clone(), applied.index);
+        let truncated = log.log().first_index() - 1;
+        let mut node = Node {
+            outbox,
+            shared,
+            apply,
+            timer: ElectionTimer::new(config, now),
+            rollback: RollbackGuard::new(log.log().lost_index()?),
+            leader_state: LeaderState::new(log.log().hard_state().term),
+            transfer: LeaderTransfer::default(),
+            reads: ReadIndex::default(),
+            conf_changes: ConfChanges::default(),
+            learners: Learners::new(config.election_timeout(), config.learner_timeout),
+            compactor: Compactor::new(truncated, applied.retention, config.log_bytes_max, now),
+            disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
+            watchdog: ApplyWatchdog::new(config.wedged_after, applied.index, now),
+            slow_disk_log: LogRateLimiter::default(),
+            pending: None,
+            drain_deadline: None,
+            removed: members.is_removed(config.raft_id),
+            members,
+            raw: RawNode::new(&config.to_raft_rs(applied.index), log, &logging::logger())?,
+        };
+        node.limit_inflight();
+        node.disk_space.poll(now);
+        node.publish_indexes();
+        node.publish_disk_space();
+        Ok((node, applier))
+    }
+
+    pub fn handle(&self) -> Handle {
+        Handle {
+            shared: self.shared.clone(),
+        }
+    }
+
+    /// Returns the inbox events that the next iteration can process.
+    pub fn wake_on(&self) -> WakeOn {
+        if self.pending.is_some() {
+            return WakeOn {
+                messages: false,
+                proposals: false,
+                progress: true,
             };
-            let intake = self.shared.inbox.wait(self.wishes(), deadline);
-            match self.turn(intake)? {
-                Next::Turn => {}
-                Next::Stop => return self.finish(),
-                Next::Abandon => return self.end_threads(false),
-                Next::Removed => {
-                    tracing::warn!("this manager was removed from the raft group");
-                    self.end_threads(true)?;
-                    return Err(Fatal::Removed);
-                }
-            }
         }
-    }
-
-    /// Whether the library has something to handle that does not wait for the applier.
-    fn has_work(&self) -> bool {
-        self.gate_open() && self.raw.has_ready()
-    }
-
-    pub(super) fn gate_open(&self) -> bool {
-        self.handed_bytes - self.applied_bytes < APPLY_BACKLOG_BYTES_MAX
-            && self.applier.len() < APPLY_TASKS_GATE
-    }
-
-    fn wishes(&self) -> WakeOn {
         WakeOn {
-            proposals: self.takes_proposals(),
-            progress: !self.gate_open()
-                || self.campaign
-                || self.handing.is_some()
-                || self.phase.waits()
-                || self.reads.wait_for_apply()
-                || self.upkeep.waits_for_sync(),
-            all: true,
+            messages: true,
+            proposals: self.apply.has_capacity()
+                && self.raw.raft.uncommitted_size() < UNCOMMITTED_BYTES_MAX
+                && self.raw.raft.lead_transferee.is_none()
+                && !self.transfer.is_pending(),
+            progress: !self.apply.has_capacity()
+                || self.drain_deadline.is_some()
+                || self.timer.is_starting()
+                || self.transfer.is_pending()
+                || self.leader_state.awaits_applier()
+                || self.reads.awaits_applier()
+                || self.compactor.awaits_applier(),
         }
     }
 
-    /// Proposals wait in the inbox while too much is under way, and during a leadership transfer.
-    fn takes_proposals(&self) -> bool {
-        self.gate_open()
-            && self.raw.raft.uncommitted_size() < UNCOMMITTED_BYTES_MAX
-            && self.raw.raft.lead_transferee.is_none()
-            && self.handing.is_none()
+    /// Returns when the next iteration is due if the inbox stays empty.
+    pub fn deadline(&self, now: Instant) -> Instant {
+        match &self.pending {
+            Some(pending) => pending.retry_at,
+            None if self.apply.has_capacity() && self.raw.has_ready() => now,
+            None => self.timer.deadline(),
+        }
     }
 
-    fn turn(&mut self, intake: InboxBatch) -> Result<Next, Fatal> {
-        let given_up = self.shared.begin_turn();
-        if given_up && self.raw.raft.state == StateRole::Leader {
-            // As after a lost quorum: the services here have ended, and whoever leads next does so in another term.
+    /// Runs one iteration on a batch that was taken according to [`Node::wake_on`].
+    pub fn step(&mut self, batch: InboxBatch, now: Instant) -> Result<Step, Fatal> {
+        self.shared.stall_detector.lock().begin_iteration();
+        if batch.progress.needs_reopen {
+            self.shut_down()?;
+            return Err(Fatal::RestartRequired);
+        }
+        if batch.stop {
+            self.drain_deadline.get_or_insert(now + DRAIN_TIMEOUT);
+        }
+        if let Some(pending) = self.pending.take() {
+            self.observe_store_space(&batch.progress)?;
+            self.serve(batch.requests, now);
+            self.persist(pending, now)?;
+            self.publish_status();
+        } else {
+            self.iterate(batch, now)?;
+        }
+        self.stop_if_due(now)
+    }
+
+    fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
+        let resigned = self.shared.stall_detector.lock().take_resigned();
+        if resigned && self.is_leader() {
+            // The services have already ended this term, so the next leader needs a new one.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
-        self.take_progress(&intake)?;
-        for message in intake.messages {
-            self.step(message);
+        self.observe_applier(&batch.progress, now)?;
+        for message in batch.messages {
+            self.step_message(message, now);
         }
-        let now = Instant::now();
-        let tick = now >= self.next_tick;
-        if tick {
-            self.next_tick = now + self.tick;
-            self.raw.tick();
+        let ticked = self.timer.tick_if_due(&mut self.raw, now);
+        if (ticked || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
+            self.publish_disk_space();
         }
-        if !intake.proposals.is_empty() {
-            self.look_at_space(now);
+        self.propose(batch.proposals)?;
+        self.serve(batch.requests, now);
+        self.propose_conf_change(now);
+        self.rollback.persist(self.raw.mut_store().log_mut())?;
+        if self.raw.has_ready() {
+            self.handle_ready(now)?;
+            if self.pending.is_some() {
+                return Ok(());
+            }
         }
-        self.propose(intake.proposals)?;
-        self.serve(intake.requests);
-        self.decide_removal(now);
-        if self.raw.has_ready() && !self.handle_ready()? {
-            return Ok(Next::Abandon);
-        }
-        self.begin_if_complete()?;
-        self.campaign_if_alone()?;
-        self.campaign_early(now)?;
-        self.hand_over_when_quiet(now);
-        if tick {
-            self.keep_up(now)?;
-            self.look_at_applier(now);
-            self.make_way_while_full(now);
-            self.publish();
-        }
-        Ok(match (self.removed, intake.stop) {
-            (true, _) => Next::Removed,
-            (false, true) => Next::Stop,
-            (false, false) => Next::Turn,
-        })
-    }
-
-    fn take_progress(&mut self, intake: &InboxBatch) -> Result<(), Fatal> {
-        let progress = &intake.progress;
-        if progress.applied > self.applied {
-            self.applied = progress.applied;
-            self.applied_bytes = progress.applied_bytes;
-            self.raw.advance_apply_to(self.applied);
-            self.reads.applied(self.applied);
-        }
-        self.tables_are_full(progress)?;
-        if let Some(effect) = self.phase.began(progress.begun == self.begins) {
+        if let Some(effect) = self.leader_state.dispatched(self.apply.dispatched()) {
             self.take_effect(effect, ProposeError::LostLeadership)?;
         }
-        self.compact(progress)
-    }
-
-    /// Hands a message to the library, unless it would end the process.
-    fn step(&mut self, message: Message) {
-        let kind = message.get_msg_type();
-        let from = message.from;
-        if self.book.is_alone(self.raw.raft.id) {
-            // Nobody can lead a group of one but its member: whoever else writes is mistaken, and a
-            // higher term of his must not depose it.
-            tracing::debug!(
-                from = format!("{from:x}"),
-                ?kind,
-                "raft message of a stranger dropped"
-            );
-            return;
-        }
-        if kind == MessageType::MsgHeartbeat && message.commit > self.raw.raft.raft_log.last_index()
+        if self
+            .timer
+            .should_campaign(&self.raw.raft, &self.members, now)
         {
-            self.lost = self.lost.max(message.commit);
-            // The leader repeats itself ten times a second.
-            if !self.data_loss.may_tell(Instant::now()) {
-                return;
-            }
+            self.raw.campaign()?;
+        }
+        self.poll_transfer(now);
+        if ticked {
+            self.on_tick(now)?;
+        }
+        Ok(())
+    }
+
+    fn on_tick(&mut self, now: Instant) -> Result<(), Fatal> {
+        self.compactor.tick(self.raw.mut_store(), now)?;
+        self.poll_learners(now);
+        let can_transfer = self.is_leader() && !self.is_sole_voter();
+        let (committed, applied) = (self.apply.dispatched(), self.apply.applied());
+        if self.watchdog.observe(committed, applied, can_transfer, now) {
             tracing::error!(
-                from = format!("{from:x}"),
-                commit = message.commit,
-                last = self.raw.raft.raft_log.last_index(),
-                "the leader believes that this manager holds log entries it does not have: its raft \
-                 data was lost or replaced, or another process runs with a copy of its state directory. It \
-                 takes no part in the group; start it with --rejoin"
+                applied,
+                committed,
+                "applier is wedged; transferring leadership"
             );
+            self.transfer.request(None, now);
+        }
+        if can_transfer && self.disk_space.should_transfer_leadership(now) {
+            tracing::warn!("out of disk space; transferring leadership");
+            self.transfer.request(None, now);
+        }
+        self.publish_status();
+        Ok(())
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raw.raft.state == StateRole::Leader
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.members.is_sole_voter(self.raw.raft.id)
+    }
+
+    fn leader(&self) -> Option<u64> {
+        Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
+    }
+
+    fn is_reachable(&self, raft_id: u64) -> bool {
+        let progress = self.raw.raft.prs().get(raft_id);
+        let assumed = !self.is_leader() || progress.is_some_and(|progress| progress.recent_active);
+        raft_id == self.raw.raft.id || self.outbox.is_active(raft_id).unwrap_or(assumed)
+    }
+
+    // Inputs
+
+    fn observe_applier(&mut self, progress: &Progress, now: Instant) -> Result<(), Fatal> {
+        if self.apply.advance(progress) {
+            self.raw.advance_apply_to(progress.applied);
+            self.raw.mut_store().set_applied(progress.applied);
+            self.reads.applied(progress.applied);
+        }
+        self.observe_store_space(progress)?;
+        if let Some(effect) = self.leader_state.began(progress.terms_begun) {
+            self.take_effect(effect, ProposeError::LostLeadership)?;
+        }
+        self.compact(progress, now)
+    }
+
+    /// Steps a peer's message, unless it is unsafe or would make raft-rs panic.
+    fn step_message(&mut self, message: Message, now: Instant) {
+        let (kind, from) = (message.get_msg_type(), message.from);
+        // A sole voter is the only possible leader; an unknown peer must not depose it.
+        let unknown = self.is_sole_voter() && self.members.member(from).is_none();
+        if unknown || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots()) {
+            return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
+        }
+        let last_index = self.raw.raft.raft_log.last_index();
+        if !self.rollback.allows(&message, last_index, now) {
             return;
         }
-        if kind == MessageType::MsgSnapshot && self.incoming.is_none() {
-            tracing::warn!(
-                from = format!("{from:x}"),
-                "dropping a raft snapshot: this member has no place for it"
-            );
-            return;
-        }
-        if self.would_forget(&message) {
-            if self.data_loss.may_tell(Instant::now()) {
-                tracing::error!(
-                    from = format!("{from:x}"),
-                    last = self.raw.raft.raft_log.last_index(),
-                    lost = self.lost,
-                    "no leader is elected without the log entries that this manager has lost: start a manager that \
-                     has them. To give them up, restart this one"
-                );
+        if self.is_leader() && message.term == self.raw.raft.term {
+            self.conf_changes.observe(&message);
+            if self.learners.observe(&message, now) {
+                self.change_learner(ChangeKind::Add, from, now);
             }
-            return;
         }
-        self.note_answer(&message);
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(from = format!("{from:x}"), ?kind, %error, "raft message refused");
+            tracing::debug!(from = format!("{from:x}"), ?kind, %error, "raft message rejected");
         }
     }
 
-    /// Whether this message could make somebody leader without entries that were acknowledged. This member was one of
-    /// the majority that held them; with one that never did it would now be a majority without them.
-    fn would_forget(&self, message: &Message) -> bool {
-        if self.raw.raft.raft_log.last_index() >= self.lost {
-            return false;
-        }
-        match message.get_msg_type() {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                message.index < self.lost
-            }
-            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
-                !message.reject
-            }
-            _ => false,
-        }
-    }
-
-    /// Appends proposals as one message.
     fn propose(&mut self, proposals: Vec<Proposal>) -> Result<(), Fatal> {
-        let raft = &self.raw.raft;
-        let leads = raft.state == StateRole::Leader && self.phase.term() == Some(raft.term);
-        if proposals.is_empty() || !leads {
-            // Leadership was lost in this very turn; the end of the term fails them.
+        let is_current = self.is_leader() && self.leader_state.term() == Some(self.raw.raft.term);
+        if proposals.is_empty() || !is_current {
+            // If leadership was lost in this iteration, ending the term fails the proposals.
             return Ok(());
         }
-        self.handed_over = false;
+        self.transfer.take_drained();
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: proposal.data.into(),
             ..Entry::default()
@@ -356,515 +357,607 @@ impl<L: LogStore> Node<L> {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
-        message.set_entries(entries.collect::<Vec<_>>().into());
+        message.set_entries(entries.collect());
         if let Err(error) = self.raw.raft.step(message) {
-            // Later transactions are built on the refused ones, so all that are under way fail.
-            tracing::warn!(%error, "the consensus library refused proposals");
-            self.interrupt(ProposeError::Dropped)?;
+            // Later transactions build on the dropped ones, so all in flight must fail.
+            tracing::warn!(%error, "proposals dropped");
+            self.restart_term(ProposeError::Dropped)?;
         }
         Ok(())
     }
 
-    /// Once after the start: a member that is alone need not wait for an election timeout. Everything
-    /// committed is applied first, because the configuration may change by it.
-    fn campaign_if_alone(&mut self) -> Result<(), Fatal> {
-        let log = &self.raw.raft.raft_log;
-        if !self.campaign || self.book.is_empty() || log.applied < log.committed {
+    /// Dispatches requests. Also runs while a `Ready` is pending, so it must not append entries.
+    fn serve(&mut self, requests: Vec<Request>, now: Instant) {
+        let mut readers = Vec::new();
+        for request in requests {
+            match request {
+                Request::History { from, to, reply } => {
+                    let committed = self.raw.raft.raft_log.committed;
+                    let _ = reply.send(self.raw.store().history(from, to, committed));
+                }
+                Request::Reseal {
+                    ring,
+                    durable,
+                    reply,
+                } => {
+                    let _ = reply.send(self.reseal(&ring, durable));
+                }
+                Request::ReadIndex { reply } => readers.push(reply),
+                Request::Change(change) => self.begin_conf_change(change, now),
+                Request::Transfer { reply } => self.begin_transfer(reply, now),
+                Request::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
+                Request::Gone { raft_id } => {
+                    self.timer
+                        .peer_exited(&mut self.raw.raft, &self.members, raft_id, now);
+                }
+                Request::SnapshotProgress { raft_id, bytes } => {
+                    self.learners.snapshot_progress(raft_id, bytes, now);
+                }
+                Request::SnapshotSent { raft_id, status } => {
+                    if status == SnapshotStatus::Finish {
+                        self.learners.snapshot_delivered(raft_id);
+                    }
+                    self.raw.report_snapshot(raft_id, status);
+                }
+                Request::Removed => self.removed = true,
+            }
+        }
+        if let Some(context) = self.reads.begin_round(readers, self.is_leader()) {
+            self.raw.read_index(context);
+        }
+    }
+
+    /// Reseals the log. Entries kept for slow followers are dropped only if it is too long.
+    fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
+        let slow = self.shared.inbox.retention().slow;
+        let durable = durable.min(self.apply.applied());
+        let targets = [durable.saturating_sub(slow), durable];
+        self.raw.mut_store().reseal(ring, &targets)
+    }
+
+    // Ready
+
+    fn handle_ready(&mut self, now: Instant) -> Result<(), Fatal> {
+        let mut ready = self.with_backpressure(RawNode::ready);
+        self.send(ready.take_messages());
+        let stage = if ready.snapshot().is_empty() {
+            Stage::Append
+        } else {
+            self.observe_role()?;
+            Stage::SaveVote
+        };
+        let retry_at = now;
+        self.persist(
+            PendingReady {
+                ready,
+                stage,
+                retry_at,
+            },
+            now,
+        )
+    }
+
+    /// Calls raft-rs, withholding committed entries if the apply queue is full.
+    fn with_backpressure<T>(&mut self, call: impl FnOnce(&mut RawNode<LogView<L>>) -> T) -> T {
+        let is_full = !self.apply.has_capacity();
+        self.raw.mut_store().withhold_committed(is_full);
+        let result = call(&mut self.raw);
+        self.raw.mut_store().withhold_committed(false);
+        result
+    }
+
+    /// Persists a `Ready` as far as possible, and keeps it in `self.pending` if it has to wait.
+    fn persist(&mut self, mut pending: PendingReady, now: Instant) -> Result<(), Fatal> {
+        if self.disk_space.is_log_full() && now < pending.retry_at {
+            self.pending = Some(pending);
             return Ok(());
         }
-        self.campaign = false;
-        if self.book.is_alone(self.raw.raft.id) && self.raw.raft.promotable() {
-            self.raw.campaign()?;
-        }
-        Ok(())
-    }
-
-    // ------------------------------------------------------------------------------- leadership
-
-    /// Follows the library's role. Called before committed entries are handed on, so that the end of a
-    /// term comes before the entries of the next one.
-    pub(super) fn follow_role(&mut self) -> Result<(), Fatal> {
-        if let Some(effect) = self.observe_role() {
-            let why = match std::mem::take(&mut self.handed_over) {
-                true => ProposeError::NotLeader,
-                false => ProposeError::LostLeadership,
+        let metadata = pending.ready.snapshot().get_metadata();
+        let (index, term) = (metadata.index, metadata.term);
+        loop {
+            let written = match &pending.stage {
+                Stage::SaveVote => self.save_vote(),
+                Stage::Install(_) => Ok(()),
+                Stage::ResetLog(membership) => self.raw.mut_store().reset(index, term, membership),
+                Stage::Append => self.append(&pending.ready, now),
             };
-            self.take_effect(effect, why)?;
-        }
-        let leader = self.leader();
-        let term = self.raw.raft.term;
-        if leader.is_some() && self.seen_term != term {
-            self.seen_term = term;
-            if let Some(leaders) = &*LEADERS {
-                leaders.inc();
+            self.observe_log_write(written)?;
+            if self.disk_space.is_log_full() {
+                break;
             }
-        }
-        self.shared.leadership.send_if_modified(|now| match now {
-            Leadership::Follower { leader: known } if *known != leader => {
-                *known = leader;
-                true
-            }
-            _ => false,
-        });
-        Ok(())
-    }
-
-    fn observe_role(&mut self) -> Option<Effect> {
-        let raft = &self.raw.raft;
-        let leads = (raft.state == StateRole::Leader).then_some(raft.term);
-        let effect = self.phase.observe(leads, raft.raft_log.last_index());
-        if let Phase::Elected { term, through } = self.phase
-            && term != self.opening.0
-        {
-            self.opening = (term, through);
-            self.newcomers.clear();
-        }
-        effect
-    }
-
-    /// Begins the term once everything up to the election is on its way to the state machine.
-    fn begin_if_complete(&mut self) -> Result<(), Fatal> {
-        match self.phase.handed(self.handed) {
-            Some(effect) => self.take_effect(effect, ProposeError::LostLeadership),
-            None => Ok(()),
-        }
-    }
-
-    /// Fails everything under way in this term and begins the term again, without losing leadership.
-    pub(super) fn interrupt(&mut self, why: ProposeError) -> Result<(), Fatal> {
-        if let Some(Effect::Lose { began: true }) = self.phase.lose() {
-            self.shared.inbox.accept(None);
-            self.send_task(Task::EndTerm(why))?;
-        }
-        self.observe_role();
-        Ok(())
-    }
-
-    pub(super) fn take_effect(&mut self, effect: Effect, why: ProposeError) -> Result<(), Fatal> {
-        match effect {
-            Effect::Begin { term } => {
-                self.shared.inbox.accept(Some(term));
-                self.begins += 1;
-                self.send_task(Task::BeginTerm(term))
-            }
-            Effect::Signal { term } => {
-                // No other member knows better where they are, and what one has said before may be old. A leader would
-                // not notice: it looks for nobody.
-                self.outbox.follow(&self.book);
-                self.shared.signalled.store(term, Ordering::Release);
-                self.publish();
-                self.shared
-                    .leadership
-                    .send_replace(Leadership::Leader { term });
-                tracing::info!(term, "this manager leads the raft group");
-                Ok(())
-            }
-            Effect::Lose { began } => {
-                self.shared.inbox.accept(None);
-                self.shared.signalled.store(0, Ordering::Release);
-                self.publish();
-                let leader = self.leader();
-                self.shared
-                    .leadership
-                    .send_replace(Leadership::Follower { leader });
-                self.reads.fail(&ProposeError::LostLeadership);
-                self.fail_change();
-                match began {
-                    true => self.send_task(Task::EndTerm(why)),
-                    false => Ok(()),
+            pending.stage = match &pending.stage {
+                Stage::SaveVote => {
+                    tracing::info!(index, term, "installing snapshot");
+                    Stage::Install(self.apply.install(index, term)?)
                 }
-            }
-        }
-    }
-
-    /// Whether the services were told that this member leads.
-    pub(super) fn is_signalled(&self) -> bool {
-        matches!(self.phase, Phase::Signalled { .. })
-    }
-
-    /// The leader's raft ID, if one is known.
-    pub(super) fn leader(&self) -> Option<u64> {
-        let id = self.raw.raft.leader_id;
-        (id != raft::INVALID_ID).then_some(id)
-    }
-
-    /// Queues a task. The gate keeps room for markers, which are few.
-    pub(super) fn send_task(&self, task: Task) -> Result<(), Fatal> {
-        self.applier.try_send(task).map_err(|error| match error {
-            SendError::Closed => Fatal::ThreadGone("apply"),
-            SendError::Full => {
-                Fatal::Library("the queue of the apply thread is full in spite of its gate".into())
-            }
-        })
-    }
-
-    // ------------------------------------------------------------------------------------- stop
-
-    /// Commits what was queued before the stop, as far as a quorum answers, and ends.
-    fn finish(&mut self) -> Result<(), Fatal> {
-        let deadline = Instant::now() + STOP_WAIT_MAX;
-        while self.unfinished() && Instant::now() < deadline {
-            let until = match self.has_work() {
-                true => Instant::now(),
-                false => self.next_tick.min(deadline),
+                Stage::Install(result) => match result.try_recv() {
+                    Ok(Installed::Done(membership)) => Stage::ResetLog(membership),
+                    Ok(Installed::Unusable) => {
+                        // raft-rs has already adopted it. The leader resends after the restart.
+                        tracing::warn!(index, "snapshot is unusable; restarting without it");
+                        self.pending = Some(pending);
+                        self.shut_down()?;
+                        return Err(Fatal::RestartRequired);
+                    }
+                    Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
+                },
+                Stage::ResetLog(membership) => {
+                    self.apply.log_reset(index)?;
+                    self.compactor
+                        .log_reset(index, self.shared.inbox.retention());
+                    self.members = Members::from(membership);
+                    self.members_changed();
+                    tracing::info!(index, term, "installed snapshot");
+                    Stage::Append
+                }
+                Stage::Append => return self.advance(pending.ready),
             };
-            let mut wishes = self.wishes();
-            wishes.progress = true;
-            let intake = self.shared.inbox.wait(wishes, until);
-            match self.turn(intake)? {
-                Next::Abandon => return self.end_threads(false),
-                Next::Removed => break,
-                Next::Turn | Next::Stop => {}
-            }
         }
-        self.end_threads(true)
+        pending.retry_at = now + RETRY_AFTER;
+        self.pending = Some(pending);
+        Ok(())
     }
 
-    /// Ends the term, the applier and the log. `complete` says that the log has everything that the
-    /// library knows of.
-    pub(super) fn end_threads(&mut self, complete: bool) -> Result<(), Fatal> {
-        if let Some(effect) = self.phase.lose() {
-            self.take_effect(effect, ProposeError::Stopped)?;
-        }
-        self.send_task(Task::Stop)?;
-        self.close_log(complete)
+    fn save_vote(&mut self) -> Result<(), DiskError> {
+        let mut hard_state = self.raw.raft.hard_state();
+        let store = self.raw.mut_store();
+        // The new commit index refers to the snapshot, not to the entries in the old log.
+        hard_state.commit = store.log().hard_state().commit;
+        store.append(&[], &hard_state)
     }
 
-    fn unfinished(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
-        self.shared.inbox.has_proposals()
-            || (self.raw.raft.state == StateRole::Leader && log.committed < log.last_index())
-            || self.handed < log.committed
+    /// Writes one batch. A new commit index alone is not written; it goes with the next batch.
+    fn append(&mut self, ready: &Ready, now: Instant) -> Result<(), DiskError> {
+        if !ready.must_sync() {
+            return Ok(());
+        }
+        let hard_state = self.raw.raft.hard_state();
+        // The real clock only feeds the metric and the warning.
+        let started = Instant::now();
+        self.raw.mut_store().append(ready.entries(), &hard_state)?;
+        let took = started.elapsed();
+        observe(&LOG_WRITES, took);
+        if took >= self.shared.election_timeout / 2 && self.slow_disk_log.allow(now) {
+            tracing::warn!(?took, "slow raft log write may cause elections");
+        }
+        Ok(())
     }
-}
 
-impl<L: LogStore> Node<L> {
-    /// One round with the library. False when a stop was asked for while the disk was full.
-    pub(super) fn handle_ready(&mut self) -> Result<bool, Fatal> {
-        self.raw.store().set_gate(self.gate_open());
-        let mut ready = self.raw.ready();
-        self.raw.store().set_gate(true);
-        if !ready.snapshot().is_empty() {
-            let metadata = ready.snapshot().get_metadata();
-            let (index, term) = (metadata.index, metadata.term);
-            if !self.install(index, term)? {
-                return Ok(false);
-            }
-        }
-        self.send(ready.take_messages());
-        let entries = ready.take_entries();
-        if !self.persist(&entries, ready.must_sync())? {
-            return Ok(false);
-        }
+    /// Completes a `Ready` that is durable.
+    fn advance(&mut self, mut ready: Ready) -> Result<(), Fatal> {
         self.send(ready.take_persisted_messages());
-        self.follow_role()?;
-        let committed = ready.take_committed_entries();
-        self.hand_on(committed)?;
-        self.reads.ready(ready.take_read_states(), self.applied);
-        let mut light = self.advance(ready);
+        // The applier must see the end of a term before the next term's entries.
+        self.observe_role()?;
+        self.dispatch(ready.take_committed_entries())?;
+        self.reads
+            .confirm(ready.take_read_states(), self.apply.applied());
+        let mut light = self.with_backpressure(|raw| raw.advance_append(ready));
         self.send(light.take_messages());
-        let committed = light.take_committed_entries();
-        self.hand_on(committed)?;
-        Ok(true)
+        self.dispatch(light.take_committed_entries())
     }
 
-    fn advance(&mut self, ready: Ready) -> LightReady {
-        self.raw.store().set_gate(self.gate_open());
-        let light = self.raw.advance_append(ready);
-        self.raw.store().set_gate(true);
-        light
-    }
-
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send(&mut self, mut messages: Vec<Message>) {
         if messages.is_empty() {
             return;
+        }
+        if !self.members.is_voter(self.raw.raft.id) {
+            let out_of_space = self.disk_space.error().is_some();
+            for message in &mut messages {
+                learners::attach_report(message, self.apply.applied(), out_of_space);
+            }
         }
         let messages = messages.into_iter().filter_map(convert::message_to_wire);
         self.outbox.send(messages.collect());
     }
 
-    // -------------------------------------------------------------------------------- persisting
-
-    /// Writes one batch if something in it matters; see the module's comment. Tries again for as long
-    /// as the disk is full, and returns false if a stop was asked for meanwhile.
-    fn persist(&mut self, entries: &[Entry], sync: bool) -> Result<bool, Fatal> {
-        if !sync && entries.is_empty() {
-            return Ok(true);
-        }
-        let hard_state = self.raw.raft.hard_state();
-        let begin = Instant::now();
-        let mut stalled = false;
-        loop {
-            match self.raw.mut_store().append(entries, &hard_state) {
-                Ok(()) => break,
-                Err(DiskError::Broken(reason)) => return Err(Fatal::Log(reason)),
-                Err(DiskError::Full(reason)) if !stalled => {
-                    stalled = true;
-                    tracing::error!(%reason, "the raft log cannot be written; retrying until there is space");
-                    self.log_is_full(Some(reason))?;
-                }
-                Err(DiskError::Full(_)) => {}
-            }
-            if !self.wait_for_space() {
-                return Ok(false);
-            }
-        }
-        self.upkeep.wrote();
-        let took = begin.elapsed();
-        observe(&LOG_WRITES, took);
-        if stalled {
-            tracing::info!("the raft log can be written again");
-            self.log_is_full(None)?;
-        } else {
-            self.look_at_disk(took);
-        }
-        Ok(true)
-    }
-
-    /// Tells of a disk so slow that the others may take this member for dead: it says nothing while it writes.
-    fn look_at_disk(&mut self, took: Duration) {
-        if took >= self.shared.election_timeout / 2 && self.slow_disk.may_tell(Instant::now()) {
-            tracing::warn!(
-                ?took,
-                "writing the raft log took so long that elections may follow: the disk is slow, or others keep it \
-                 busy"
-            );
-        }
-    }
-
-    /// Serves reads until it is time for another attempt; false if the member is to stop.
-    pub(super) fn wait_for_space(&mut self) -> bool {
-        let until = Instant::now() + RETRY_AFTER;
-        while Instant::now() < until {
-            if self.shared.inbox.is_stopping() {
-                return false;
-            }
-            let intake = self.shared.inbox.wait(WakeOn::ONLY_REQUESTS, until);
-            self.serve(intake.requests);
-        }
-        true
-    }
-
-    /// Closes the log, with everything known now unless a write had to be given up: the hard state may
-    /// then speak of entries that the log does not hold.
-    pub(super) fn close_log(&mut self, complete: bool) -> Result<(), Fatal> {
-        let hard_state = self.raw.raft.hard_state();
-        let store = self.raw.mut_store();
-        let known = match complete {
-            true => store.append(&[], &hard_state),
-            false => Ok(()),
-        };
-        match known.and_then(|()| store.log_mut().close()) {
-            Ok(()) => Ok(()),
-            // The commit index is all that is missing; the next start finds it out by itself.
-            Err(DiskError::Full(reason)) => {
-                tracing::warn!(%reason, "stopping without the last commit index");
-                Ok(())
-            }
-            Err(DiskError::Broken(reason)) => Err(Fatal::Log(reason)),
-        }
-    }
-
-    // --------------------------------------------------------------------------------- committed
-
-    /// Passes committed entries to the applier. The library learns of configuration changes here, in
-    /// log order; the applier records the outcome together with the entry.
-    fn hand_on(&mut self, committed: Vec<Entry>) -> Result<(), Fatal> {
+    /// Sends committed entries to the applier. Configuration changes take effect here, in log
+    /// order; the applier stores the resulting membership with the entry.
+    fn dispatch(&mut self, committed: Vec<Entry>) -> Result<(), Fatal> {
+        // Transactions are stamped with the last index, which must never trail the applied index.
         self.publish_indexes();
-        let Some(last) = committed.last().map(|entry| entry.index) else {
-            return Ok(());
-        };
         let mut batch = Vec::with_capacity(committed.len());
         for entry in committed {
             let membership = match entry.get_entry_type() {
                 EntryType::EntryNormal => None,
                 EntryType::EntryConfChange if entry.data.is_empty() => None,
-                EntryType::EntryConfChange => Some(self.change_configuration(&entry)?),
+                EntryType::EntryConfChange => Some(self.apply_conf_change(&entry)?),
                 EntryType::EntryConfChangeV2 => {
-                    return Err(unknown(&entry, "it is a version 2 configuration change"));
+                    return Err(unsupported(&entry, "version 2 configuration change"));
                 }
             };
-            self.handed_bytes += entry_cost(&entry);
-            batch.push(Handed { entry, membership });
+            batch.push(ApplyEntry { entry, membership });
         }
-        self.handed = last;
-        self.send_task(Task::Entries(batch))
+        self.apply.dispatch(batch)
     }
 
-    /// Processes a committed configuration change and returns where it leads.
-    fn change_configuration(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
-        let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
-            .map_err(|error| unknown(entry, &error.to_string()))?;
-        if let Err(verdict) = self.book.validate(kind, &change) {
-            tracing::debug!(index = entry.index, %verdict, "configuration change without effect");
+    // Membership
+
+    fn begin_conf_change(&mut self, change: Change, now: Instant) {
+        if !self.is_leader() || !self.leader_state.is_announced() {
+            return change.fail(RaftError::LostLeadership.into());
         }
-        let outcome = self.book.process(kind, &change);
-        tracing::info!(index = entry.index, ?outcome, "raft configuration change");
-        if let Outcome::Added(member) = &outcome
-            && entry.term == self.opening.0
+        let force = self
+            .shared
+            .forced_removals
+            .lock()
+            .contains(&change.member.raft_id);
+        let deadline = now + self.shared.election_timeout;
+        if self
+            .conf_changes
+            .begin(change, &self.members, force, deadline)
         {
-            self.newcomers.insert(member.raft_id);
-        }
-        self.shared.book.store(self.book.clone().into());
-        let conf_state = self.apply_to_library(entry, kind, &change)?;
-        self.outbox.follow(&self.book);
-        self.change_applied(&change);
-        if self.book.is_removed(self.raw.raft.id) {
-            self.removed = true;
-        }
-        Ok(Membership {
-            conf_state: convert::conf_state_from_library(conf_state),
-            members: self.book.members().cloned().collect(),
-            removed: self.book.removed().collect(),
-        })
-    }
-
-    /// Changes the library's configuration. It never hears of an update: its own change of that number
-    /// would take the member's vote away.
-    fn apply_to_library(
-        &mut self,
-        entry: &Entry,
-        kind: ChangeKind,
-        change: &raftpb::ConfChange,
-    ) -> Result<raft::eraftpb::ConfState, Fatal> {
-        let unchanged = self.raw.raft.prs().conf().to_conf_state();
-        if kind == ChangeKind::Update || change.node_id.unwrap_or_default() == raft::INVALID_ID {
-            return Ok(unchanged);
-        }
-        match convert::conf_change_to_library(change) {
-            Some(change) => self
-                .raw
-                .apply_conf_change(&change)
-                .map_err(|error| unknown(entry, &error.to_string())),
-            None => Ok(unchanged),
+            self.raw.ping();
         }
     }
 
-    /// Publishes where the log stands. This comes before the entries are handed on: whoever sees an
-    /// entry applied must see an end of the log that is not before it, because the next transaction is
-    /// stamped with it.
-    pub(super) fn publish_indexes(&self) {
+    fn propose_conf_change(&mut self, now: Instant) {
+        if !self.is_leader() {
+            return;
+        }
+        let raft = &mut self.raw.raft;
+        let Some(entry) = self.conf_changes.poll(raft.id, &self.members, now) else {
+            return;
+        };
+        // `MsgPropose` would reject the entry: raft-rs cannot decode SwarmKit's number for
+        // AddLearner. These are the same steps without the decoding.
+        let is_busy = raft.has_pending_conf() || raft.lead_transferee.is_some();
+        if is_busy || !raft.append_entry(&mut [entry]) {
+            return self.conf_changes.abort(ChangeError::Busy);
+        }
+        raft.pending_conf_index = raft.raft_log.last_index();
+        raft.bcast_append();
+    }
+
+    fn apply_conf_change(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
+        let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
+            .map_err(|error| unsupported(entry, error))?;
+        let outcome = self.members.process(kind, &change);
+        tracing::info!(index = entry.index, ?outcome, "raft configuration change");
+        if outcome.changes_configuration()
+            && let Some(change) = convert::conf_change_to_library(&change)
+        {
+            let applied = self.raw.apply_conf_change(&change);
+            applied.map_err(|error| unsupported(entry, error))?;
+        }
+        self.members_changed();
+        self.conf_changes.applied(&change);
+        Ok(self.members.to_membership())
+    }
+
+    fn members_changed(&mut self) {
+        self.shared.members.store(self.members.clone().into());
+        self.outbox.follow(&self.members);
+        self.removed |= self.members.is_removed(self.raw.raft.id);
+        self.limit_inflight();
+        self.publish_status();
+    }
+
+    fn limit_inflight(&mut self) {
+        for member in self.members.members() {
+            let is_learner = self.members.is_learner(member.raft_id);
+            let limit = if is_learner {
+                LEARNER_INFLIGHT_MAX
+            } else {
+                INFLIGHT_MAX
+            };
+            self.raw
+                .raft
+                .adjust_max_inflight_msgs(member.raft_id, limit);
+        }
+    }
+
+    fn poll_learners(&mut self, now: Instant) {
+        if !self.leader_state.is_announced() {
+            return;
+        }
+        let committed = self.raw.raft.raft_log.committed;
+        let is_connected = |raft_id| self.outbox.is_active(raft_id) == Some(true);
+        if let Some(stalled) = self
+            .learners
+            .tick(&self.members, committed, is_connected, now)
+        {
+            self.change_learner(ChangeKind::Remove, stalled, now);
+        }
+    }
+
+    /// Promotes or removes a learner. If another change is in flight, a later tick tries again.
+    fn change_learner(&mut self, kind: ChangeKind, raft_id: u64, now: Instant) {
+        if self.members.is_learner(raft_id)
+            && let Some(member) = self.members.member(raft_id)
+        {
+            let (change, _) = Change::new(kind, member.clone());
+            self.begin_conf_change(change, now);
+        }
+    }
+
+    // Leadership
+
+    /// Brings the leader state in line with the raft-rs role.
+    fn observe_role(&mut self) -> Result<(), Fatal> {
+        let term = self.raw.raft.term;
+        let last_index = self.raw.raft.raft_log.last_index();
+        let leader_term = self.is_leader().then_some(term);
+        if let Some(effect) = self.leader_state.observe(leader_term, last_index) {
+            // After a drained transfer no waiting proposal is in the log, so retrying is safe.
+            let error = if self.transfer.take_drained() {
+                ProposeError::NotLeader
+            } else {
+                ProposeError::LostLeadership
+            };
+            self.take_effect(effect, error)?;
+        }
+        if self.leader().is_some()
+            && self.leader_state.saw_leader(term)
+            && let Some(counter) = &*LEADERS
+        {
+            counter.inc();
+        }
+        self.shared.set_known_leader(self.leader());
+        Ok(())
+    }
+
+    /// Fails the transactions in flight and begins the term again, without stepping down.
+    fn restart_term(&mut self, error: ProposeError) -> Result<(), Fatal> {
+        if self
+            .leader_state
+            .restart(self.raw.raft.raft_log.last_index())
+        {
+            self.shared.inbox.accept(None);
+            self.apply.send(Task::EndTerm(error))?;
+        }
+        Ok(())
+    }
+
+    fn end_term(&mut self, error: ProposeError) -> Result<(), Fatal> {
+        match self.leader_state.lose() {
+            Some(effect) => self.take_effect(effect, error),
+            None => Ok(()),
+        }
+    }
+
+    fn take_effect(&mut self, effect: Effect, error: ProposeError) -> Result<(), Fatal> {
+        match effect {
+            Effect::Begin { term } => {
+                self.shared.inbox.accept(Some(term));
+                self.apply.send(Task::BeginTerm(term))?;
+            }
+            Effect::Announce { term } => {
+                self.outbox.follow(&self.members);
+                self.publish_status();
+                self.shared.announce(Leadership::Leader { term });
+                tracing::info!(term, "became raft leader");
+            }
+            Effect::Lose { began } => {
+                self.shared.inbox.accept(None);
+                self.learners.clear();
+                self.publish_status();
+                self.shared.announce(Leadership::Follower {
+                    leader: self.leader(),
+                });
+                self.shared.forced_removals.lock().clear();
+                self.reads.fail(&ProposeError::LostLeadership);
+                self.conf_changes.abort(RaftError::LostLeadership.into());
+                if began {
+                    self.apply.send(Task::EndTerm(error))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_transfer(&mut self, reply: TransferReply, now: Instant) {
+        match self.transferee() {
+            Ok(_) => self.transfer.request(Some(reply), now),
+            Err(error) => drop(reply.send(Err(error))),
+        }
+    }
+
+    /// Starts a requested transfer once the whole log is applied, or after a timeout.
+    fn poll_transfer(&mut self, now: Instant) {
+        let drained = self.apply.applied() == self.raw.raft.raft_log.last_index();
+        if !self.transfer.is_due(drained || !self.is_leader(), now) {
+            return;
+        }
+        let result = self.transferee().map(|target| {
+            tracing::info!(to = format!("{target:x}"), "transferring leadership");
+            self.raw.transfer_leader(target);
+        });
+        self.transfer.finish(&result, drained);
+    }
+
+    /// Returns the reachable voter with the longest log.
+    fn transferee(&self) -> Result<u64, RaftError> {
+        if !self.is_leader() {
+            return Err(RaftError::LostLeadership);
+        }
+        let raft = &self.raw.raft;
+        let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
+        self.members
+            .voters()
+            .filter(|id| *id != raft.id && self.outbox.is_active(*id) != Some(false))
+            // Ties break differently in each term, so that no voter is skipped forever.
+            .max_by_key(|id| (matched(*id), id.wrapping_mul(raft.term | 1)))
+            .ok_or(RaftError::NoClusterLeader)
+    }
+
+    // Disk
+
+    fn compact(&mut self, progress: &Progress, now: Instant) -> Result<(), Fatal> {
+        if let Some(reason) = self.raw.store().take_corruption()
+            && self.compactor.request_repair(reason, progress.applied)
+            && let Some(counter) = &*LOG_REPAIRS
+        {
+            counter.inc();
+        }
+        if self.compactor.awaits_applier() {
+            let needs = self.peer_needs();
+            self.compactor
+                .finish(self.raw.mut_store(), progress, needs, now)?;
+        }
+        if self.compactor.start(progress) {
+            self.apply.send(Task::Sync)?;
+        }
+        Ok(())
+    }
+
+    fn peer_needs(&self) -> PeerNeeds {
+        let mut needs = PeerNeeds::NONE;
+        if !self.is_leader() {
+            return needs;
+        }
+        for (id, progress) in self.raw.raft.prs().iter() {
+            let sent = progress.next_idx.saturating_sub(1);
+            if progress.state == ProgressState::Snapshot || self.members.is_learner(*id) {
+                needs.catching_up = needs.catching_up.min(sent);
+            } else if *id != self.raw.raft.id && self.is_reachable(*id) {
+                needs.followers = needs.followers.min(sent);
+            }
+        }
+        needs
+    }
+
+    fn observe_log_write(&mut self, result: Result<(), DiskError>) -> Result<(), Fatal> {
+        let full = match result {
+            Ok(()) => None,
+            Err(DiskError::Full(reason)) => Some(reason),
+            Err(error) => return Err(error.into()),
+        };
+        let event = self.disk_space.observe_log(full);
+        self.handle_disk_event(event)
+    }
+
+    fn observe_store_space(&mut self, progress: &Progress) -> Result<(), Fatal> {
+        let event = self.disk_space.observe_store(progress);
+        self.handle_disk_event(event)
+    }
+
+    fn handle_disk_event(&mut self, event: Option<disk_space::Event>) -> Result<(), Fatal> {
+        let Some(event) = event else { return Ok(()) };
+        self.publish_disk_space();
+        match event {
+            disk_space::Event::Resumed => Ok(()),
+            disk_space::Event::WriteFailed(error) if self.is_sole_voter() => {
+                self.restart_term(error)
+            }
+            disk_space::Event::WriteFailed(error) => self.end_term(error),
+        }
+    }
+
+    // Status
+
+    fn publish_disk_space(&self) {
+        self.publish_status();
+        self.shared.inbox.restrict(self.disk_space.restriction());
+    }
+
+    fn publish_indexes(&self) {
         let log = &self.raw.raft.raft_log;
-        self.shared.last.store(log.last_index(), Ordering::Release);
-        self.shared.commit.store(log.committed, Ordering::Release);
+        self.shared.set_indexes(log.last_index(), log.committed);
+    }
+
+    fn publish_status(&self) {
+        let raft = &self.raw.raft;
+        let disk_error = self.disk_space.error().map(|error| error.to_string());
+        let status = Status {
+            raft_id: raft.id,
+            term: raft.term,
+            leader: self.leader(),
+            is_leader: self.leader_state.is_announced(),
+            first: self.raw.store().log().first_index(),
+            last: raft.raft_log.last_index(),
+            commit: raft.raft_log.committed,
+            applied: self.apply.applied(),
+            members: self
+                .members
+                .members()
+                .map(|member| self.member_view(member))
+                .collect(),
+            wedged: disk_error.is_none() && self.watchdog.is_wedged(),
+            refusal: disk_error.or_else(|| self.rollback.error()),
+            log_repair: self.compactor.last_repair().map(str::to_owned),
+        };
+        *self.shared.status.lock() = status;
+    }
+
+    fn member_view(&self, member: &RaftMember) -> MemberView {
+        let raft_id = member.raft_id;
+        let learner = self.members.is_learner(raft_id);
+        let progress = self
+            .raw
+            .raft
+            .prs()
+            .get(raft_id)
+            .filter(|_| self.is_leader());
+        let matched = progress.map(|progress| progress.matched);
+        MemberView {
+            raft_id,
+            node_id: member.node_id.clone(),
+            addr: member.addr.clone(),
+            leader: self.leader() == Some(raft_id),
+            learner,
+            catch_up: self.learners.progress(raft_id).filter(|_| learner),
+            reachable: self.is_reachable(raft_id),
+            match_index: matched.unwrap_or(0),
+            promised_index: match matched {
+                // No ack in this term yet. Assume the voter acknowledged every entry before this
+                // term's first.
+                Some(0) if !learner => self.leader_state.term_start().saturating_sub(1),
+                matched => matched.unwrap_or(0),
+            },
+            about: self.outbox.about(raft_id),
+        }
+    }
+
+    // Shutdown
+
+    fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
+        if self.removed {
+            tracing::warn!("this manager was removed from the raft group");
+            self.shut_down()?;
+            return Err(Fatal::Removed);
+        }
+        let Some(deadline) = self.drain_deadline else {
+            return Ok(Step::Continue);
+        };
+        let log = &self.raw.raft.raft_log;
+        let in_flight = self.shared.inbox.has_proposals()
+            || (self.is_leader() && log.committed < log.last_index())
+            || self.apply.dispatched() < log.committed;
+        if in_flight && now < deadline && !self.disk_space.is_log_full() {
+            return Ok(Step::Continue);
+        }
+        self.shut_down()?;
+        Ok(Step::Stopped)
+    }
+
+    /// Ends the term, stops the applier and closes the log.
+    fn shut_down(&mut self) -> Result<(), Fatal> {
+        // This also interrupts an applier that is installing a snapshot or waiting for space.
+        self.shared.inbox.stop();
+        self.end_term(ProposeError::Stopped)?;
+        self.apply.send(Task::Stop)?;
+        let hard_state = self.raw.raft.hard_state();
+        let store = self.raw.mut_store();
+        // With a pending `Ready`, the commit index may refer to entries that are not in the log.
+        let saved = if self.pending.is_some() {
+            Ok(())
+        } else {
+            store.append(&[], &hard_state)
+        };
+        match saved.and_then(|()| store.log_mut().close()) {
+            Err(DiskError::Full(reason)) => {
+                tracing::warn!(%reason, "stopping without saving the commit index");
+                Ok(())
+            }
+            result => Ok(result?),
+        }
     }
 }
 
-fn unknown(entry: &Entry, reason: &str) -> Fatal {
+fn unsupported(entry: &Entry, reason: impl ToString) -> Fatal {
     Fatal::Entry {
         index: entry.index,
         term: entry.term,
-        reason: reason.to_owned(),
-    }
-}
-
-/// Time between two looks at requests.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-
-impl<L: LogStore> Node<L> {
-    /// Makes the accepted snapshot of this place in the log the state of this member. False when a stop was
-    /// asked for first.
-    pub(super) fn install(&mut self, index: u64, term: u64) -> Result<bool, Fatal> {
-        // What this member has promised is kept; what its log holds is not needed any more.
-        let mut hard_state = self.raw.raft.hard_state();
-        let log = self.raw.mut_store().log_mut();
-        hard_state.commit = hard_state.commit.min(log.last_index());
-        let kept = log.append(&[], &hard_state);
-        kept.map_err(|error| Fatal::Log(error.to_string()))?;
-        let incoming = self.incoming.as_ref().ok_or_else(|| {
-            Fatal::Library("it accepted a snapshot although none was stepped".into())
-        })?;
-        let accepted = incoming.accept(index, term);
-        if !accepted.map_err(|error| Fatal::Log(error.to_string()))? {
-            return self.begin_anew("it was replaced by another");
-        }
-        tracing::info!(index, "taking over the state of the group");
-        let (done, installed) = bounded(1);
-        self.send_task(Task::Install(index, done))?;
-        let membership = match self.await_installation(&installed)? {
-            Some(Some(membership)) => membership,
-            Some(None) => return self.begin_anew("it cannot be used"),
-            None => return Ok(false),
-        };
-        if !self.begin_log_behind(index, term, &membership)? {
-            return Ok(false);
-        }
-        self.send_task(Task::LogFollowed)?;
-        self.follow(index, membership);
-        tracing::info!(index, "this member has the state of the group");
-        Ok(true)
-    }
-
-    /// The library believes in a state that is not there: it has to start again. Nothing was answered yet, so
-    /// the leader sends again.
-    fn begin_anew(&mut self, reason: &str) -> Result<bool, Fatal> {
-        tracing::warn!(reason, "starting anew without the received state");
-        self.end_threads(false)?;
-        Err(Fatal::RestartRequired)
-    }
-
-    /// `None` if the member is to stop.
-    fn await_installation(
-        &mut self,
-        installed: &Receiver<Option<Membership>>,
-    ) -> Result<Option<Option<Membership>>, Fatal> {
-        loop {
-            match installed.recv_timeout(LOOK_EVERY) {
-                Ok(membership) => return Ok(Some(membership)),
-                Err(RecvTimeoutError::Disconnected) => return Ok(None),
-                Err(RecvTimeoutError::Timeout) => {}
-            }
-            let intake = self
-                .shared
-                .inbox
-                .wait(WakeOn::ONLY_REQUESTS, Instant::now());
-            self.tables_are_full(&intake.progress)?;
-            self.serve(intake.requests);
-        }
-    }
-
-    /// False when a stop was asked for while the disk was full; the next start does it.
-    fn begin_log_behind(
-        &mut self,
-        index: u64,
-        term: u64,
-        membership: &Membership,
-    ) -> Result<bool, Fatal> {
-        let conf_state = convert::conf_state_to_library(membership.conf_state.clone());
-        loop {
-            let store = self.raw.mut_store();
-            match store.reset(index, term, conf_state.clone()) {
-                Ok(()) => return Ok(true),
-                Err(DiskError::Broken(reason)) => return Err(Fatal::Log(reason)),
-                Err(DiskError::Full(_)) if self.wait_for_space() => {}
-                Err(DiskError::Full(_)) => return Ok(false),
-            }
-        }
-    }
-
-    /// Everything that this thread counts and knows is as of the installed state.
-    fn follow(&mut self, index: u64, membership: Membership) {
-        self.book = Members::new(membership.members, membership.removed);
-        self.shared.book.store(self.book.clone().into());
-        self.outbox.follow(&self.book);
-        self.removed |= self.book.is_removed(self.raw.raft.id);
-        self.handed = index;
-        self.upkeep.life = LogLife::new(index, self.shared.inbox.retention());
-        self.upkeep.wrote();
-        self.publish_indexes();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_same_is_told_now_and_then() {
-        let begin = Instant::now();
-        let mut seldom = LogRateLimiter::default();
-        let told = |second: &u64| seldom.may_tell(begin + Duration::from_secs(*second));
-        let told: Vec<u64> = (0..25).filter(told).collect();
-        assert_eq!(told, [0, 10, 20]);
+        reason: reason.to_string(),
     }
 }

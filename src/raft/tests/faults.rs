@@ -166,7 +166,7 @@ fn a_reserve_is_kept_free() {
         retention: Default::default(),
     };
     let log = MemLog::new(hard_state, entries);
-    let member = start(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
+    let member = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
     let mut leadership = member.leadership();
     let term = block_on(async {
         let leads = leadership.wait_for(|now| now.term().is_some()).await;
@@ -279,7 +279,7 @@ fn a_state_that_contradicts_itself_is_an_error() {
     let log = MemLog::new(hard_state, entries);
     let config = Config::new(1, std::env::temp_dir());
     let machine = NotingMachine::default();
-    let started = start(config, log, machine, applied, Box::new(NoPeers), |_| {});
+    let started = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {});
     let text = started.err().unwrap().to_string();
     assert!(text.contains("commit 7 is out of range"), "{text}");
 }
@@ -305,7 +305,7 @@ fn child_of_a_process_that_dies() {
     };
     let log = MemLog::new(hard_state, entries);
     let config = Config::new(1, std::env::temp_dir());
-    let member = start(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
+    let member = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
     let mut leadership = member.leadership();
     let term = block_on(async {
         let leads = leadership.wait_for(|now| now.term().is_some()).await;

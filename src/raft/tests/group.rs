@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::api::raftpb;
+use crate::raft::config::Retention;
 use crate::raft::convert;
-use crate::raft::node::compaction::Retention;
 
 /// Carries messages between members, as bytes, and can cut members off.
 #[derive(Clone, Default)]

@@ -2,11 +2,12 @@
 
 use super::lab::{Lab, requests, write_once};
 use super::*;
+use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
 use crate::raft::metrics::LEADERS;
 
 fn ids(member: &Handle) -> Vec<u64> {
-    member.book().members().map(|m| m.raft_id).collect()
+    member.book().voters().collect()
 }
 
 /// Waits until all of the lab's members agree on who they are.
@@ -129,7 +130,7 @@ fn a_newcomer_gets_everything() {
     let (leader, _, _) = lab.leader(|_| true);
     let empty = MemLog::new(Default::default(), Vec::new());
     lab.start(4, empty, NotingMachine::default());
-    block_on(leader.add_member(record(4))).unwrap();
+    block_on(leader.change(ChangeKind::AddLearner, record(4))).unwrap();
     wait_members(&lab, &[1, 2, 3, 4]);
     lab.judge(&acknowledged);
 
@@ -229,7 +230,7 @@ fn a_newcomer_has_promised_nothing() {
     let subject = Subject::start_with(1, log, machine, Box::new(NoPeers), patient);
     let term = subject.leads();
     subject.write(term, b"first");
-    block_on(subject.member.add_member(record(2))).unwrap();
+    block_on(subject.member.change(ChangeKind::AddLearner, record(2))).unwrap();
     let deadline = std::time::Instant::now() + PATIENCE;
     let newcomer = loop {
         let status = subject.member.status();

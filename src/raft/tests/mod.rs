@@ -12,9 +12,11 @@ mod single_member;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::config::Config;
 use super::handle::{Handle, Leadership};
 use super::membership::bootstrap::first_log;
-use super::node::start::{Applied, Config, start};
+use super::node::Applied;
+use super::node::start::spawn;
 use super::storage::DiskError;
 use super::testutil::{MemLog, NotingMachine, PATIENCE, Told, Watched};
 use super::transport::{NoPeers, Outbox};
@@ -90,7 +92,7 @@ impl Subject {
             membership: notes.membership.clone(),
             retention: notes.retention,
         });
-        let member = start(
+        let member = spawn(
             config,
             log.clone(),
             machine.clone(),

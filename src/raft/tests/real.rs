@@ -51,7 +51,7 @@ impl Manager {
         let mut config = Config::new(raft_id, path.to_owned());
         configure(&mut config);
         let outbox = Box::new(NoPeers);
-        let member = Handle::start(config, log, store.clone(), outbox).unwrap();
+        let member = crate::raft::start(config, log, store.clone(), outbox).unwrap();
         Manager {
             member,
             store,

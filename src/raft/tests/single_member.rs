@@ -6,8 +6,8 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 use crate::api::raftpb;
+use crate::raft::config::Retention;
 use crate::raft::membership::Members;
-use crate::raft::node::compaction::Retention;
 use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 
 #[test]

@@ -20,7 +20,7 @@ use crate::api::types::health_client::HealthClient;
 pub use crate::api::admin::CapabilitiesResponse as Capabilities;
 
 /// What this program understands. It rises with whatever managers may only do once all of them understand it.
-pub const FEATURE_LEVEL: u32 = 1;
+pub const FEATURE_LEVEL: u32 = 2;
 /// What every manager of this product understands.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 

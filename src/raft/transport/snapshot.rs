@@ -77,10 +77,14 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     let complete = Arc::new(AtomicBool::new(false));
     let mut reading = tokio::task::spawn_blocking({
         let complete = complete.clone();
+        let (member, to) = (shared.member.get().cloned(), message.to());
         move || {
             let mut bytes = 0;
             let written = outgoing.write(|piece| {
                 bytes += piece.len();
+                if let Some(member) = &member {
+                    member.report_snapshot_progress(to, bytes as u64);
+                }
                 runtime
                     .block_on(pieces.send_timeout(piece, PIECE_TIMEOUT))
                     .is_ok()

@@ -477,6 +477,7 @@ mod tests {
                 node_id: format!("n{id}"),
                 addr: String::new(),
                 leader: id == 1,
+                learner: false,
                 reachable: true,
             });
             Some(members.collect())

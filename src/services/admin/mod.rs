@@ -302,6 +302,7 @@ impl AdminParts {
             first_index: raft.first,
             last_index: raft.last,
             commit_index: raft.commit,
+            log_repair: raft.log_repair.clone().unwrap_or_default(),
             // The member hears of it a little later than those whose writes it was.
             applied_index: self.store.applied(),
             object_counts: Table::ALL
@@ -333,6 +334,13 @@ impl AdminParts {
             leader: member.leader,
             reachable: member.reachable,
             match_index: member.match_index,
+            learner: member.learner,
+            catch_up: member.catch_up.map(|progress| crate::api::admin::CatchUp {
+                applied_index: progress.applied,
+                snapshot_bytes: progress.snapshot_bytes,
+                installing: progress.installing,
+                out_of_space: progress.out_of_space,
+            }),
             version: about.version,
             feature_level: about.feature_level,
             raft_tick_ms: about.raft_tick_ms,

@@ -22,6 +22,8 @@ pub struct Member {
     pub leader: bool,
     /// True for the answering manager itself and for members it has contact with.
     pub reachable: bool,
+    /// The member is still catching up and does not count towards the quorum.
+    pub learner: bool,
 }
 
 /// On whose authority a read is answered.
@@ -59,6 +61,7 @@ pub trait MembershipView: Send + Sync + 'static {
 pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
     let known = members
         .iter()
+        .filter(|member| !member.learner)
         .map(|member| (member.raft_id, member.reachable));
     raft::check_removal(known, raft_id)
 }
@@ -71,7 +74,10 @@ pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Me
 /// Shows in a copy of a node what the member list says of it. Other nodes stay as stored.
 pub(super) fn show(members: &[Member], node: &mut Node) {
     if let Some(member) = of_node(members, &node.id) {
-        let reachability = if member.reachable {
+        // Tools count reachable managers to assess the quorum, so a learner must not be one.
+        let reachability = if member.learner {
+            Reachability::Unknown
+        } else if member.reachable {
             Reachability::Reachable
         } else {
             Reachability::Unreachable
@@ -95,6 +101,7 @@ mod tests {
             node_id: format!("node{}", at + 1),
             addr: String::new(),
             leader: at == 0,
+            learner: false,
             reachable: *reachable,
         };
         reachable.iter().enumerate().map(member).collect()

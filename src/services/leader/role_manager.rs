@@ -359,6 +359,7 @@ mod tests {
                 node_id: format!("n{id}"),
                 addr: String::new(),
                 leader: id == 1,
+                learner: false,
                 reachable: *reachable,
             });
             FakeGroup {
@@ -595,6 +596,7 @@ mod tests {
             node_id: "n3".into(),
             addr: String::new(),
             leader: false,
+            learner: false,
             reachable: true,
         };
         world.group.members.lock().push(joined);

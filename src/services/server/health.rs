@@ -190,7 +190,7 @@ impl Liveness {
     async fn hand_over(&self) {
         let leads = self.member.leadership().borrow().term().is_some();
         if leads
-            && self.member.book().len() > 1
+            && !self.member.is_sole_voter()
             && let Err(error) = self.member.transfer_leadership().await
         {
             tracing::warn!(%error, "leadership could not be handed over");

@@ -246,6 +246,18 @@ fn status_text(status: &StatusResponse) -> String {
     if let Some(versions) = versions_text(status) {
         pairs.push(("Upgrade", versions));
     }
+    for member in status.members.iter().filter(|member| member.learner) {
+        pairs.push(("Learner", learner_text(status, member)));
+    }
+    if !status.log_repair.is_empty() {
+        pairs.push((
+            "Repaired",
+            format!(
+                "{}; no data was lost, but check the disk",
+                status.log_repair
+            ),
+        ));
+    }
     if let Some(ticks) = ticks_text(status) {
         pairs.push(("Raft ticks", ticks));
     }
@@ -329,6 +341,31 @@ fn ticks_text(status: &StatusResponse) -> Option<String> {
     ))
 }
 
+fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
+    let progress = match member.catch_up {
+        Some(progress) if progress.out_of_space => "out of disk space".to_owned(),
+        _ if !member.reachable => "unreachable".to_owned(),
+        Some(progress) if progress.installing => "installing a snapshot".to_owned(),
+        Some(progress) if progress.snapshot_bytes > 0 => format!(
+            "received {} MiB of a snapshot",
+            progress.snapshot_bytes >> 20
+        ),
+        Some(progress) => format!(
+            "applied {} of {} entries",
+            progress.applied_index, status.commit_index
+        ),
+        None => "catching up".to_owned(),
+    };
+    format!(
+        "{} at {} does not vote yet: {progress}",
+        member.node_id, member.addr
+    )
+}
+
+fn voters(status: &StatusResponse) -> impl Iterator<Item = &MemberStatus> {
+    status.members.iter().filter(|member| !member.learner)
+}
+
 fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
     // Only the leader knows how far the others are.
     let (matched, lag) = match status.is_leader {
@@ -357,34 +394,28 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
 }
 
 fn quorum_needed(status: &StatusResponse) -> usize {
-    swarm_manager::raft::quorum(status.members.len())
+    swarm_manager::raft::quorum(voters(status).count())
 }
 
 fn quorum_text(status: &StatusResponse) -> String {
-    let reachable = status
-        .members
-        .iter()
-        .filter(|member| member.reachable)
-        .count();
+    let reachable = voters(status).filter(|member| member.reachable).count();
     format!(
         "{reachable} of {} reachable, {} needed",
-        status.members.len(),
+        voters(status).count(),
         quorum_needed(status)
     )
 }
 
 /// What to do on the bad day: who is missing, and the way out.
 fn no_leader_text(status: &StatusResponse) -> String {
-    let missing: Vec<String> = status
-        .members
-        .iter()
+    let missing: Vec<String> = voters(status)
         .filter(|member| !member.reachable)
         .map(|member| format!("{} at {}", member.node_id, member.addr))
         .collect();
     if missing.is_empty() {
         return "\nThere is no leader at the moment; the managers are electing one.\n".to_string();
     }
-    let (needed, total) = (quorum_needed(status), status.members.len());
+    let (needed, total) = (quorum_needed(status), voters(status).count());
     let more = needed.saturating_sub(total - missing.len());
     if more == 0 {
         return format!(

@@ -357,7 +357,7 @@ fn waits_for(node: &Node, to: NodeRole) -> &'static str {
         (_, false) if !is_ready(node) => "it is not there to get its certificate",
         (_, false) => "it has not got its certificate for that",
         (NodeRole::Manager, true) if is_member => {
-            "it is a member of the raft group, which does not reach it"
+            "it is unreachable or still catching up (see `swarmctl cluster status`)"
         }
         (NodeRole::Manager, true) => {
             "it is not a member of the raft group: the other managers have to reach it at its address"

@@ -34,6 +34,7 @@ async fn records_of_unfinished_joins_expire() {
         node_id: "member".into(),
         addr: "10.0.0.1:2377".into(),
         leader: true,
+        learner: false,
         reachable: true,
     }]);
     let ids = || {

@@ -55,6 +55,7 @@ impl Group for Handle {
                 node_id: known.node_id.clone(),
                 addr: known.addr.clone(),
                 leader: status.leader == Some(known.raft_id),
+                learner: book.is_learner(known.raft_id),
                 reachable: seen.is_some_and(|seen| seen.reachable),
             }
         });
@@ -216,6 +217,7 @@ pub const NO_LEADER: &str = "The swarm does not have a leader.";
 
 /// What is told when the group has no leader: who is missing, how many are needed, what helps.
 pub fn quorum_loss(members: &[Member], name_of: &dyn Fn(&str) -> String) -> String {
+    let members: Vec<_> = members.iter().filter(|member| !member.learner).collect();
     let needed = raft::quorum(members.len());
     let reachable = members.iter().filter(|member| member.reachable).count();
     let missing: Vec<String> = members

@@ -65,6 +65,7 @@ impl FakeGroup {
             node_id: format!("node{raft_id}"),
             addr: addr.to_owned(),
             leader: false,
+            learner: false,
             reachable,
         };
         let mut members = self.members.lock();

@@ -1,0 +1,148 @@
+//! Settings of a raft member.
+
+use crate::api::types::RaftConfig;
+use crate::storage::snapshot::Incoming;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Entry bytes per append message, as in SwarmKit. A larger entry is sent alone.
+const MESSAGE_BYTES_MAX: u64 = 65_535;
+/// Append messages in flight to one voter.
+pub(super) const INFLIGHT_MAX: usize = 256;
+/// Uncommitted bytes at which raft-rs would drop proposals. The raft loop stops taking proposals
+/// far below it; a limit is set only because raft-rs does not count otherwise.
+const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
+/// Committed bytes per `Ready`.
+const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
+
+/// A callback that receives the cause of a fatal error; see [`Config::on_death`].
+pub type OnDeath = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// Settings of one member.
+#[derive(Clone)]
+pub struct Config {
+    /// This member's raft ID, as stored in its log.
+    pub raft_id: u64,
+    /// The tick interval. All members must use the same one.
+    pub tick: Duration,
+    /// Ticks between heartbeats.
+    pub heartbeat_ticks: usize,
+    /// Minimum ticks without a heartbeat before a follower campaigns.
+    pub election_ticks: usize,
+    /// The seed for election timeouts, the raft loop's only source of randomness.
+    pub seed: u64,
+    /// The directory whose file system is checked for free space.
+    pub state_dir: PathBuf,
+    /// Free bytes below which only deletions are accepted; 0 disables the check. The default fits
+    /// two log files and one memtable.
+    pub reserve_bytes: u64,
+    /// Log size in bytes above which the log is compacted early.
+    pub log_bytes_max: u64,
+    /// How long the applier may make no progress before a leader transfers leadership.
+    pub wedged_after: Duration,
+    /// How long a learner may make no progress before the leader removes it.
+    pub learner_timeout: Duration,
+    /// The spool for received snapshots. Without one, snapshots are dropped.
+    pub incoming: Option<Arc<Incoming>>,
+    /// Called after the raft or apply thread failed and the cause was logged. It should not return.
+    pub on_death: OnDeath,
+}
+
+impl Config {
+    /// Returns the default settings.
+    pub fn new(raft_id: u64, state_dir: PathBuf) -> Config {
+        Config {
+            raft_id,
+            tick: Duration::from_millis(100),
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            seed: rand::random(),
+            state_dir,
+            reserve_bytes: 96 * 1024 * 1024,
+            log_bytes_max: 128 * 1024 * 1024,
+            wedged_after: wedged_after(),
+            learner_timeout: learner_timeout(),
+            incoming: None,
+            on_death: Arc::new(|_| std::process::abort()),
+        }
+    }
+
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.tick * u32::try_from(self.election_ticks).unwrap_or(1)
+    }
+
+    pub(super) fn to_raft_rs(&self, applied: u64) -> raft::Config {
+        raft::Config {
+            id: self.raft_id,
+            election_tick: self.election_ticks,
+            heartbeat_tick: self.heartbeat_ticks,
+            applied,
+            max_size_per_msg: MESSAGE_BYTES_MAX,
+            max_inflight_msgs: INFLIGHT_MAX,
+            check_quorum: true,
+            pre_vote: true,
+            max_uncommitted_size: UNCOMMITTED_BYTES_LIMIT,
+            max_committed_size_per_ready: COMMITTED_BYTES_PER_READY,
+            ..raft::Config::default()
+        }
+    }
+}
+
+/// Returns how long a component with pending work may make no progress before it counts as wedged.
+pub fn wedged_after() -> Duration {
+    #[cfg(feature = "failpoints")]
+    if let Some(timeout) = test_override("SWARM_TEST_WEDGED_AFTER_MS") {
+        return timeout;
+    }
+    Duration::from_secs(30)
+}
+
+fn learner_timeout() -> Duration {
+    #[cfg(feature = "failpoints")]
+    if let Some(timeout) = test_override("SWARM_TEST_LEARNER_TIMEOUT_MS") {
+        return timeout;
+    }
+    Duration::from_secs(60)
+}
+
+#[cfg(feature = "failpoints")]
+fn test_override(variable: &str) -> Option<Duration> {
+    std::env::var(variable)
+        .ok()?
+        .parse()
+        .ok()
+        .map(Duration::from_millis)
+}
+
+/// The log retention settings from the cluster object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention {
+    /// Applied entries between compactions. With 0, only the log's size triggers them.
+    pub interval: u64,
+    /// Applied entries that are kept for slow followers.
+    pub slow: u64,
+}
+
+impl Default for Retention {
+    /// Returns SwarmKit's defaults.
+    fn default() -> Retention {
+        Retention {
+            interval: 10_000,
+            slow: 500,
+        }
+    }
+}
+
+impl From<&RaftConfig> for Retention {
+    fn from(config: &RaftConfig) -> Retention {
+        Retention {
+            interval: config.snapshot_interval,
+            // A partial cluster update stores 0.
+            slow: match config.log_entries_for_slow_followers {
+                0 => Retention::default().slow,
+                entries => entries,
+            },
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The leader's tracking of learners: when to promote one and when to remove it.
+//!
+//! A matching log is not enough for promotion: a member that cannot apply its log, or has no space
+//! for more, would soon stop acknowledging. A learner therefore reports its applied index and disk
+//! state in each heartbeat response. None of this is persisted; a new leader starts over.
+
+use super::Members;
+use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Append messages in flight to a learner. The raft thread reads a whole window from disk at once,
+/// so a large one would delay writes.
+pub const LEARNER_INFLIGHT_MAX: usize = 8;
+/// The multiple of the stall timeout granted to a connected learner that is installing a snapshot,
+/// during which it sends no reports.
+const INSTALL_TIMEOUT_FACTOR: u32 = 10;
+
+/// Adds a learner's report to a heartbeat response, in two fields that raft leaves unused there.
+pub fn attach_report(message: &mut Message, applied: u64, out_of_space: bool) {
+    if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
+        message.index = applied;
+        message.reject = out_of_space;
+    }
+}
+
+/// A learner's progress as seen by the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CatchUp {
+    /// The applied index that the learner last reported.
+    pub applied: u64,
+    /// Bytes of the current snapshot that the learner has stored; 0 without a snapshot.
+    pub snapshot_bytes: u64,
+    /// The snapshot is complete but not applied yet.
+    pub installing: bool,
+    /// The learner is below its disk reserve and will not be promoted.
+    pub out_of_space: bool,
+}
+
+struct Learner {
+    progress: CatchUp,
+    last_progress: Instant,
+    /// The index to apply for promotion: the commit index at `round_started`.
+    target: u64,
+    round_started: Instant,
+}
+
+/// The learners of the current term.
+pub struct Learners {
+    /// The longest time by which a learner may trail the commit index when it is promoted.
+    round: Duration,
+    stall_timeout: Duration,
+    learners: BTreeMap<u64, Learner>,
+}
+
+impl Learners {
+    pub fn new(round: Duration, stall_timeout: Duration) -> Learners {
+        Learners {
+            round,
+            stall_timeout,
+            learners: BTreeMap::new(),
+        }
+    }
+
+    pub fn clear(&mut self) {
+        self.learners.clear();
+    }
+
+    pub fn progress(&self, raft_id: u64) -> Option<CatchUp> {
+        self.learners.get(&raft_id).map(|learner| learner.progress)
+    }
+
+    /// Records a message of the current term. Returns whether to promote its sender.
+    pub fn observe(&mut self, message: &Message, now: Instant) -> bool {
+        let is_report = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+        let Some(learner) = self.learners.get_mut(&message.from).filter(|_| is_report) else {
+            return false;
+        };
+        let (applied, out_of_space) = (message.index, message.reject);
+        if applied > learner.progress.applied {
+            learner.progress = CatchUp {
+                applied,
+                ..CatchUp::default()
+            };
+            learner.last_progress = now;
+        }
+        learner.progress.out_of_space = out_of_space;
+        if out_of_space {
+            // It is alive, and would only join again and repeat the transfer if it were removed.
+            learner.last_progress = now;
+        }
+        applied >= learner.target && !out_of_space
+    }
+
+    /// Records that a peer has stored `bytes` of a snapshot.
+    pub fn snapshot_progress(&mut self, raft_id: u64, bytes: u64, now: Instant) {
+        if let Some(learner) = self.learners.get_mut(&raft_id) {
+            if bytes > learner.progress.snapshot_bytes {
+                learner.last_progress = now;
+            }
+            learner.progress.snapshot_bytes = bytes;
+            learner.progress.installing = false;
+        }
+    }
+
+    pub fn snapshot_delivered(&mut self, raft_id: u64) {
+        if let Some(learner) = self.learners.get_mut(&raft_id) {
+            learner.progress.installing = learner.progress.snapshot_bytes > 0;
+        }
+    }
+
+    /// Follows the configuration and the commit index. Returns a stalled learner to remove.
+    pub fn tick(
+        &mut self,
+        members: &Members,
+        committed: u64,
+        is_connected: impl Fn(u64) -> bool,
+        now: Instant,
+    ) -> Option<u64> {
+        self.learners.retain(|id, _| members.is_learner(*id));
+        let mut stalled = None;
+        for raft_id in members.learners() {
+            let learner = self.learners.entry(raft_id).or_insert(Learner {
+                progress: CatchUp::default(),
+                last_progress: now,
+                target: committed,
+                round_started: now,
+            });
+            if now - learner.round_started >= self.round {
+                (learner.target, learner.round_started) = (committed, now);
+            }
+            let mut timeout = self.stall_timeout;
+            if learner.progress.installing && is_connected(raft_id) {
+                timeout *= INSTALL_TIMEOUT_FACTOR;
+            }
+            if now - learner.last_progress >= timeout {
+                tracing::warn!(
+                    raft_id = format!("{raft_id:x}"),
+                    ?timeout,
+                    "removing stalled learner"
+                );
+                stalled = Some(raft_id);
+            }
+        }
+        stalled
+    }
+}

@@ -1,0 +1,180 @@
+//! Election timing, and the voting restrictions of a member whose disk was rolled back.
+
+use crate::raft::config::Config;
+use crate::raft::logging::LogRateLimiter;
+use crate::raft::membership::Members;
+use crate::raft::storage::{DiskError, LogStore};
+use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, RawNode, StateRole, Storage};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::time::{Duration, Instant};
+
+/// The tick clock, and the two cases in which a member campaigns before its election timeout: it
+/// is the sole voter, or its leader's process has exited.
+pub(super) struct ElectionTimer {
+    tick: Duration,
+    next_tick: Instant,
+    rng: SmallRng,
+    /// The current randomized election timeout.
+    timeout_ticks: usize,
+    /// True until the entries that were committed at startup are applied.
+    starting: bool,
+    campaign_at: Option<Instant>,
+}
+
+impl ElectionTimer {
+    pub fn new(config: &Config, now: Instant) -> ElectionTimer {
+        ElectionTimer {
+            tick: config.tick,
+            next_tick: now + config.tick,
+            rng: SmallRng::seed_from_u64(config.seed),
+            timeout_ticks: config.election_ticks,
+            starting: true,
+            campaign_at: None,
+        }
+    }
+
+    pub fn deadline(&self) -> Instant {
+        self.campaign_at
+            .map_or(self.next_tick, |at| at.min(self.next_tick))
+    }
+
+    pub fn is_starting(&self) -> bool {
+        self.starting
+    }
+
+    /// Ticks raft-rs if a tick is due, and returns whether it did.
+    pub fn tick_if_due<S: Storage>(&mut self, raw: &mut RawNode<S>, now: Instant) -> bool {
+        if now < self.next_tick {
+            return false;
+        }
+        self.next_tick = now + self.tick;
+        // raft-rs draws its timeout from the thread's RNG. Override it so that a seed replays.
+        if raw.raft.election_elapsed == 0 {
+            let min = raw.raft.election_timeout();
+            self.timeout_ticks = self.rng.random_range(min..2 * min);
+        }
+        raw.raft.set_randomized_election_timeout(self.timeout_ticks);
+        raw.tick();
+        // A learner never campaigns, so raft-rs would report a dead leader forever.
+        if !raw.raft.promotable() && raw.raft.pass_election_timeout() {
+            raw.raft.leader_id = raft::INVALID_ID;
+        }
+        true
+    }
+
+    /// Schedules an election if the peer that exited was the leader. Forgetting the leader lets this
+    /// member grant votes at once. Pre-vote keeps a false alarm from disrupting a live leader.
+    pub fn peer_exited<S: Storage>(
+        &mut self,
+        raft: &mut Raft<S>,
+        members: &Members,
+        peer: u64,
+        now: Instant,
+    ) {
+        if raft.state != StateRole::Follower || raft.leader_id != peer {
+            return;
+        }
+        raft.leader_id = raft::INVALID_ID;
+        let mut candidates = members.voters().filter(|id| *id != peer).zip(0u32..);
+        if let Some((_, rank)) = candidates.find(|(id, _)| *id == raft.id) {
+            tracing::info!(
+                leader = format!("{peer:x}"),
+                rank,
+                "leader exited; electing another"
+            );
+            // The first candidate waits half a tick for the others to notice. The rest follow 1.5
+            // ticks apart, in case it cannot win.
+            self.campaign_at = Some(now + self.tick / 2 * (1 + 3 * rank));
+        }
+    }
+
+    /// Returns whether to campaign now.
+    pub fn should_campaign<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        members: &Members,
+        now: Instant,
+    ) -> bool {
+        let mut is_due = self.campaign_at.take_if(|at| *at <= now).is_some();
+        // Committed entries may change the configuration, so apply them first.
+        let log = &raft.raft_log;
+        if self.starting && !members.is_empty() && log.applied >= log.committed {
+            self.starting = false;
+            is_due |= members.is_sole_voter(raft.id);
+        }
+        let leaderless = raft.state == StateRole::Follower && raft.leader_id == raft::INVALID_ID;
+        is_due && leaderless && raft.promotable()
+    }
+}
+
+/// A filter that keeps a member which lost acknowledged entries from electing a leader without them.
+///
+/// The member was part of the quorum for those entries. Together with members that never had them,
+/// it could now form a quorum that lacks them. The restriction survives restarts, and ends when the
+/// log has the entries again or the member gets a new raft ID.
+pub(super) struct RollbackGuard {
+    /// The highest committed index that this member acknowledged and no longer has, or 0.
+    lost_index: u64,
+    persisted: u64,
+    log_limiter: LogRateLimiter,
+}
+
+impl RollbackGuard {
+    pub fn new(lost_index: u64) -> RollbackGuard {
+        RollbackGuard {
+            lost_index,
+            persisted: lost_index,
+            log_limiter: LogRateLimiter::default(),
+        }
+    }
+
+    /// Returns whether a member whose log ends at `last_index` may step the message.
+    pub fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
+        let allowed = match message.get_msg_type() {
+            // A heartbeat's commit index never exceeds what the follower acknowledged.
+            MessageType::MsgHeartbeat if message.commit > last_index => {
+                self.lost_index = self.lost_index.max(message.commit);
+                false
+            }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                message.index >= self.lost_index
+            }
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
+                message.reject || self.lost_index == 0
+            }
+            _ => true,
+        };
+        if !allowed && self.log_limiter.allow(now) {
+            tracing::error!(last_index, error = self.error(), "ignoring raft messages");
+        }
+        allowed
+    }
+
+    /// Records a change of the restriction in the log. After a full disk, the next call retries.
+    pub fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
+        if self.lost_index != 0 && log.last_index() >= self.lost_index {
+            self.lost_index = 0;
+        }
+        if self.lost_index != self.persisted {
+            match log.set_lost_index(self.lost_index) {
+                Ok(()) => self.persisted = self.lost_index,
+                Err(DiskError::Full(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the restriction, if there is one.
+    pub fn error(&self) -> Option<String> {
+        (self.lost_index != 0).then(|| {
+            format!(
+                "raft data was rolled back or copied: acknowledged entries up to {} are missing; \
+                 start it with --rejoin",
+                self.lost_index
+            )
+        })
+    }
+}

@@ -1,0 +1,105 @@
+//! A joining manager votes only after it has caught up, whatever happens to it or to the leader's
+//! log in the meantime.
+
+use std::os::unix::fs::FileExt as _;
+
+use crate::harness::members::{IDLE, config_count, create, status, wait_whole};
+use crate::harness::mounts::SmallDisk;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, wait_for};
+
+fn prepare_joiner(leader: &Swarmd) -> Swarmd {
+    let (addr, token) = (leader.remote(), leader.token("manager"));
+    Swarmd::prepare(&[IDLE, &["--join-addr", &addr, "--join-token", &token]].concat())
+}
+
+/// Creates `count` incompressible configs of 200 kB.
+fn fill(node: &Swarmd, count: usize) {
+    let path = node.dir.path().join("data");
+    std::fs::write(
+        &path,
+        rand::random_iter().take(200_000).collect::<Vec<u8>>(),
+    )
+    .unwrap();
+    for number in 0..count {
+        node.ctl(&[
+            "config",
+            "create",
+            &format!("c{number}"),
+            "--file",
+            path.to_str().unwrap(),
+        ]);
+    }
+}
+
+fn wait_for_status(node: &Swarmd, text: &str) {
+    wait_for(text, SOON, || {
+        let output = node.ctl_output(&["cluster", "status"]).stdout;
+        let output = String::from_utf8_lossy(&output).into_owned();
+        if output.contains(text) {
+            Ok(())
+        } else {
+            Err(output)
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn learner_without_disk_space_is_promoted_once_it_has_space() {
+    let leader = Swarmd::start(IDLE);
+    let mut joiner = prepare_joiner(&leader);
+    let Some(disk) = SmallDisk::mount(joiner.dir.path(), "256m") else {
+        return;
+    };
+    disk.fill(60 << 20);
+    fill(&leader, 5);
+    joiner.spawn();
+    wait_for_status(&leader, "does not vote yet: out of disk space");
+    joiner.freeze();
+    create(&leader, "while-frozen").await;
+    joiner.thaw();
+    disk.clear(); let nodes = [leader, joiner]; wait_whole(&nodes); drop(disk);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_learner_is_removed_and_joins_again() {
+    let mut leader = Swarmd::prepare(IDLE);
+    leader
+        .variables
+        .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "4000".into()));
+    leader.spawn();
+    leader.wait_ready();
+    let mut joiner = prepare_joiner(&leader);
+    joiner.hold_at("join::Snapshot");
+    joiner.spawn();
+    leader.wait_line("AddedLearner");
+    create(&leader, "while-stalled").await;
+    leader.wait_line("removing stalled learner");
+    joiner.release();
+    wait_whole(&[leader, joiner]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
+    let mut leader = Swarmd::start(IDLE);
+    fill(&leader, 10);
+    leader.kill();
+    let files = std::fs::read_dir(leader.state_dir().join("raft/log")).unwrap();
+    let mut paths = files.map(|entry| entry.unwrap().path());
+    let path = paths.find(|path| path.extension().is_some_and(|ext| ext == "raftlog"));
+    let log = std::fs::File::options().write(true).open(path.unwrap());
+    log.unwrap().write_all_at(b"corrupt", 1_100_000).unwrap();
+
+    leader.restart();
+    let mut joiner = prepare_joiner(&leader);
+    joiner.spawn();
+    let mut nodes = [leader, joiner];
+    wait_whole(&nodes);
+    wait_for_status(&nodes[0], "no data was lost");
+    assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
+
+    nodes[0].kill();
+    nodes[0].revive();
+    wait_whole(&nodes);
+    assert_eq!(config_count(&nodes[0]).await, 10);
+}
