@@ -58,7 +58,10 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
     joiner.freeze();
     create(&leader, "while-frozen").await;
     joiner.thaw();
-    disk.clear(); let nodes = [leader, joiner]; wait_whole(&nodes); drop(disk);
+    disk.clear();
+    let nodes = [leader, joiner];
+    wait_whole(&nodes);
+    drop(disk);
 }
 
 #[tokio::test(flavor = "multi_thread")]

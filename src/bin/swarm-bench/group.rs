@@ -23,6 +23,7 @@ const STATUS_WITHIN: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// What is started.
+#[derive(Clone)]
 pub struct Plan {
     pub managers: usize,
     pub swarmd: PathBuf,
@@ -48,14 +49,19 @@ impl Group {
             _dir: dir,
         };
         group.wait_complete().await?;
-        let token = join_tokens(&group.members[0].socket).await?.manager;
-        let addr = group.members[0].addr().to_owned();
         for number in 1..plan.managers {
-            let member = Member::start(plan, group._dir.path(), number, Some((&addr, &token)))?;
+            let member = group.start_joiner(plan, number).await?;
             group.members.push(member);
         }
         group.wait_complete().await?;
         Ok(group)
+    }
+
+    /// Starts a manager that joins through the first one, without waiting for it.
+    pub async fn start_joiner(&self, plan: &Plan, number: usize) -> anyhow::Result<Member> {
+        let first = &self.members[0];
+        let token = join_tokens(&first.socket).await?.manager;
+        Member::start(plan, self._dir.path(), number, Some((first.addr(), &token)))
     }
 
     /// Waits until one member leads all of them, and returns its position.

@@ -6,6 +6,7 @@ mod agents;
 mod elections;
 mod failover;
 mod group;
+mod join;
 mod orchestrate;
 mod recovery;
 
@@ -45,6 +46,7 @@ Examples:
   swarm-bench failover --managers 3 --runs 20
   swarm-bench elections --length 30m
   swarm-bench recovery --objects 100000
+  swarm-bench join --state-mb 150 --mbit 50
   swarm-bench agents 1000
   swarm-bench orchestrate";
 
@@ -126,6 +128,8 @@ enum Command {
     },
     /// Time from the start of a group's last survivor with --force-new-cluster to its first acknowledged write
     Recovery(recovery::Lost),
+    /// Write latency while a manager joins over a slow link, is killed or is frozen
+    Join(join::JoinArgs),
     /// Simulated nodes that join a running manager, to see how large a cluster it can lead
     Agents(agents::AgentsArgs),
     /// How fast a throw-away manager makes services converge on simulated nodes
@@ -262,6 +266,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             print_elections(cli.format, &found, managers, &load, &seen)?;
         }
         Command::Recovery(lost) => recovery::run(cli.format, lost).await?,
+        Command::Join(args) => join::run(cli.format, args).await?,
         Command::Agents(args) => agents::run(cli.format, args).await?,
         Command::Orchestrate(args) => {
             raise_open_files_limit();

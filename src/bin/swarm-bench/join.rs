@@ -1,0 +1,219 @@
+//! Write latency while a second manager joins over a slow link.
+//!
+//! One manager is the hardest case: if the joiner counted towards the quorum before it had caught
+//! up, every write would wait for it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+
+use crate::group::{Group, Member, Plan};
+use crate::{Place, failover, percentile, plan};
+use swarm_manager::api::types::control_client::ControlClient;
+use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
+use swarm_manager::cli::connect::control_socket;
+use swarm_manager::cli::output::{Format, print_json, print_text};
+
+/// The size of each config in the initial state.
+const OBJECT_BYTES: usize = 400_000;
+/// The delay between measured writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+/// How long writes are measured after the promotion or the fault; several election timeouts.
+const TAIL: Duration = Duration::from_secs(5);
+/// The time allowed for a join, in addition to three times the pure transfer time.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Arguments of `swarm-bench join`.
+#[derive(clap::Args)]
+pub struct JoinArgs {
+    /// Size of the cluster state in MB
+    #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    state_mb: u64,
+    /// Bandwidth towards the joiner in Mbit/s
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
+    mbit: u64,
+    #[command(flatten)]
+    place: Place,
+}
+
+/// Measures three joins: one killed halfway, one frozen halfway, and one that completes.
+pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
+    let plan = plan(1, args.place)?;
+    let state_bytes = args.state_mb * 1_000_000;
+    let group = Group::start(&plan).await?;
+    eprintln!("writing {} MB of state", args.state_mb);
+    fill(&group.members[0], state_bytes).await?;
+    let cases = [
+        ("killed", Some(Signal::KILL)),
+        ("frozen", Some(Signal::STOP)),
+        ("promoted", None),
+    ];
+    let mut rows = Vec::new();
+    for (number, (outcome, fault)) in (1..).zip(cases) {
+        eprintln!("join {number} of {}", cases.len());
+        let link = Arc::new(Link::new(args.mbit));
+        let (took, latencies) = measure(&plan, &group, number, link, state_bytes, fault).await?;
+        let [median, p99, max] = [50, 99, 100].map(|percent| percentile(&latencies, percent));
+        let writes = latencies.len();
+        match format {
+            Format::Table => print_text(&format!(
+                "joiner {outcome} after {took:.1?}: {writes} writes, median {median:.1?}, \
+                 p99 {p99:.1?}, max {max:.1?}\n"
+            ))?,
+            Format::Json => rows.push(serde_json::json!({
+                "joiner": outcome,
+                "after_ms": took.as_millis() as u64,
+                "writes": writes,
+                "median_us": median.as_micros() as u64,
+                "p99_us": p99.as_micros() as u64,
+                "max_us": max.as_micros() as u64,
+            })),
+        }
+    }
+    if format == Format::Json {
+        print_json(&serde_json::Value::from(rows))?;
+    }
+    Ok(())
+}
+
+/// Writes incompressible configs.
+async fn fill(leader: &Member, bytes: u64) -> anyhow::Result<()> {
+    let mut control = ControlClient::new(control_socket(&leader.socket).await?);
+    let data: Vec<u8> = rand::random_iter().take(OBJECT_BYTES).collect();
+    for number in 0..bytes.div_ceil(OBJECT_BYTES as u64) {
+        let name = format!("state-{number}");
+        let spec = Some(ConfigSpec {
+            annotations: Some(Annotations {
+                name,
+                ..Default::default()
+            }),
+            data: data.clone(),
+            ..Default::default()
+        });
+        control.create_config(CreateConfigRequest { spec }).await?;
+    }
+    Ok(())
+}
+
+/// Returns the time until the promotion or the fault, and the sorted write latencies.
+async fn measure(
+    plan: &Plan,
+    group: &Group,
+    number: usize,
+    link: Arc<Link>,
+    state_bytes: u64,
+    fault: Option<Signal>,
+) -> anyhow::Result<(Duration, Vec<Duration>)> {
+    let leader = &group.members[0];
+    let mut control = ControlClient::new(control_socket(&leader.socket).await?);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let advertise = listener.local_addr()?.to_string();
+    let mut plan = plan.clone();
+    plan.flags
+        .extend(["--advertise-remote-api".to_owned(), advertise.clone()]);
+    let joiner = group.start_joiner(&plan, number).await?;
+    tokio::spawn(link.clone().serve(listener, joiner.addr().parse()?));
+
+    let started = Instant::now();
+    let timeout = JOIN_TIMEOUT + 3 * link.duration_of(state_bytes);
+    let mut latencies = Vec::new();
+    let mut took = None;
+    loop {
+        let sent = Instant::now();
+        failover::write(&mut control)
+            .await
+            .context("write failed during the join")?;
+        latencies.push(sent.elapsed());
+        tokio::time::sleep(WRITE_INTERVAL).await;
+        anyhow::ensure!(
+            started.elapsed() < timeout,
+            "join timed out after {timeout:.0?}"
+        );
+        match (took, fault) {
+            (Some(took), _) if started.elapsed() >= took + TAIL => {
+                latencies.sort();
+                return Ok((took, latencies));
+            }
+            (None, Some(signal)) if link.bytes.load(Ordering::Relaxed) >= state_bytes / 2 => {
+                let pid = Pid::from_raw(joiner.pid().try_into()?).context("invalid process ID")?;
+                kill_process(pid, signal)?;
+                took = Some(started.elapsed());
+            }
+            (None, None) => {
+                let members = leader.status_within(TAIL).await?.members;
+                let votes = members
+                    .iter()
+                    .any(|member| member.addr == advertise && !member.learner);
+                took = votes.then(|| started.elapsed());
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A TCP proxy whose connections share a limited bandwidth towards the target.
+struct Link {
+    mbit: u64,
+    /// When the bytes accepted so far will have been transmitted.
+    busy_until: parking_lot::Mutex<Instant>,
+    bytes: AtomicU64,
+}
+
+impl Link {
+    fn new(mbit: u64) -> Link {
+        Link {
+            mbit,
+            busy_until: Instant::now().into(),
+            bytes: AtomicU64::new(0),
+        }
+    }
+
+    fn duration_of(&self, bytes: u64) -> Duration {
+        Duration::from_micros(bytes * 8 / self.mbit)
+    }
+
+    async fn serve(self: Arc<Link>, listener: TcpListener, target: SocketAddr) {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(self.clone().forward(client, target));
+        }
+    }
+
+    async fn forward(
+        self: Arc<Link>,
+        mut client: TcpStream,
+        target: SocketAddr,
+    ) -> std::io::Result<()> {
+        let mut server = TcpStream::connect(target).await?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        let (mut from_client, mut to_client) = client.split();
+        let (mut from_server, mut to_server) = server.split();
+        let throttled = async {
+            let mut buffer = vec![0; 128 * 1024];
+            while let count @ 1.. = from_client.read(&mut buffer).await? {
+                tokio::time::sleep_until(self.reserve(count as u64)).await;
+                to_server.write_all(&buffer[..count]).await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            result = throttled => result,
+            result = tokio::io::copy(&mut from_server, &mut to_client) => result.map(drop),
+        }
+    }
+
+    /// Queues `bytes` on the link and returns when they arrive.
+    fn reserve(&self, bytes: u64) -> Instant {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let mut busy_until = self.busy_until.lock();
+        *busy_until = Instant::now().max(*busy_until) + self.duration_of(bytes);
+        *busy_until
+    }
+}
