@@ -273,6 +273,7 @@ fn start(
         control_group: None,
         metrics: None,
         availability: Availability::Active,
+        network: Default::default(),
         raft_tick: Duration::from_millis(100),
         heartbeat_ticks: 1,
         election_ticks: 10,

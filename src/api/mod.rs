@@ -27,6 +27,7 @@ pub mod generic;
 pub mod ids;
 pub mod image_ref;
 pub mod naming;
+pub mod network;
 pub mod pair;
 pub mod roles;
 pub mod template;

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::network::NetworkConfig;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{JoinResponse, RaftMember};
@@ -80,6 +81,8 @@ pub struct ManagerConfig {
     pub election_ticks: u32,
     /// Of this node, when it founds a cluster.
     pub availability: Availability,
+    /// Network settings, used only when this node creates a cluster.
+    pub network: NetworkConfig,
     pub entry: StartMode,
     /// The manager to join through that somebody has named; a member needs none, and says so.
     pub join_addr: Option<String>,
@@ -319,6 +322,7 @@ impl Manager {
                 unlock_key,
                 services: parts.leader_services(),
                 availability: config.availability,
+                network: config.network.clone(),
                 heartbeat_ticks: config.heartbeat_ticks,
                 election_ticks: config.election_ticks,
                 state_dir: config.state_dir.path().to_owned(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::start::cluster_is_stored;
 use crate::identity::{SecurityConfig, UnlockKey};
@@ -41,6 +42,7 @@ pub struct Terms {
     /// In the order in which they start.
     pub services: Vec<Arc<dyn LeaderService>>,
     pub availability: Availability,
+    pub network: NetworkConfig,
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
     pub state_dir: PathBuf,
@@ -97,6 +99,7 @@ impl Terms {
         let founder = Founder {
             credentials: credentials.clone(),
             availability: self.availability,
+            network: self.network.clone(),
             heartbeat_ticks: self.heartbeat_ticks,
             election_ticks: self.election_ticks,
             ca_passphrases: self.security.ca_passphrases().clone(),

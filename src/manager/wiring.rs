@@ -25,7 +25,6 @@ use crate::services::admin::backups::Backups;
 use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
-use crate::services::allocator::attachments::ResourceService;
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
@@ -55,6 +54,7 @@ use crate::storage::{ProposeError, Store};
 /// The services of one manager.
 pub struct Parts {
     admin: AdminService,
+    allocator: Allocator,
     ca: CaService,
     consistency: ConsistencyCheck,
     control: ControlService,
@@ -91,6 +91,7 @@ impl Parts {
         let members = Arc::new(RaftMembers(member.clone()));
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
         let scheduler = Scheduler::default();
+        let allocator = Allocator::default();
         let companions = RaftCompanions {
             member: member.clone(),
             security: config.security.clone(),
@@ -117,7 +118,9 @@ impl Parts {
                 config.security.clone(),
                 members,
                 ControlOptions::default(),
-            ),
+            )
+            .with_allocator(allocator.clone()),
+            allocator,
             dispatcher: Dispatcher::new(Settings::default(), managers),
             raft: RaftRpc::new(
                 member.clone(),
@@ -149,7 +152,7 @@ impl Parts {
         vec![
             Arc::new(self.ca.clone()),
             self.root_rotation.clone(),
-            Arc::new(Allocator::default()),
+            Arc::new(self.allocator.clone()),
             Arc::new(self.scheduler.clone()),
             Arc::new(OrphanSweep),
             Arc::new(UnfinishedJoins(Arc::new(RaftMembers(self.member.clone())))),
@@ -212,7 +215,7 @@ impl Parts {
             )
             .add_service(LogsServer::new(LogServices).max_decoding_message_size(MESSAGE_BYTES_MAX))
             .add_service(
-                ResourceAllocatorServer::new(ResourceService)
+                ResourceAllocatorServer::new(self.control.clone())
                     .max_decoding_message_size(MESSAGE_BYTES_MAX),
             )
     }

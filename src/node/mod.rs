@@ -32,6 +32,7 @@ use crate::agent::key::{KeyError, WorkerKey};
 use crate::agent::remotes::{Remote, SharedRemotes, load};
 use crate::agent::worker::Left;
 use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
+use crate::api::network::NetworkConfig;
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::renewal::Renewer;
@@ -67,6 +68,8 @@ pub struct NodeConfig {
     pub control_group: Option<u32>,
     pub metrics: Option<SocketAddr>,
     pub availability: Availability,
+    /// Network settings, used only when this node creates a cluster.
+    pub network: NetworkConfig,
     pub raft_tick: Duration,
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,

@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 
 use super::{NodeConfig, NodeError, addresses, erase};
 use crate::agent::remotes::SharedRemotes;
+use crate::api::network::NetworkConfig;
 use crate::api::roles::Role;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -52,6 +53,7 @@ pub struct ManagerSettings {
     control_group: Option<u32>,
     metrics: Option<SocketAddr>,
     availability: Availability,
+    network: NetworkConfig,
     raft_tick: Duration,
     heartbeat_ticks: u32,
     election_ticks: u32,
@@ -73,6 +75,7 @@ impl From<&NodeConfig> for ManagerSettings {
             control_group: config.control_group,
             metrics: config.metrics,
             availability: config.availability,
+            network: config.network.clone(),
             raft_tick: config.raft_tick,
             heartbeat_ticks: config.heartbeat_ticks,
             election_ticks: config.election_ticks,
@@ -195,6 +198,7 @@ impl Supervisor {
             heartbeat_ticks: settings.heartbeat_ticks,
             election_ticks: settings.election_ticks,
             availability: settings.availability,
+            network: settings.network.clone(),
             entry: self.entry(is_first),
             join_addr: settings.join_addr.clone().filter(|_| is_first),
             accept_log_loss: settings.accept_log_loss && is_first,

@@ -33,6 +33,7 @@ mod leave;
 mod linearizability;
 mod membership;
 mod modes;
+mod networks;
 mod nodes;
 mod offline;
 #[cfg(feature = "failpoints")]

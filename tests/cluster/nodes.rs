@@ -89,6 +89,7 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
             control_group: None,
             metrics: None,
             availability: Availability::Active,
+            network: Default::default(),
             raft_tick: Duration::from_millis(100),
             heartbeat_ticks: 1,
             election_ticks: 10,

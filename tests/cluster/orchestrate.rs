@@ -29,7 +29,7 @@ fn rows(flags: &[&str]) -> Vec<serde_json::Value> {
 #[test]
 fn services_converge_on_simulated_nodes() {
     let mut flags = vec!["--scale", "0.01"];
-    for work in ["create", "update", "step", "remove"] {
+    for work in ["create", "update", "step", "remove", "overlay"] {
         flags.extend(["--work", work]);
     }
     let rows = rows(&flags);
@@ -38,7 +38,7 @@ fn services_converge_on_simulated_nodes() {
         .iter()
         .map(|row| (number(row, "tasks"), number(row, "nodes")))
         .collect();
-    assert_eq!(seen, [(100, 3), (100, 3), (100, 3), (5, 3)]);
+    assert_eq!(seen, [(100, 3), (100, 3), (100, 3), (5, 3), (100, 3)]);
 }
 
 // 08-A39, a tenth of the nodes in `make soak`

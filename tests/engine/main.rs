@@ -3,6 +3,7 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 
+mod attachments;
 mod compare;
 mod failover;
 mod modes;

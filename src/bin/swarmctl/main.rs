@@ -7,6 +7,7 @@
 mod cluster;
 mod data;
 mod explain;
+mod network;
 mod node;
 mod resolve;
 mod service;
@@ -94,6 +95,9 @@ enum Command {
     /// Tasks: list, inspect, explain, remove
     #[command(subcommand)]
     Task(task::Command),
+    /// Networks: create, list, inspect, remove
+    #[command(subcommand)]
+    Network(network::Command),
     /// Secrets
     #[command(subcommand)]
     Secret(data::SecretCommand),
@@ -175,6 +179,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Node(command) => node::run(&mut context, command).await,
         Command::Service(command) => service::run(&mut context, command).await,
         Command::Task(command) => task::run(&mut context, command).await,
+        Command::Network(command) => network::run(&mut context, command).await,
         Command::Secret(command) => data::run_secret(&mut context, command).await,
         Command::Config(command) => data::run_config(&mut context, command).await,
         Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use anyhow::bail;
 
 use crate::Context;
+use swarm_manager::api::network;
 use swarm_manager::api::types;
 use swarm_manager::api::types::*;
 
@@ -166,6 +167,26 @@ fn likeness(one: &str, other: &str) -> usize {
     }
     let pairs = one.chars().zip(other.chars());
     pairs.take_while(|(a, b)| a == b).count()
+}
+
+/// Returns all networks with their allocation status.
+pub async fn networks(context: &mut Context) -> anyhow::Result<Vec<Network>> {
+    let request = ListNetworksRequest {
+        filters: None,
+        appdata: Some(network::status_request()),
+    };
+    let response = context.control.list_networks(request).await?;
+    Ok(response.into_inner().networks)
+}
+
+/// Finds a network by name, or else by ID or ID prefix.
+pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Network> {
+    let mut all = networks(context).await?;
+    if let Some(index) = all.iter().position(|found| network::name(found) == name) {
+        return Ok(all.swap_remove(index));
+    }
+    all.retain(|found| name.len() >= PREFIX_MIN && found.id.starts_with(name));
+    one("network", name, all)
 }
 
 pub async fn cluster(context: &mut Context, wanted: &str) -> anyhow::Result<Cluster> {

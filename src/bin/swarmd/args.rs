@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use ipnet::Ipv4Net;
 
+use swarm_manager::api::network::NetworkConfig;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::identity::UnlockKey;
@@ -180,6 +182,8 @@ pub struct NodeFlags {
     /// Availability of this node when it is added: active, pause or drain
     #[arg(long, default_value = "active")]
     pub availability: String,
+    #[command(flatten)]
+    pub network: NetworkFlags,
     /// Length of a raft tick
     #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
     pub raft_tick: Duration,
@@ -207,6 +211,39 @@ pub struct NodeFlags {
     /// once, even if it is left in place
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
     pub rejoin: bool,
+}
+
+const NETWORK_HEADING: &str = "Networks (new cluster only)";
+
+#[derive(Args)]
+pub struct NetworkFlags {
+    /// Address pool for the subnets of overlay networks; repeatable (default: 10.0.0.0/8)
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', help_heading = NETWORK_HEADING)]
+    default_addr_pool: Vec<Ipv4Net>,
+    /// Prefix length of the subnets taken from the address pools (default: 24)
+    #[arg(long, value_name = "BITS", help_heading = NETWORK_HEADING)]
+    default_addr_pool_mask_length: Option<u32>,
+    /// Subnet of the ingress network. Every node, published service and task of such a service
+    /// uses one address (default: the first subnet of the pools)
+    #[arg(long, value_name = "CIDR", help_heading = NETWORK_HEADING)]
+    ingress_subnet: Option<Ipv4Net>,
+    /// UDP port for overlay traffic, 1024 to 49151 (default: 4789)
+    #[arg(long, value_name = "PORT", help_heading = NETWORK_HEADING)]
+    data_path_port: Option<u32>,
+}
+
+impl NetworkFlags {
+    /// Returns the validated settings.
+    pub fn config(&self) -> anyhow::Result<NetworkConfig> {
+        let config = NetworkConfig {
+            default_address_pool: self.default_addr_pool.clone(),
+            subnet_size: self.default_addr_pool_mask_length.unwrap_or_default(),
+            data_path_port: self.data_path_port.unwrap_or_default(),
+            ingress_subnet: self.ingress_subnet,
+        };
+        config.validate()?;
+        Ok(config)
+    }
 }
 
 /// Backups that a manager makes by itself.

@@ -207,6 +207,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     Ok(NodeConfig {
         listen_remote: parse_listen("--listen-remote-api", &flags.listen_remote_api)?,
         availability: availability(&flags.availability)?,
+        network: flags.network.config()?,
         executor: executor::maker(&flags)?,
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,

@@ -282,7 +282,7 @@ async fn every_stage_has_its_reason() {
     let nodes = vec![node("worker-1", 0), down];
     let ground = Ground::new(nodes, vec![web, networked], tasks).await;
     for (id, stage, why) in [
-        ("net1", "allocation", "networks are not available yet"),
+        ("net1", "allocation", "waiting for the allocator"),
         (
             "web1",
             "scheduling",

@@ -1,36 +1,75 @@
-//! Turns declared objects into allocated ones: services get their endpoint, new tasks become pending.
+//! The allocator: subnets, addresses and ports for networks, services, tasks and nodes.
 //!
-//! This is the only way from NEW to PENDING. The engine that decides is [`inert`]: networks are not
-//! built yet. Tasks that need one stay NEW and say so.
+//! | Object  | Fields written                                       |
+//! |---------|------------------------------------------------------|
+//! | Network | `ipam` (subnets, gateways), `driver_state` (VXLAN IDs) |
+//! | Service | `endpoint` (virtual IPs, published ports)            |
+//! | Task    | `networks`, `endpoint`, `status` (NEW to PENDING)    |
+//! | Node    | `attachments` (one load balancer address per network) |
+//!
+//! The store is the only record of what is allocated. The in-memory `ledger` is derived from
+//! committed objects and changes only when a commit is observed, so a failed write needs no
+//! rollback and a resource is reused only after its release is durable. `state` is the pure state
+//! machine around the ledger; this module connects it to the store. See
+//! `docs/design/networking.md`.
 
-pub mod attachments;
-pub mod inert;
-mod pass;
+mod deallocator;
+mod error;
+mod ipam;
+mod ledger;
+mod metrics;
+mod networks;
+mod planner;
+mod pool;
+mod ports;
+mod queue;
+mod state;
+#[cfg(test)]
+mod tests;
+mod update;
 
-use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use prost_types::Timestamp;
+use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing::error;
 
-use super::leader::reconcile::{Now, Reconciler, drive};
-use super::leader::{LeaderService, Ready, Term};
-use super::orchestrator::task::{self, COMPLETE, NEW};
-use crate::api::types::{Service, Task, TaskState};
-use crate::storage::{
-    Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
-};
-use inert::ServiceNeed;
+use self::deallocator::{Deallocator, Marked};
+pub use self::error::{AllocError, remedy};
+pub use self::ipam::parse_address;
+pub use self::networks::{AddressSpace, validate_ipam_config};
+use self::state::State;
+use self::update::{Applied, Update};
+use crate::api::admin::NetworkStatus;
+use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches, read};
+use crate::services::leader::{LeaderService, Ready, Term};
+use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
 const NAME: &str = "allocator";
 
-/// Tasks taken into one pass; others follow in the next.
-const TASKS_MAX: usize = 10_000;
+/// Time from a change of the ledger to the next audit. An idle cluster is not audited.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The leader service.
-#[derive(Debug, Default)]
-pub struct Allocator {}
+/// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
+const AUDIT_BACKLOG_MAX: usize = 20_000;
+
+/// The allocator's leader service, and a handle for querying it. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Allocator {
+    /// The state of the current term, if this manager leads.
+    state: Arc<Mutex<Weak<Mutex<State>>>>,
+}
+
+impl Allocator {
+    /// Returns a network's address usage or allocation error, or `None` on a follower.
+    pub fn network_status(&self, id: &str) -> Option<NetworkStatus> {
+        let state = self.state.lock().upgrade()?;
+        Some(state.lock().network_status(id))
+    }
+}
 
 impl LeaderService for Allocator {
     fn name(&self) -> &'static str {
@@ -38,133 +77,180 @@ impl LeaderService for Allocator {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, Allocation::default()).boxed()
+        let allocation = Allocation::default();
+        *self.state.lock() = Arc::downgrade(&allocation.state);
+        drive(term, ready, allocation).boxed()
     }
 }
 
-/// What the allocator knows between two passes. Bounded by the number of stored objects.
+/// The allocator's reconciler for one term.
 #[derive(Debug, Default)]
 pub struct Allocation {
-    /// New tasks to look at.
-    tasks: BTreeSet<String>,
-    /// Services that need something, or whose waiting tasks may go on.
-    services: BTreeSet<String>,
-    /// Services with tasks that wait for them.
-    waited_for: BTreeSet<String>,
-    /// Services that have changed while a pass is under way, which may have found tasks to wait for them
-    /// just before.
-    changed_meanwhile: BTreeSet<String>,
+    state: Arc<Mutex<State>>,
+    deallocator: Deallocator,
     due: Option<Instant>,
+    /// Whether a pass has started and not settled. This stays set if the pass fails.
+    unsettled: bool,
+    audit_due: Option<Instant>,
+    /// The state's revision at the start of the last audit.
+    audited_revision: u64,
+    /// Changes observed during the running audit, with their log indexes.
+    audit_backlog: Option<Vec<(u64, Arc<Change>)>>,
 }
 
-/// One pass.
-pub struct Pass {
-    tasks: Vec<String>,
-    services: BTreeSet<String>,
-    now: Timestamp,
+/// One unit of the allocator's work.
+pub struct Pass(Work, Now);
+
+enum Work {
+    Write(Vec<Update>, Vec<Marked>),
+    /// Waits until every write proposed so far is applied.
+    Barrier,
+    /// Rebuilds the state from the store.
+    Audit,
 }
 
-/// What a pass leaves behind.
-pub struct Passed {
-    /// Services with tasks that wait for them.
-    waited_for: BTreeSet<String>,
+/// The result of a [`Pass`].
+#[derive(Default)]
+pub struct PassResult {
+    has_stale_updates: bool,
+    /// The state that an audit rebuilt, and the log index that it reflects.
+    rebuilt: Option<(State, u64)>,
 }
 
 impl Reconciler for Allocation {
     type Work = Pass;
-    type Outcome = Passed;
+    type Outcome = PassResult;
 
     fn name(&self) -> &'static str {
         NAME
     }
 
     fn interests(&self) -> Vec<Interest> {
-        [Table::Service, Table::Task].map(Interest::Table).to_vec()
+        [Table::Network, Table::Node, Table::Service, Table::Task]
+            .map(Interest::Table)
+            .to_vec()
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        *self = Allocation::default();
-        view.each::<Service>(By::All, |service| self.note_service(service))?;
-        view.each::<Task>(By::TaskState(TaskState::New), |task| self.note_task(task))?;
+        let state = State::load(view, now.instant)?;
+        self.audited_revision = state.revision();
+        (self.audit_due, self.audit_backlog) = (None, None);
+        *self.state.lock() = state;
+        self.deallocator = Deallocator::load(view)?;
         self.schedule(now);
         Ok(())
     }
 
     fn observe(&mut self, batch: &EventBatch, now: Now) {
         for change in &batch.changes {
-            match (&change.object, change.action) {
-                (AnyObject::Service(service), Action::Remove) => {
-                    self.services.remove(&service.id);
-                    self.waited_for.remove(&service.id);
-                }
-                (AnyObject::Service(service), _) => {
-                    self.changed_meanwhile.insert(service.id.clone());
-                    self.note_service(service);
-                }
-                (AnyObject::Task(task), Action::Remove) => {
-                    self.tasks.remove(&task.id);
-                }
-                (AnyObject::Task(task), _) => self.note_task(task),
-                _ => {}
+            self.state.lock().observe(change, now.instant);
+            self.deallocator.observe(change);
+            if let Some(backlog) = &mut self.audit_backlog {
+                backlog.push((batch.index, change.clone()));
             }
         }
+        self.audit_backlog
+            .take_if(|backlog| backlog.len() > AUDIT_BACKLOG_MAX);
         self.schedule(now);
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.due
+        self.due.or(self.audit_due)
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
-        self.due = None;
-        let mut tasks = Vec::new();
-        while tasks.len() < TASKS_MAX
-            && let Some(id) = self.tasks.pop_first()
-        {
-            tasks.push(id);
-        }
-        let services = std::mem::take(&mut self.services);
-        self.changed_meanwhile.clear();
+        let work = self.next_work(now);
+        self.unsettled = work.is_some();
         self.schedule(now);
-        (!tasks.is_empty() || !services.is_empty()).then_some(Pass {
-            tasks,
-            services,
-            now: now.wall,
-        })
+        Some(Pass(work?, now))
     }
 
-    fn perform(store: Store, work: Pass) -> BoxFuture<'static, Result<Passed, StoreError>> {
-        pass::run(store, work).boxed()
+    fn perform(store: Store, pass: Pass) -> BoxFuture<'static, Result<PassResult, StoreError>> {
+        perform(store, pass).boxed()
     }
 
-    fn settle(&mut self, passed: Passed, now: Now) {
-        let changed = std::mem::take(&mut self.changed_meanwhile);
-        let again = changed.intersection(&passed.waited_for).cloned();
-        self.services.extend(again);
-        self.waited_for.extend(passed.waited_for);
+    fn settle(&mut self, result: PassResult, now: Now) {
+        self.unsettled = false;
+        if result.has_stale_updates {
+            self.state.lock().retry_conflicts();
+        }
+        if let Some((rebuilt, index)) = result.rebuilt {
+            self.finish_audit(rebuilt, index, now);
+        }
         self.schedule(now);
     }
 }
 
 impl Allocation {
-    fn note_service(&mut self, service: &Service) {
-        let needs = matches!(inert::service_need(service), ServiceNeed::Endpoint(_));
-        if needs || self.waited_for.contains(&service.id) {
-            self.services.insert(service.id.clone());
-        }
-    }
-
-    fn note_task(&mut self, task: &Task) {
-        // Whoever is to be removed before it was allocated never needs anything.
-        if task::observed(task) == NEW && task.desired_state <= COMPLETE {
-            self.tasks.insert(task.id.clone());
-        }
-    }
-
     fn schedule(&mut self, now: Now) {
-        let pending = !self.tasks.is_empty() || !self.services.is_empty();
-        if pending && self.due.is_none() {
-            self.due = Some(now.instant);
+        let state = self.state.lock();
+        self.due = (state.has_work() || self.deallocator.has_work()).then_some(now.instant);
+        if state.revision() != self.audited_revision {
+            self.audit_due.get_or_insert(now.instant + AUDIT_INTERVAL);
         }
     }
+
+    fn next_work(&mut self, now: Now) -> Option<Work> {
+        // A failed pass may have proposed writes that the reloaded state does not include yet.
+        if self.unsettled {
+            return Some(Work::Barrier);
+        }
+        let mut state = self.state.lock();
+        if self.audit_due.take_if(|due| *due <= now.instant).is_some() {
+            self.audited_revision = state.revision();
+            self.audit_backlog = Some(Vec::new());
+            return Some(Work::Audit);
+        }
+        let (updates, marked) = (state.plan(now.instant), self.deallocator.plan());
+        (!updates.is_empty() || !marked.is_empty()).then_some(Work::Write(updates, marked))
+    }
+
+    /// Brings a state that was rebuilt at `index` up to date, and adopts it if the ledgers differ.
+    fn finish_audit(&mut self, mut rebuilt: State, index: u64, now: Now) {
+        let Some(backlog) = self.audit_backlog.take() else {
+            return;
+        };
+        for (_, change) in backlog.iter().filter(|(at, _)| *at > index) {
+            rebuilt.observe(change, now.instant);
+        }
+        let mut state = self.state.lock();
+        if state.ledger() != rebuilt.ledger() {
+            error!(
+                index,
+                "allocator state differed from the store and was rebuilt"
+            );
+            if let Some(repairs) = &*metrics::AUDIT_REPAIRS {
+                repairs.inc();
+            }
+            *state = rebuilt;
+        }
+    }
+}
+
+async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, StoreError> {
+    let mut result = PassResult::default();
+    match work {
+        Work::Write(updates, marked) => {
+            let applied =
+                each_in_batches(&store, updates, "store an allocation", move |tx, update| {
+                    update.apply(tx, now.wall)
+                })
+                .await?;
+            result.has_stale_updates = applied
+                .iter()
+                .any(|(_, applied)| *applied != Some(Applied::Done));
+            each_in_batches(&store, marked, "delete a marked object", |tx, object| {
+                object.delete_if_unused(tx)
+            })
+            .await?;
+        }
+        Work::Barrier => store.update(|_| Ok::<_, StoreError>(())).await?,
+        Work::Audit => {
+            let rebuilt = read(&store, move |view| {
+                Ok((State::load(view, now.instant)?, view.applied()))
+            });
+            result.rebuilt = Some(rebuilt.await?);
+        }
+    }
+    Ok(result)
 }

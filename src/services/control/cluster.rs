@@ -16,6 +16,7 @@ use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_mut, present, required,
     set_version,
 };
+use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::time;
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
@@ -28,11 +29,6 @@ use crate::storage::{By, StoreObject as _, Tx};
 
 /// Name of the one cluster object.
 pub(super) const DEFAULT_NAME: &str = "default";
-
-/// What is shown when a cluster has no address pool or VXLAN port of its own.
-const DEFAULT_ADDRESS_POOL: &str = "10.0.0.0/8";
-const DEFAULT_SUBNET_SIZE: u32 = 24;
-const DEFAULT_VXLAN_PORT: u32 = 4789;
 
 /// Nodes that a refusal names.
 const NAMED_MAX: usize = 10;
@@ -248,7 +244,7 @@ fn redacted(cluster: &Cluster) -> Cluster {
         default_address_pool: if has_pool {
             cluster.default_address_pool.clone()
         } else {
-            vec![DEFAULT_ADDRESS_POOL.to_owned()]
+            vec![DEFAULT_ADDRESS_POOL.to_string()]
         },
         subnet_size: if has_pool {
             cluster.subnet_size

@@ -8,6 +8,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use crate::api::validate::Invalid;
+use crate::services::allocator::AllocError;
 use crate::services::ca::change::ChangeError;
 use crate::storage::{ProposeError, StoreError};
 
@@ -34,6 +35,8 @@ pub enum ControlError {
     AlreadyExists(String),
     #[error("{0}")]
     FailedPrecondition(String),
+    #[error("{0}")]
+    PermissionDenied(String),
     #[error("{0}")]
     Unimplemented(String),
     #[error("{0}")]
@@ -87,6 +90,7 @@ impl ControlError {
             ControlError::NotFound { .. } => Code::NotFound,
             ControlError::AlreadyExists(_) => Code::AlreadyExists,
             ControlError::FailedPrecondition(_) => Code::FailedPrecondition,
+            ControlError::PermissionDenied(_) => Code::PermissionDenied,
             ControlError::Unimplemented(_) => Code::Unimplemented,
             ControlError::ResourceExhausted(_) => Code::ResourceExhausted,
             ControlError::Internal(_) => Code::Internal,
@@ -109,6 +113,17 @@ fn store_code(error: &StoreError) -> Code {
 impl From<Invalid> for ControlError {
     fn from(invalid: Invalid) -> Self {
         ControlError::InvalidArgument(invalid.0)
+    }
+}
+
+impl From<AllocError> for ControlError {
+    fn from(error: AllocError) -> Self {
+        let message = error.to_string();
+        match error {
+            AllocError::DuplicateIngress(_) => ControlError::AlreadyExists(message),
+            AllocError::SubnetsExhausted { .. } => ControlError::ResourceExhausted(message),
+            _ => ControlError::InvalidArgument(message),
+        }
     }
 }
 

@@ -11,15 +11,16 @@
 //!
 //! This room never decides who may call: the authorization layer has done that before.
 
+mod attachment;
 mod cluster;
 mod config;
 pub mod error;
 mod filter;
-mod ingress;
 mod join_tokens;
 mod members;
+mod network;
 mod node;
-mod other;
+mod resource;
 mod rpc;
 mod secret;
 pub(super) mod service;
@@ -27,6 +28,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod volume;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -38,6 +40,7 @@ use tonic::metadata::MetadataValue;
 use crate::api::types::control_server::ControlServer;
 use crate::api::types::{ServiceSpec, Version};
 use crate::identity::SecurityConfig;
+use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use error::{ControlError, ControlResult};
@@ -91,6 +94,7 @@ pub struct ControlService {
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
     lists: Arc<Semaphore>,
+    allocator: Allocator,
     ports: service::ports::PortIndex,
 }
 
@@ -102,6 +106,7 @@ impl ControlService {
         options: ControlOptions,
     ) -> ControlService {
         ControlService {
+            allocator: Allocator::default(),
             lists: Arc::new(Semaphore::new(options.lists_max)),
             ports: service::ports::PortIndex::new(store.clone()),
             store,
@@ -109,6 +114,11 @@ impl ControlService {
             members,
             options,
         }
+    }
+
+    /// Sets the allocator that reports the address usage of networks.
+    pub fn with_allocator(self, allocator: Allocator) -> ControlService {
+        ControlService { allocator, ..self }
     }
 
     /// The gRPC service. Responses may be as large as they are; requests have tonic's limit, 4 MiB.
@@ -166,6 +176,15 @@ impl ControlService {
             }
             answer => answer,
         }
+    }
+
+    /// Runs one transaction with the guarantees of [`ControlService::write`].
+    async fn update<R: Send + 'static>(
+        &self,
+        f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send + 'static,
+    ) -> ControlResult<R> {
+        let store = self.store.clone();
+        self.write(async move { store.update(f).await }).await
     }
 
     /// A collector for the objects of one List response.

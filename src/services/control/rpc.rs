@@ -93,13 +93,6 @@ control_service! {
 }
 
 not_available! {
-    create_network(CreateNetworkRequest) -> CreateNetworkResponse: "creating networks";
-    remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse: "removing networks";
-    create_extension(CreateExtensionRequest) -> CreateExtensionResponse: "creating extensions";
-    remove_extension(RemoveExtensionRequest) -> RemoveExtensionResponse: "removing extensions";
-    create_resource(CreateResourceRequest) -> CreateResourceResponse: "creating resources";
-    update_resource(UpdateResourceRequest) -> UpdateResourceResponse: "updating resources";
-    remove_resource(RemoveResourceRequest) -> RemoveResourceResponse: "removing resources";
     create_volume(CreateVolumeRequest) -> CreateVolumeResponse: "creating volumes";
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse: "updating volumes";
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse: "removing volumes";

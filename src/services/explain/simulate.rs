@@ -8,13 +8,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::task::{NEEDS_NETWORK, WITHOUT_NETWORK};
 use super::{ExplainContext, not_leading, text};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, ServiceSpec, Task, Version};
-use crate::services::allocator::inert::{self, ServiceNeed};
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::task::{self, PENDING};
 use crate::services::scheduler::requirements::Requirements;
@@ -99,15 +97,13 @@ fn tasks(
     places: &[(u64, String)],
 ) -> ControlResult<Vec<Task>> {
     let maker = ground.maker()?;
-    let endpoint = match inert::service_need(service) {
-        ServiceNeed::Endpoint(endpoint) => endpoint,
-        ServiceNeed::Nothing | ServiceNeed::Unsupported => None,
-    };
     let tasks = places.iter().map(|(slot, node_id)| {
         let mut task = maker.make(service, *slot, node_id);
         task.status.get_or_insert_default().state = PENDING;
-        if endpoint.is_some() {
-            task.endpoint.clone_from(&endpoint);
+        if let Some(endpoint) = &mut task.endpoint
+            && let Some(spec) = &endpoint.spec
+        {
+            endpoint.ports.clone_from(&spec.ports);
         }
         task
     });
@@ -116,12 +112,11 @@ fn tasks(
 
 fn notes(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
-    if inert::service_need(service) == ServiceNeed::Unsupported {
-        notes.push(format!(
-            "no task would start: {NEEDS_NETWORK}; {WITHOUT_NETWORK}"
-        ));
-    }
     let spec = service.spec.as_ref();
+    let template = spec.and_then(|spec| spec.task.as_ref());
+    if template.is_some_and(|template| !template.networks.is_empty()) {
+        notes.push("free network addresses are not checked (swarmctl network ls)".to_owned());
+    }
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
     let name = annotations.map_or("", |annotations| &annotations.name);
     let same_name = By::Name(name.to_owned());

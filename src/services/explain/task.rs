@@ -9,7 +9,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{Node, Service, Task, TaskSpec, TaskState, node_status};
 use crate::api::{naming, time};
-use crate::services::allocator::inert::{self, ServiceNeed};
+use crate::services::allocator;
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::delays::OLD_TASK_STOP_MAX;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
@@ -122,28 +122,17 @@ fn explain_allocation(
     task: &Task,
     told: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    let service = match task.service_id.as_str() {
-        "" => None,
-        id => Some(ground.view.get::<Service>(id)?),
-    };
-    let needs_network =
-        |service: &Arc<Service>| matches!(inert::service_need(service), ServiceNeed::Unsupported);
-    if inert::is_attached(task) || service.iter().flatten().any(needs_network) {
-        told.summary = NEEDS_NETWORK.to_owned();
-        told.help.push(WITHOUT_NETWORK.to_owned());
-    } else if matches!(service, Some(None)) {
+    let service_id = &task.service_id;
+    if !service_id.is_empty() && ground.view.get::<Service>(service_id)?.is_none() {
         told.summary = "its service does not exist".to_owned();
+    } else if told.error.is_empty() {
+        told.summary = "waiting for the allocator".to_owned();
     } else {
-        told.summary = "it is about to be allocated; that takes a moment".to_owned();
+        told.summary = format!("allocation failed: {}", told.error);
+        told.help.push(allocator::remedy(&told.error).to_owned());
     }
     Ok(())
 }
-
-/// What keeps tasks with networks from going on, and what helps.
-pub(super) const NEEDS_NETWORK: &str =
-    "it needs a network or a port that all nodes publish, and networks are not available yet";
-pub(super) const WITHOUT_NETWORK: &str =
-    "publish ports on the node that runs the task, and attach it to no network";
 
 fn explain_scheduling(
     ground: &ExplainContext<'_>,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use prost_types::Duration;
 
 use crate::api::ids::new_id;
+use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
 use crate::api::types::issuance_status::State as IssuanceState;
 use crate::api::types::node_spec::{Availability, Membership};
 use crate::api::types::*;
@@ -20,8 +21,6 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Name of the one cluster object.
 pub const DEFAULT_CLUSTER: &str = "default";
-/// Name of the network that carries published ports.
-pub const INGRESS_NETWORK: &str = "ingress";
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY: i64 = 5;
@@ -38,6 +37,7 @@ pub struct Founder {
     /// Of this node, with the CA key if it founds the cluster.
     pub credentials: Arc<Credentials>,
     pub availability: Availability,
+    pub network: NetworkConfig,
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
     /// The CA key enters the store under the current one.
@@ -74,8 +74,9 @@ impl Founder {
     fn found(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
         let is_new = self.ensure_cluster(tx)?;
         if is_new {
-            tx.create(ingress_network())?;
+            tx.create(ingress_network(&self.network))?;
         }
+        ensure_predefined_networks(tx)?;
         self.ensure_node(tx)?;
         Ok(is_new)
     }
@@ -93,6 +94,14 @@ impl Founder {
             id: self.credentials.cluster_id().to_owned(),
             spec: Some(self.cluster_spec()),
             root_ca: Some(self.root_ca()?),
+            default_address_pool: self
+                .network
+                .pools()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            subnet_size: self.network.prefix_len(),
+            vxlanudp_port: self.network.data_path_port,
             unlock_keys: self.unlock_key.iter().map(autolock::entry).collect(),
             ..Default::default()
         };
@@ -158,8 +167,10 @@ impl Founder {
         if tx.get::<Node>(node_id)?.is_some() {
             return Ok(());
         }
+        let cluster = tx.find::<Cluster>(By::All)?.pop();
         tx.create(Node {
             id: node_id.to_owned(),
+            vxlanudp_port: cluster.map_or(0, |cluster| cluster.vxlanudp_port),
             certificate: Some(Certificate {
                 role: NodeRole::Manager as i32,
                 status: Some(IssuanceStatus {
@@ -182,18 +193,48 @@ impl Founder {
     }
 }
 
-fn ingress_network() -> Network {
+/// Creates the `bridge` and `host` networks, which stand for each node's networks of those names.
+fn ensure_predefined_networks(tx: &mut Tx) -> Result<(), StoreError> {
+    for name in ["bridge", "host"] {
+        if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
+            continue;
+        }
+        tx.create(Network {
+            id: new_id(),
+            spec: Some(NetworkSpec {
+                annotations: Some(Annotations {
+                    name: name.to_owned(),
+                    labels: [(PREDEFINED_LABEL.to_owned(), "true".to_owned())].into(),
+                    ..Default::default()
+                }),
+                driver_config: Some(Driver {
+                    name: name.to_owned(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            ..Default::default()
+        })?;
+    }
+    Ok(())
+}
+
+fn ingress_network(config: &NetworkConfig) -> Network {
+    let subnet = config.ingress_subnet.map(|subnet| IpamConfig {
+        subnet: subnet.to_string(),
+        ..Default::default()
+    });
     Network {
         id: new_id(),
         spec: Some(NetworkSpec {
             annotations: Some(Annotations {
-                name: INGRESS_NETWORK.to_owned(),
+                name: INGRESS_NAME.to_owned(),
                 ..Default::default()
             }),
             driver_config: Some(Driver::default()),
             ipam: Some(IpamOptions {
                 driver: Some(Driver::default()),
-                ..Default::default()
+                configs: subnet.into_iter().collect(),
             }),
             ingress: true,
             ..Default::default()
@@ -222,6 +263,7 @@ mod tests {
         let founder = |node_id: &str| Founder {
             credentials: cluster.node(node_id, Role::Manager).security.current(),
             availability: Availability::Active,
+            network: Default::default(),
             heartbeat_ticks: 1,
             election_ticks: 10,
             ca_passphrases: Arc::default(),
@@ -238,7 +280,7 @@ mod tests {
             read.unwrap()
         };
         let (clusters, networks, nodes) = objects();
-        assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 1, 1));
+        assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 3, 1));
         assert_eq!(nodes[0].role, NodeRole::Manager as i32);
         // Exactly the key that was given.
         let [entry] = clusters[0].unlock_keys.as_slice() else {

@@ -84,7 +84,8 @@ pub trait Reconciler: Send + 'static {
         work: Self::Work,
     ) -> BoxFuture<'static, Result<Self::Outcome, StoreError>>;
 
-    /// Hears what came of the work. Changes that the work caused may have been observed before.
+    /// Receives the result of the work. The changes that the work made are observed before the next
+    /// call of [`Reconciler::plan`].
     fn settle(&mut self, outcome: Self::Outcome, now: Now);
 }
 
@@ -216,6 +217,20 @@ struct News {
 }
 
 impl News {
+    /// Delivers the queued changes up to log index `applied`. The store publishes a change before it
+    /// acknowledges the write, so these include all completed writes.
+    fn catch_up(&mut self, machine: &mut impl Reconciler, applied: u64) -> Result<(), RecvError> {
+        while let Some(batch) = self.events.try_recv()? {
+            if batch.index > self.since {
+                machine.observe(&batch, Now::system());
+            }
+            if batch.index >= applied {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         loop {
             let batch = self.events.recv().await?;
@@ -275,7 +290,12 @@ async fn until_pause<R: Reconciler>(
                 working = None;
                 rested = Instant::now() + rest_after(started.elapsed());
                 match outcome {
-                    Ok(outcome) => machine.settle(outcome, Now::system()),
+                    Ok(outcome) => {
+                        if events.catch_up(machine, term.store.applied()).is_err() {
+                            return Ok(Pause::Lagged);
+                        }
+                        machine.settle(outcome, Now::system());
+                    }
                     Err(failure) => return Ok(Pause::Failed(failure)),
                 }
             }

@@ -1,6 +1,6 @@
 //! Where the two sides are meant to differ, and why. Nothing else may differ, and each of these must.
 
-use Reason::{Better, NotBuilt, OlderPeer};
+use Reason::{Better, OlderPeer};
 use std::fmt;
 use tonic::Code;
 
@@ -17,8 +17,6 @@ pub struct Difference {
 pub enum Reason {
     /// A row of spec 05 section 21: what the peer gets wrong.
     Better(&'static str),
-    /// A part that does not exist yet says so instead of accepting what nothing would carry out.
-    NotBuilt(&'static str),
     /// The Engine that tests run against is older than this part of the interface.
     OlderPeer(&'static str),
 }
@@ -27,7 +25,6 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Better(flaw) => write!(f, "a flaw of the peer: {flaw}"),
-            NotBuilt(part) => write!(f, "not built yet: {part}"),
             OlderPeer(part) => write!(f, "the Engine is older: {part}"),
         }
     }
@@ -50,13 +47,11 @@ const LABEL: Reason = Better("a template may not use the labels of its own spec"
 const ENUM: Reason = Better("unknown values of enumerations are stored");
 const PORT: Reason = Better("ports above 65535 are stored");
 const TICKS: Reason = Better("raft ticks that allow no election are accepted");
-
-const EXTENSIONS: Reason = NotBuilt("extensions and resources");
-const NETWORKS: Reason = NotBuilt("networks");
+const NAME: Reason = Better("a network name conflict is Unknown");
 
 const NO_VOLUMES: Reason = OlderPeer("Docker Engine 20.10 has no cluster volumes");
 
-use Code::{AlreadyExists, InvalidArgument, NotFound, Ok, Unimplemented, Unknown};
+use Code::{AlreadyExists, InvalidArgument, Ok, Unimplemented, Unknown};
 
 #[rustfmt::skip] // One difference per line.
 pub const DIFFERENCES: &[Difference] = &[
@@ -77,20 +72,7 @@ pub const DIFFERENCES: &[Difference] = &[
     differs("published port 70000", Ok, InvalidArgument, PORT),
     differs("target port 70000", Ok, InvalidArgument, PORT),
     differs("election tick 1, heartbeat tick 10", Ok, InvalidArgument, TICKS),
-
-    differs("create extension without name", InvalidArgument, Unimplemented, EXTENSIONS),
-    differs("create extension", Ok, Unimplemented, EXTENSIONS),
-    differs("create resource of an unknown kind", InvalidArgument, Unimplemented, EXTENSIONS),
-    differs("create resource", Ok, Unimplemented, EXTENSIONS),
-    differs("remove extension without ID", InvalidArgument, Unimplemented, EXTENSIONS),
-    differs("create network without spec", InvalidArgument, Unimplemented, NETWORKS),
-    differs("create network without name", InvalidArgument, Unimplemented, NETWORKS),
-    differs("create network", Ok, Unimplemented, NETWORKS),
-    differs("create network again", Unknown, Unimplemented, NETWORKS),
-    differs("create a second ingress network", AlreadyExists, Unimplemented, NETWORKS),
-    differs("remove network without ID", InvalidArgument, Unimplemented, NETWORKS),
-    differs("remove network that is missing", NotFound, Unimplemented, NETWORKS),
-    differs("remove network", Ok, Unimplemented, NETWORKS),
+    differs("create network again", Unknown, AlreadyExists, NAME),
 
     differs("list volumes", Unimplemented, Ok, NO_VOLUMES),
 ];

@@ -46,6 +46,8 @@ pub enum Work {
     Step,
     /// 10 of 100 nodes vanish with a tenth of 10,000 tasks, until others run in their place
     Vanish,
+    /// As `create`, with the tasks attached to an overlay network
+    Overlay,
     /// 10,000 replicas on 10 nodes
     Dense,
     /// 30,000 replicas on 1,000 nodes
@@ -146,6 +148,13 @@ pub async fn measure(
         let (vanishing, staying) = (scale.of(10, 1), scale.of(90, 2));
         let mut scene = Scene::start(plan, &[staying, vanishing]).await?;
         ordinary_rows(&mut scene, scale, wanted, &mut keep).await?;
+    }
+    if wanted(Work::Overlay) {
+        let mut scene = Scene::start(plan, &[scale.of(90, 2), scale.of(10, 1)]).await?;
+        scene.add_overlay().await?;
+        let mut row = scene.create(scale.of(10_000, 10)).await?;
+        row.work.push_str(", on an overlay");
+        keep(row);
     }
     for (work, tasks, nodes) in [(Work::Dense, 10_000, 10), (Work::Wide, 30_000, 1_000)] {
         if wanted(work) {

@@ -34,6 +34,7 @@ pub struct Scene {
     control: ControlClient<Channel>,
     nodes: Vec<Nodes>,
     service: Option<Service>,
+    networks: Vec<NetworkAttachmentConfig>,
     replicas: usize,
     group: Group,
 }
@@ -84,6 +85,7 @@ impl Scene {
             control: ControlClient::new(control_socket(&manager.socket).await?),
             nodes,
             service: None,
+            networks: Vec::new(),
             replicas: 0,
             group,
         })
@@ -97,12 +99,29 @@ impl Scene {
         self.service.as_ref().context("there is no service")
     }
 
+    /// Creates an overlay network that later services are attached to.
+    pub async fn add_overlay(&mut self) -> anyhow::Result<()> {
+        let mut spec = NetworkSpec::default();
+        spec.annotations.get_or_insert_default().name = "load".to_owned();
+        spec.ipam.get_or_insert_default().configs.push(IpamConfig {
+            subnet: "10.128.0.0/12".to_owned(),
+            ..Default::default()
+        });
+        let request = CreateNetworkRequest { spec: Some(spec) };
+        let response = self.control.create_network(request).await?.into_inner();
+        self.networks.push(NetworkAttachmentConfig {
+            target: response.network.unwrap_or_default().id,
+            ..Default::default()
+        });
+        Ok(())
+    }
+
     /// Creates the service and waits until all its replicas run.
     pub async fn create(&mut self, replicas: usize) -> anyhow::Result<Measured> {
         self.replicas = replicas;
         let stopwatch = self.begin().await?;
         let request = CreateServiceRequest {
-            spec: Some(spec(replicas, 0, 0)),
+            spec: Some(spec(replicas, 0, 0, &self.networks)),
         };
         self.service = self
             .control
@@ -143,7 +162,7 @@ impl Scene {
         let request = UpdateServiceRequest {
             service_id: now.id,
             service_version: now.meta.and_then(|meta| meta.version),
-            spec: Some(spec(self.replicas, parallelism, 1)),
+            spec: Some(spec(self.replicas, parallelism, 1, &self.networks)),
             ..Default::default()
         };
         self.control.update_service(request).await?;
@@ -347,7 +366,12 @@ async fn pause(begin: Instant, what: &str) -> anyhow::Result<()> {
 }
 
 /// The service; another `round` has other tasks.
-fn spec(replicas: usize, parallelism: u64, round: u64) -> ServiceSpec {
+fn spec(
+    replicas: usize,
+    parallelism: u64,
+    round: u64,
+    networks: &[NetworkAttachmentConfig],
+) -> ServiceSpec {
     let container = ContainerSpec {
         image: "sim".to_owned(),
         ..Default::default()
@@ -360,6 +384,7 @@ fn spec(replicas: usize, parallelism: u64, round: u64) -> ServiceSpec {
         task: Some(TaskSpec {
             runtime: Some(Runtime::Container(container)),
             force_update: round,
+            networks: networks.to_vec(),
             ..Default::default()
         }),
         mode: Some(Mode::Replicated(ReplicatedService {

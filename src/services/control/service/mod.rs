@@ -10,9 +10,11 @@ use tonic::Response;
 
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, Values, first_of, labels_match};
+use super::network::has_ingress;
 use super::task::runtime_name;
 use super::validate::service;
-use super::{ControlService, fetch, fetch_mut, ingress, present, required};
+use super::{ControlService, fetch, fetch_mut, present, required};
+use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
 use crate::services::orchestrator::updater::records;
@@ -172,7 +174,7 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let attachments = spec.task.iter().flat_map(|task| &task.networks);
     for attachment in attachments {
         if let Some(network) = tx.get::<Network>(&attachment.target)?
-            && ingress::is_ingress(&network)
+            && is_ingress(&network)
         {
             return Err(ControlError::invalid(
                 "Service cannot be explicitly attached to the ingress network",
@@ -184,7 +186,7 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
 
 /// Ports in ingress mode need the ingress network.
 pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
-    if ingress::is_needed(spec.endpoint.as_ref()) && !ingress::exists(tx)? {
+    if needs_ingress(spec.endpoint.as_ref()) && !has_ingress(tx)? {
         return Err(ControlError::precondition(
             "service needs ingress network, but no ingress network is present",
         ));

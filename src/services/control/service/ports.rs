@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::api::network::is_ingress_port;
 use crate::api::types::{PortConfig, Service};
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::ingress::is_ingress_port;
 use crate::storage::{By, Change, Interest, Store, StoreError, Subscription, Table, Tx};
 
 /// A published port: protocol, number, and whether it is an ingress port.

@@ -4,12 +4,14 @@
 mod authorities;
 mod clusters;
 mod lists;
+mod networks;
 mod node_gc;
 mod nodes;
 mod pairs;
 mod ports;
 mod reads;
 mod references;
+mod resources;
 mod secrets;
 mod service_specs;
 mod service_updates;

@@ -165,11 +165,6 @@ async fn writes_without_leadership_change_nothing() {
 async fn what_is_not_built_says_so() {
     let bed = Bed::new();
     let c = &bed.control;
-    let create_network = Request::new(CreateNetworkRequest::default());
-    assert_eq!(
-        seen(&Control::create_network(c, create_network).await),
-        "Unimplemented: creating networks: not available yet"
-    );
     let create_volume = Request::new(CreateVolumeRequest::default());
     assert_eq!(
         seen(&Control::create_volume(c, create_volume).await),

@@ -7,10 +7,10 @@ use std::collections::HashSet;
 use prost::Message as _;
 
 use super::container;
+use crate::api::network::is_ingress_port;
 use crate::api::types::*;
 use crate::api::{constraint, generic, validate};
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::ingress::is_ingress_port;
 use crate::services::control::known_enum;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 

@@ -151,6 +151,7 @@ impl Reconciler for Reaper {
         view.each::<Task>(By::DesiredState(TaskState::Remove), |task| {
             self.note_task(task)
         })?;
+        view.each::<Task>(By::ServiceId(String::new()), |task| self.note_task(task))?;
         view.each::<Task>(By::TaskState(TaskState::Orphaned), |task| {
             self.note_task(task)
         })?;
@@ -273,7 +274,8 @@ fn is_discarded(task: &Task) -> bool {
     let state = task::observed(task);
     let held = (ASSIGNED..COMPLETE).contains(&state);
     let removed = task.desired_state == REMOVE && !held;
-    removed || (state >= ORPHANED && task.service_id.is_empty())
+    // A task without a service is a network attachment, which has no history to keep.
+    removed || (task::is_terminal(task) && task.service_id.is_empty())
 }
 
 /// The slot as the task itself names it.

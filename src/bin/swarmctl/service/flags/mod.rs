@@ -1,6 +1,7 @@
 //! The flags that make up a service, and how they become a spec. Only flags that are given change it.
 
 mod health;
+mod network;
 mod parse;
 mod update;
 
@@ -10,6 +11,7 @@ use clap::{Args, ValueEnum};
 
 use crate::{Context, resolve};
 use health::HealthFlags;
+use network::NetworkFlags;
 use parse::*;
 use swarm_manager::api::types::restart_policy::RestartCondition;
 use swarm_manager::api::types::service_spec::Mode;
@@ -145,12 +147,8 @@ pub struct SpecFlags {
     /// Where tasks may run, such as node.labels.zone==a
     #[arg(long, help_heading = "Resources and placement")]
     constraint: Vec<String>,
-    /// Published port, [NAME:]TARGET[/PROTO]:PUBLISHED, on the node that runs the task
-    #[arg(long, help_heading = "Resources and placement")]
-    ports: Vec<String>,
-    /// Network to attach to
-    #[arg(long, help_heading = "Resources and placement")]
-    network: Vec<String>,
+    #[command(flatten)]
+    networking: NetworkFlags,
 
     /// When an ended task is replaced
     #[arg(long, value_enum, help_heading = "Restarts and updates")]
@@ -201,7 +199,7 @@ impl SpecFlags {
             task.runtime = Some(Runtime::Container(container));
         }
         spec.task = Some(task);
-        Ok(())
+        self.networking.apply(context, spec).await
     }
 
     fn apply_service(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
@@ -212,14 +210,6 @@ impl SpecFlags {
             spec.annotations.get_or_insert_default().labels = pairs(&self.label)?;
         }
         self.apply_mode(spec)?;
-        if !self.ports.is_empty() {
-            let ports = self
-                .ports
-                .iter()
-                .map(|text| port(text))
-                .collect::<Result<_, _>>()?;
-            spec.endpoint.get_or_insert_default().ports = ports;
-        }
         self.updates.apply(spec);
         Ok(())
     }
@@ -294,16 +284,6 @@ impl SpecFlags {
         }
         if let Some(limit) = self.replicas_max_per_node {
             task.placement.get_or_insert_default().max_replicas = limit;
-        }
-        if !self.network.is_empty() {
-            task.networks = self
-                .network
-                .iter()
-                .map(|target| NetworkAttachmentConfig {
-                    target: target.clone(),
-                    ..Default::default()
-                })
-                .collect();
         }
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             let driver = task.log_driver.get_or_insert_default();

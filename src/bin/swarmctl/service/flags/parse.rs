@@ -1,10 +1,9 @@
-//! The small languages inside flag values: pairs, ports, mounts, limits, references.
+//! The small languages inside flag values: pairs, mounts, limits, references.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 
-use swarm_manager::api::types::port_config::{Protocol, PublishMode};
 use swarm_manager::api::types::*;
 use swarm_manager::cli::units::parse_bytes;
 
@@ -22,60 +21,6 @@ pub fn pairs(texts: &[String]) -> anyhow::Result<BTreeMap<String, String>> {
         map.insert(key.to_string(), value.to_string());
     }
     Ok(map)
-}
-
-/// `[NAME:]TARGET[/PROTO][:PUBLISHED[/PROTO]]`, published on the node itself.
-pub fn port(text: &str) -> anyhow::Result<PortConfig> {
-    let wrong =
-        || format!("{text:?} is not a port: write for example 8080:80/tcp as web:80/tcp:8080");
-    let mut parts: Vec<&str> = text.split(':').collect();
-    let named = parts
-        .first()
-        .is_some_and(|first| !first.starts_with(|c: char| c.is_ascii_digit()));
-    let name = if named {
-        parts.remove(0).to_string()
-    } else {
-        String::new()
-    };
-    let (target_port, target_protocol) =
-        port_and_protocol(parts.first().with_context(wrong)?).with_context(wrong)?;
-    let (published_port, published_protocol) = match parts.get(1) {
-        Some(part) => port_and_protocol(part).with_context(wrong)?,
-        None => (0, target_protocol),
-    };
-    if parts.len() > 2 {
-        bail!(wrong());
-    }
-    let protocol = match (target_protocol, published_protocol) {
-        (Some(a), Some(b)) if a != b => bail!("{text:?} names two different protocols"),
-        (a, b) => a.or(b).unwrap_or(Protocol::Tcp),
-    };
-    Ok(PortConfig {
-        name,
-        protocol: protocol as i32,
-        target_port,
-        published_port,
-        publish_mode: PublishMode::Host as i32,
-    })
-}
-
-fn port_and_protocol(text: &str) -> anyhow::Result<(u32, Option<Protocol>)> {
-    let (number, protocol) = match text.split_once('/') {
-        None => (text, None),
-        Some((number, name)) => {
-            let protocol = match name {
-                "tcp" => Protocol::Tcp,
-                "udp" => Protocol::Udp,
-                "sctp" => Protocol::Sctp,
-                other => bail!("{other:?} is not tcp, udp or sctp"),
-            };
-            (number, Some(protocol))
-        }
-    };
-    let port: u16 = number
-        .parse()
-        .with_context(|| format!("{number:?} is not a port number"))?;
-    Ok((port.into(), protocol))
 }
 
 /// `NAME=SOFT[:HARD]`.
@@ -162,19 +107,6 @@ pub fn file_target(name: &str) -> FileTarget {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ports() {
-        let full = port("web:80/tcp:8080").unwrap();
-        assert_eq!(
-            (full.name.as_str(), full.target_port, full.published_port),
-            ("web", 80, 8080)
-        );
-        assert_eq!(port("53/udp").unwrap().protocol(), Protocol::Udp);
-        for wrong in ["", "web", "80/xyz", "80/tcp:81/udp", "80:81:82", "70000"] {
-            assert!(port(wrong).is_err(), "{wrong}");
-        }
-    }
 
     #[test]
     fn memory_file_systems() {

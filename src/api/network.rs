@@ -1,0 +1,213 @@
+//! Network defaults, and helpers that interpret network objects.
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use prost::Message as _;
+use prost_types::Any;
+
+use super::admin::NetworkStatus;
+use super::types::port_config::PublishMode;
+use super::types::{Annotations, EndpointSpec, Network, PortConfig};
+use super::validate::Invalid;
+
+/// Name of the ingress network of a new cluster.
+pub const INGRESS_NAME: &str = "ingress";
+/// The default network driver, and the only one whose addresses the manager allocates.
+pub const OVERLAY_DRIVER: &str = "overlay";
+/// Drivers whose addresses each node allocates itself.
+pub const NODE_LOCAL_DRIVERS: [&str; 4] = ["bridge", "host", "ipvlan", "macvlan"];
+/// The only supported IPAM driver.
+pub const IPAM_DRIVER: &str = "default";
+/// Label of the `bridge` and `host` networks that every cluster has.
+pub const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
+/// Overlay driver option: comma-separated VXLAN IDs, one per subnet.
+pub const VXLAN_IDS_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// Address pool of a cluster that configures none.
+pub const DEFAULT_ADDRESS_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
+/// Default prefix length of automatically chosen subnets.
+pub const DEFAULT_SUBNET_SIZE: u32 = 24;
+/// Default UDP port for VXLAN traffic.
+pub const DEFAULT_VXLAN_PORT: u32 = 4789;
+/// Type URL of [`NetworkStatusRequest`](super::admin::NetworkStatusRequest).
+pub const STATUS_REQUEST_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatusRequest";
+/// Type URL of [`NetworkStatus`].
+pub const STATUS_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatus";
+
+/// Label that marked the ingress network before `NetworkSpec.ingress` existed.
+const LEGACY_INGRESS_LABEL: &str = "com.docker.swarm.internal";
+/// The longest prefix that leaves room for a gateway, a node, a VIP and a task.
+const SUBNET_SIZE_MAX: u32 = 29;
+
+/// Network settings that are fixed when a cluster is created.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkConfig {
+    /// Pools to take subnets from; empty selects [`DEFAULT_ADDRESS_POOL`].
+    pub default_address_pool: Vec<Ipv4Net>,
+    /// Prefix length of those subnets; 0 selects [`DEFAULT_SUBNET_SIZE`].
+    pub subnet_size: u32,
+    /// UDP port for VXLAN traffic; 0 selects [`DEFAULT_VXLAN_PORT`].
+    pub data_path_port: u32,
+    /// Subnet of the ingress network; `None` takes one from the pools.
+    pub ingress_subnet: Option<Ipv4Net>,
+}
+
+impl NetworkConfig {
+    /// Returns the pools, with the default applied.
+    pub fn pools(&self) -> &[Ipv4Net] {
+        if self.default_address_pool.is_empty() {
+            &[DEFAULT_ADDRESS_POOL]
+        } else {
+            &self.default_address_pool
+        }
+    }
+
+    /// Returns the prefix length of automatically chosen subnets, with the default applied.
+    pub fn prefix_len(&self) -> u32 {
+        match self.subnet_size {
+            0 => DEFAULT_SUBNET_SIZE,
+            size => size,
+        }
+    }
+
+    /// Checks that every pool holds a usable subnet and that the port is in Docker's range.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        let size = self.prefix_len();
+        for pool in self.pools() {
+            if !(u32::from(pool.prefix_len())..=SUBNET_SIZE_MAX).contains(&size) {
+                return Err(Invalid(format!(
+                    "invalid subnet size /{size}: must fit into address pool {pool} and be \
+                     /{SUBNET_SIZE_MAX} or larger"
+                )));
+            }
+        }
+        if let Some(subnet) = self.ingress_subnet
+            && u32::from(subnet.prefix_len()) > SUBNET_SIZE_MAX
+        {
+            return Err(Invalid(format!(
+                "invalid ingress subnet {subnet}: must be /{SUBNET_SIZE_MAX} or larger"
+            )));
+        }
+        match self.data_path_port {
+            0 | 1024..=49151 => Ok(()),
+            port => Err(Invalid(format!(
+                "invalid data path port {port}: must be between 1024 and 49151"
+            ))),
+        }
+    }
+}
+
+fn annotations(network: &Network) -> Option<&Annotations> {
+    network.spec.as_ref()?.annotations.as_ref()
+}
+
+fn label<'a>(network: &'a Network, key: &str) -> Option<&'a str> {
+    annotations(network)?.labels.get(key).map(String::as_str)
+}
+
+/// Returns the network's name.
+pub fn name(network: &Network) -> &str {
+    annotations(network).map_or("", |annotations| &annotations.name)
+}
+
+/// Returns the name of the network's driver.
+pub fn driver(network: &Network) -> &str {
+    let spec = network.spec.as_ref();
+    match spec.and_then(|spec| spec.driver_config.as_ref()) {
+        Some(driver) if !driver.name.is_empty() => &driver.name,
+        _ => OVERLAY_DRIVER,
+    }
+}
+
+/// Returns whether the network carries the routing mesh.
+pub fn is_ingress(network: &Network) -> bool {
+    network.spec.as_ref().is_some_and(|spec| spec.ingress)
+        || (name(network) == INGRESS_NAME && label(network, LEGACY_INGRESS_LABEL).is_some())
+}
+
+/// Returns whether the network is the predefined `bridge` or `host` network.
+pub fn is_predefined(network: &Network) -> bool {
+    label(network, PREDEFINED_LABEL) == Some("true")
+}
+
+/// Returns whether the network is allocated. Engines crash on an attachment whose network lacks
+/// one of these fields.
+pub fn is_allocated(network: &Network) -> bool {
+    let ipam = network.ipam.as_ref();
+    network.driver_state.is_some() && ipam.is_some_and(|ipam| ipam.driver.is_some())
+}
+
+/// Returns whether the port is published through the routing mesh.
+pub fn is_ingress_port(port: &PortConfig) -> bool {
+    port.publish_mode == PublishMode::Ingress as i32
+}
+
+/// Returns whether the endpoint publishes a port through the routing mesh.
+pub fn needs_ingress(endpoint: Option<&EndpointSpec>) -> bool {
+    endpoint.is_some_and(|endpoint| endpoint.ports.iter().any(is_ingress_port))
+}
+
+/// Returns the `appdata` that makes `GetNetwork` and `ListNetworks` report a [`status`].
+pub fn status_request() -> Any {
+    Any {
+        type_url: STATUS_REQUEST_TYPE.to_owned(),
+        value: Vec::new(),
+    }
+}
+
+/// Returns the allocation status, if the network was read from the leader with [`status_request`].
+pub fn status(network: &Network) -> Option<NetworkStatus> {
+    let extra = network.extra.as_ref();
+    let extra = extra.filter(|extra| extra.type_url == STATUS_TYPE)?;
+    NetworkStatus::decode(extra.value.as_slice()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::NetworkSpec;
+
+    #[test]
+    fn ingress_is_identified_by_flag_or_legacy_label() {
+        let network = |name: &str, label: &str, ingress| Network {
+            spec: Some(NetworkSpec {
+                annotations: Some(Annotations {
+                    name: name.into(),
+                    labels: [(label.to_owned(), String::new())].into(),
+                    ..Default::default()
+                }),
+                ingress,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        assert!(is_ingress(&network("any", "", true)));
+        assert!(is_ingress(&network("ingress", LEGACY_INGRESS_LABEL, false)));
+        assert!(!is_ingress(&network("other", LEGACY_INGRESS_LABEL, false)));
+        assert!(!is_ingress(&network("ingress", "", false)));
+        assert!(!is_ingress(&Network::default()));
+    }
+
+    #[test]
+    fn config_limits() {
+        for (pool, subnet_size, data_path_port, ingress, valid) in [
+            ("", 0, 0, "", true),
+            ("10.1.0.0/16", 16, 1024, "10.2.0.0/29", true),
+            ("10.1.0.0/16", 29, 49151, "", true),
+            ("10.1.0.0/16", 15, 0, "", false),
+            ("10.1.0.0/25", 0, 0, "", false),
+            ("", 30, 0, "", false),
+            ("", 0, 1023, "", false),
+            ("", 0, 49152, "", false),
+            ("", 0, 0, "10.2.0.0/30", false),
+        ] {
+            let config = NetworkConfig {
+                default_address_pool: pool.parse().into_iter().collect(),
+                subnet_size,
+                data_path_port,
+                ingress_subnet: ingress.parse().ok(),
+            };
+            assert_eq!(config.validate().is_ok(), valid, "{config:?}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The `swarmctl network` commands.
+
+use crate::service::flags::pairs;
+use crate::{Context, resolve};
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand};
+use ipnet::IpNet;
+use std::net::IpAddr;
+use swarm_manager::api::admin::SubnetStatus;
+use swarm_manager::api::network;
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text};
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Create a network
+    #[command(after_help = "Examples:
+  swarmctl network create backend
+  swarmctl network create --attachable --subnet 10.50.0.0/20 --opt encrypted data")]
+    Create(Box<Create>),
+    /// List networks with their used and free addresses
+    Ls {
+        /// Print only IDs
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// Show a network and the address usage of each subnet
+    Inspect { network: String },
+    /// Remove networks that are not in use
+    #[command(visible_alias = "remove")]
+    Rm {
+        #[arg(required = true)]
+        networks: Vec<String>,
+    },
+}
+
+#[derive(Args)]
+pub struct Create {
+    name: String,
+    /// Network driver: overlay, bridge, ipvlan or macvlan
+    #[arg(short, long, default_value = network::OVERLAY_DRIVER)]
+    driver: String,
+    /// Driver option, such as `encrypted`
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    opt: Vec<String>,
+    /// Label of the network
+    #[arg(long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Subnet to use instead of one from the address pool; 0.0.0.0/N takes a /N from the pool
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<IpNet>,
+    /// Part of a subnet to allocate addresses from
+    #[arg(long, value_name = "CIDR")]
+    ip_range: Vec<IpNet>,
+    /// Gateway of a subnet
+    #[arg(long, value_name = "IP")]
+    gateway: Vec<IpAddr>,
+    /// Address to exclude from allocation
+    #[arg(long, value_name = "NAME=IP")]
+    aux_address: Vec<String>,
+    /// Allow standalone containers to attach (docker run --network)
+    #[arg(long)]
+    attachable: bool,
+    /// Block traffic to and from other networks
+    #[arg(long)]
+    internal: bool,
+    /// Use this network for the routing mesh; remove the existing ingress network first
+    #[arg(long)]
+    ingress: bool,
+    /// Enable IPv6
+    #[arg(long)]
+    ipv6: bool,
+    /// Config-only network on each node to take the settings of a node-local driver from
+    #[arg(long, value_name = "NETWORK")]
+    config_from: Option<String>,
+}
+
+impl Create {
+    fn into_spec(self) -> anyhow::Result<NetworkSpec> {
+        let configs = self.ipam_configs()?;
+        Ok(NetworkSpec {
+            annotations: Some(Annotations {
+                name: self.name,
+                labels: pairs(&self.label)?,
+                ..Default::default()
+            }),
+            driver_config: Some(Driver {
+                name: self.driver,
+                options: pairs(&self.opt)?,
+            }),
+            ipam: (!configs.is_empty()).then_some(IpamOptions {
+                driver: None,
+                configs,
+            }),
+            ipv6_enabled: self.ipv6,
+            internal: self.internal,
+            attachable: self.attachable,
+            ingress: self.ingress,
+            config_from: self.config_from.map(network_spec::ConfigFrom::Network),
+        })
+    }
+
+    /// Assigns each range, gateway and auxiliary address to the subnet that contains it.
+    fn ipam_configs(&self) -> anyhow::Result<Vec<IpamConfig>> {
+        let config = |subnet: &IpNet| IpamConfig {
+            subnet: subnet.to_string(),
+            ..Default::default()
+        };
+        let mut configs: Vec<_> = self.subnet.iter().map(config).collect();
+        let index_of = |address: IpAddr| {
+            let index = self
+                .subnet
+                .iter()
+                .position(|subnet| subnet.contains(&address));
+            index.with_context(|| format!("no --subnet contains {address}"))
+        };
+        for range in &self.ip_range {
+            let config = &mut configs[index_of(range.addr())?];
+            ensure!(
+                config.range.is_empty(),
+                "subnet {} has two ranges",
+                config.subnet
+            );
+            config.range = range.to_string();
+        }
+        for gateway in &self.gateway {
+            let config = &mut configs[index_of(*gateway)?];
+            ensure!(
+                config.gateway.is_empty(),
+                "subnet {} has two gateways",
+                config.subnet
+            );
+            config.gateway = gateway.to_string();
+        }
+        for (name, text) in pairs(&self.aux_address)? {
+            let address = text
+                .parse()
+                .with_context(|| format!("invalid --aux-address {name}"))?;
+            configs[index_of(address)?].reserved.insert(name, text);
+        }
+        Ok(configs)
+    }
+}
+
+#[derive(serde::Serialize)]
+struct NetworkRow {
+    id: String,
+    name: String,
+    driver: String,
+    subnets: Vec<String>,
+    /// IPv4 addresses; `None` for node-local and unallocated networks.
+    used: Option<u64>,
+    free: Option<u64>,
+    status: String,
+}
+
+impl Row for NetworkRow {
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "DRIVER", "SUBNETS", "USED", "FREE", "STATUS"];
+
+    fn cells(&self) -> Vec<String> {
+        let count = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.driver.clone(),
+            self.subnets.join(","),
+            count(self.used),
+            count(self.free),
+            self.status.clone(),
+        ]
+    }
+}
+
+impl NetworkRow {
+    fn of(network: &Network) -> NetworkRow {
+        let status = network::status(network).unwrap_or_default();
+        let total = |count: fn(&SubnetStatus) -> u64| {
+            let ipv4 = status
+                .subnets
+                .iter()
+                .filter(|status| !status.subnet.contains(':'));
+            ipv4.map(count).reduce(u64::saturating_add)
+        };
+        let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
+        NetworkRow {
+            id: network.id.clone(),
+            name: network::name(network).to_owned(),
+            driver: network::driver(network).to_owned(),
+            subnets: configs.map(|config| config.subnet.clone()).collect(),
+            used: total(|subnet| subnet.in_use),
+            free: total(|subnet| subnet.available),
+            status: match status.error.as_str() {
+                _ if network::is_allocated(network) => "ready".to_owned(),
+                "" => "pending".to_owned(),
+                error => format!("unallocated: {error}"),
+            },
+        }
+    }
+}
+
+pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Create(create) => {
+            let request = CreateNetworkRequest {
+                spec: Some(create.into_spec()?),
+            };
+            let response = context.control.create_network(request).await?.into_inner();
+            print_text(&format!("{}\n", response.network.unwrap_or_default().id))?;
+        }
+        Command::Ls { quiet } => {
+            let networks = resolve::networks(context).await?;
+            let mut rows: Vec<_> = networks.iter().map(NetworkRow::of).collect();
+            rows.sort_by(|a, b| a.name.cmp(&b.name));
+            if quiet {
+                print_text(
+                    &rows
+                        .into_iter()
+                        .map(|row| row.id + "\n")
+                        .collect::<String>(),
+                )?;
+            } else {
+                print_rows(context.format, &rows)?;
+            }
+        }
+        Command::Inspect { network } => {
+            let mut network = resolve::network(context, &network).await?;
+            let status = network::status(&network).unwrap_or_default();
+            network.extra = None;
+            let subnets = status.subnets.iter().map(|status| {
+                let (subnet, used, free) = (&status.subnet, status.in_use, status.available);
+                serde_json::json!({ "subnet": subnet, "used": used, "free": free })
+            });
+            let mut json = message_json("docker.swarmkit.v1.Network", &network)?;
+            json["status"]["subnets"] = subnets.collect();
+            json["status"]["error"] = status.error.into();
+            print_json(&json)?;
+        }
+        Command::Rm { networks } => {
+            for name in networks {
+                let id = resolve::network(context, &name).await?.id;
+                let request = RemoveNetworkRequest {
+                    network_id: id.clone(),
+                    ..Default::default()
+                };
+                context.control.remove_network(request).await?;
+                print_text(&format!("{id}\n"))?;
+            }
+        }
+    }
+    Ok(())
+}

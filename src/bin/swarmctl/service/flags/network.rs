@@ -1,0 +1,185 @@
+//! The `--network`, `--publish` and `--endpoint-mode` flags, in Docker's syntax.
+
+use crate::{Context, resolve};
+use anyhow::{Context as _, bail, ensure};
+use clap::{Args, ValueEnum};
+use std::ops::RangeInclusive;
+use swarm_manager::api::types::endpoint_spec::ResolutionMode;
+use swarm_manager::api::types::port_config::{Protocol, PublishMode};
+use swarm_manager::api::types::{NetworkAttachmentConfig, PortConfig, ServiceSpec};
+
+/// The flag value that clears a list.
+const NONE: &str = "none";
+
+#[derive(Clone, Copy, ValueEnum)]
+enum EndpointMode {
+    Vip,
+    Dnsrr,
+}
+
+#[derive(Args)]
+pub struct NetworkFlags {
+    /// Network to attach to: NAME, or name=NAME[,alias=ALIAS][,driver-opt=KEY=VALUE]. An update
+    /// replaces the list; `none` clears it
+    #[arg(long, help_heading = "Networking")]
+    network: Vec<String>,
+    /// Port to publish: [PUBLISHED:]TARGET[/PROTOCOL], or
+    /// target=80[,published=8080][,protocol=udp][,mode=host]. An update replaces the list; `none`
+    /// clears it
+    #[arg(short, long, value_name = "PORT", help_heading = "Networking")]
+    publish: Vec<String>,
+    /// Resolve the service name to a virtual IP (the default) or to the task addresses
+    #[arg(long, value_enum, help_heading = "Networking")]
+    endpoint_mode: Option<EndpointMode>,
+}
+
+impl NetworkFlags {
+    /// Writes the given flags into `spec`, resolving network names to IDs.
+    pub async fn apply(&self, context: &mut Context, spec: &mut ServiceSpec) -> anyhow::Result<()> {
+        if !self.network.is_empty() {
+            let mut networks = Vec::new();
+            for text in self.network.iter().filter(|text| *text != NONE) {
+                let mut config =
+                    attachment(text).with_context(|| format!("invalid --network {text:?}"))?;
+                config.target = resolve::network(context, &config.target).await?.id;
+                networks.push(config);
+            }
+            spec.task.get_or_insert_default().networks = networks;
+        }
+        if !self.publish.is_empty() {
+            let mut all = Vec::new();
+            for text in self.publish.iter().filter(|text| *text != NONE) {
+                all.extend(ports(text).with_context(|| format!("invalid --publish {text:?}"))?);
+            }
+            spec.endpoint.get_or_insert_default().ports = all;
+        }
+        if let Some(mode) = self.endpoint_mode {
+            spec.endpoint.get_or_insert_default().set_mode(match mode {
+                EndpointMode::Vip => ResolutionMode::Vip,
+                EndpointMode::Dnsrr => ResolutionMode::Dnsrr,
+            });
+        }
+        Ok(())
+    }
+}
+
+fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
+    let mut config = NetworkAttachmentConfig::default();
+    for field in text.split(',') {
+        match field.split_once('=').unwrap_or(("name", field)) {
+            ("name", name) => {
+                ensure!(config.target.is_empty(), "repeat the flag for each network");
+                config.target = name.to_owned();
+            }
+            ("alias", alias) => config.aliases.push(alias.to_owned()),
+            ("driver-opt", option) => {
+                let (key, value) = option
+                    .split_once('=')
+                    .context("expected driver-opt=KEY=VALUE")?;
+                config
+                    .driver_attachment_opts
+                    .insert(key.to_owned(), value.to_owned());
+            }
+            (key, _) => bail!("unknown field {key:?}"),
+        }
+    }
+    ensure!(!config.target.is_empty(), "missing network name");
+    Ok(config)
+}
+
+fn ports(text: &str) -> anyhow::Result<Vec<PortConfig>> {
+    let (mut published, mut target, mut protocol, mut mode) = ("0", "0", "tcp", "ingress");
+    if text.contains('=') {
+        for field in text.split(',') {
+            match field.split_once('=') {
+                Some(("published", value)) => published = value,
+                Some(("target", value)) => target = value,
+                Some(("protocol", value)) => protocol = value,
+                Some(("mode", value)) => mode = value,
+                _ => bail!("unknown field {field:?}"),
+            }
+        }
+    } else {
+        (target, protocol) = text.split_once('/').unwrap_or((text, protocol));
+        (published, target) = target.split_once(':').unwrap_or((published, target));
+    }
+    let protocol = Protocol::from_str_name(&protocol.to_uppercase())
+        .context("protocol must be tcp, udp or sctp")?;
+    let mode =
+        PublishMode::from_str_name(&mode.to_uppercase()).context("mode must be ingress or host")?;
+    let (mut published, targets) = (port_range(published)?, port_range(target)?);
+    ensure!(!targets.contains(&0), "missing target port");
+    ensure!(
+        published == (0..=0) || published.len() == targets.len(),
+        "published and target ranges differ in length"
+    );
+    let ports = targets.map(|target| PortConfig {
+        name: String::new(),
+        protocol: protocol as i32,
+        target_port: target.into(),
+        published_port: published.next().unwrap_or(0).into(),
+        publish_mode: mode as i32,
+    });
+    Ok(ports.collect())
+}
+
+/// Parses `PORT` or `FIRST-LAST`.
+fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        (Ok(first), Ok(last)) if first <= last => Ok(first..=last),
+        _ => bail!("{text:?} is not a port or port range"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn publish_accepts_short_and_long_syntax() {
+        for (text, expected) in [
+            ("80", "0:80 Tcp Ingress"),
+            ("5353:53/udp", "5353:53 Udp Ingress"),
+            ("90-91:80-81", "90:80 Tcp Ingress, 91:81 Tcp Ingress"),
+            ("80-81", "0:80 Tcp Ingress, 0:81 Tcp Ingress"),
+            (
+                "mode=host,target=80,published=90,protocol=sctp",
+                "90:80 Sctp Host",
+            ),
+        ] {
+            let format = |p: &PortConfig| {
+                let (protocol, mode) = (p.protocol(), p.publish_mode());
+                format!(
+                    "{}:{} {protocol:?} {mode:?}",
+                    p.published_port, p.target_port
+                )
+            };
+            let parsed: Vec<_> = ports(text).unwrap().iter().map(format).collect();
+            assert_eq!(parsed.join(", "), expected);
+        }
+        for text in [
+            "",
+            "web",
+            "80/xyz",
+            "80:81:82",
+            "70000",
+            "1-3:1-2",
+            "2-1",
+            "published=1",
+        ] {
+            assert!(ports(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn network_accepts_short_and_long_syntax() {
+        assert_eq!(attachment("app").unwrap().target, "app");
+        let config = attachment("name=app,alias=a,alias=b,driver-opt=k=v").unwrap();
+        assert_eq!(config.aliases, ["a", "b"]);
+        assert_eq!(config.driver_attachment_opts["k"], "v");
+        for text in ["", "alias=a", "a,b", "name=a,ip=1"] {
+            assert!(attachment(text).is_err(), "{text}");
+        }
+    }
+}

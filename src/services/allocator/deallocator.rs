@@ -1,0 +1,111 @@
+//! Deferred deletion of services and networks that have `pending_delete` set.
+
+use std::collections::BTreeSet;
+
+use crate::api::types::{Network, Service, Task};
+use crate::services::orchestrator::updater::records;
+use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, Tx};
+
+/// An object that is marked for deletion, by ID. Services sort first, as they pin networks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Marked {
+    Service(String),
+    Network(String),
+}
+
+impl AsRef<str> for Marked {
+    fn as_ref(&self) -> &str {
+        let (Marked::Service(id) | Marked::Network(id)) = self;
+        id
+    }
+}
+
+impl Marked {
+    /// Deletes a service that has no tasks, or a network that no service references.
+    pub fn delete_if_unused(&self, tx: &mut Tx) -> Result<(), StoreError> {
+        match self {
+            Marked::Service(id) => {
+                if tx
+                    .get::<Service>(id)?
+                    .is_some_and(|service| service.pending_delete)
+                    && tx.count::<Task>(By::ServiceId(id.clone()))? == 0
+                {
+                    records::forget(tx, id)?;
+                    tx.delete::<Service>(id)?;
+                }
+            }
+            Marked::Network(id) => {
+                if tx
+                    .get::<Network>(id)?
+                    .is_some_and(|network| network.pending_delete)
+                    && tx.count::<Service>(By::ReferencedNetwork(id.clone()))? == 0
+                {
+                    tx.delete::<Network>(id)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The set of marked objects.
+#[derive(Debug, Default)]
+pub(super) struct Deallocator {
+    marked: BTreeSet<Marked>,
+    /// Whether a marked object may have become unused since the last sweep.
+    dirty: bool,
+}
+
+impl Deallocator {
+    pub fn load(view: &ReadTx) -> Result<Deallocator, StoreError> {
+        let mut marked = BTreeSet::new();
+        view.each::<Service>(By::All, |service| {
+            marked.extend(
+                service
+                    .pending_delete
+                    .then(|| Marked::Service(service.id.clone())),
+            );
+        })?;
+        view.each::<Network>(By::All, |network| {
+            marked.extend(
+                network
+                    .pending_delete
+                    .then(|| Marked::Network(network.id.clone())),
+            );
+        })?;
+        Ok(Deallocator {
+            marked,
+            dirty: true,
+        })
+    }
+
+    pub fn observe(&mut self, change: &Change) {
+        let removed = change.action == Action::Remove;
+        let (object, pending_delete) = match &change.object {
+            AnyObject::Service(s) => (Marked::Service(s.id.clone()), s.pending_delete),
+            AnyObject::Network(n) => (Marked::Network(n.id.clone()), n.pending_delete),
+            _ => {
+                self.dirty |= removed;
+                return;
+            }
+        };
+        self.dirty = true;
+        if pending_delete && !removed {
+            self.marked.insert(object);
+        } else {
+            self.marked.remove(&object);
+        }
+    }
+
+    pub fn has_work(&self) -> bool {
+        self.dirty && !self.marked.is_empty()
+    }
+
+    /// Returns the objects to try to delete.
+    pub fn plan(&mut self) -> Vec<Marked> {
+        if !std::mem::take(&mut self.dirty) {
+            return Vec::new();
+        }
+        self.marked.iter().cloned().collect()
+    }
+}

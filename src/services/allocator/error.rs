@@ -1,0 +1,97 @@
+//! Allocation failures. Users see their texts in API errors and in `Task.status.err`.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+/// The reason why a network, service, task or node cannot be allocated. Fields hold names, not IDs.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AllocError {
+    #[error("{0}")]
+    InvalidSpec(String),
+    #[error(
+        "Pool overlaps with other one on this address space: {subnet} overlaps {other} of \
+         network {owner}"
+    )]
+    SubnetOverlap {
+        subnet: IpNet,
+        other: IpNet,
+        owner: String,
+    },
+    #[error(
+        "all predefined address pools have been fully subnetted: no free /{prefix_len} in \
+         {pools}; remove a network or specify a subnet"
+    )]
+    SubnetsExhausted { prefix_len: u32, pools: String },
+    #[error("VXLAN ID {id} is in use by network {owner}")]
+    VxlanIdInUse { id: u32, owner: String },
+    #[error("ingress network {0} already exists")]
+    DuplicateIngress(String),
+    #[error("ingress network is missing")]
+    IngressMissing,
+    #[error("network {0} not found")]
+    NetworkNotFound(String),
+    #[error("waiting for network {network}: {cause}")]
+    NetworkUnallocated {
+        network: String,
+        cause: Box<AllocError>,
+    },
+    #[error("network {network}: 0 of {capacity} addresses free")]
+    AddressesExhausted { network: String, capacity: u128 },
+    #[error("network {network}: 0 of {capacity} addresses free ({held} held back for nodes)")]
+    AddressesHeldBack {
+        network: String,
+        capacity: u128,
+        held: u128,
+    },
+    #[error("network {network}: address {address} is already in use")]
+    AddressInUse { network: String, address: IpAddr },
+    #[error("network {network}: address {address} is not in any of its subnets")]
+    AddressOutOfRange { network: String, address: String },
+    #[error("port {port}/{protocol} is in use by service {owner}")]
+    PortInUse {
+        port: u32,
+        protocol: String,
+        owner: String,
+    },
+    #[error("0 of {capacity} dynamic {protocol} ports free; specify a published port")]
+    PortsExhausted { protocol: String, capacity: u128 },
+}
+
+impl AllocError {
+    /// Returns the `reason` label of the failure metric.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            Self::InvalidSpec(_) | Self::AddressOutOfRange { .. } => "invalid_spec",
+            Self::SubnetOverlap { .. } | Self::VxlanIdInUse { .. } | Self::DuplicateIngress(_) => {
+                "network_conflict"
+            }
+            Self::SubnetsExhausted { .. } => "subnets_exhausted",
+            Self::IngressMissing | Self::NetworkNotFound(_) | Self::NetworkUnallocated { .. } => {
+                "network_unavailable"
+            }
+            Self::AddressesExhausted { .. } | Self::AddressesHeldBack { .. } => {
+                "addresses_exhausted"
+            }
+            Self::AddressInUse { .. } => "address_in_use",
+            Self::PortInUse { .. } => "port_in_use",
+            Self::PortsExhausted { .. } => "ports_exhausted",
+        }
+    }
+}
+
+/// Returns a suggestion for the text of an [`AllocError`], as stored in a task's status.
+pub fn remedy(error: &str) -> &'static str {
+    if error.contains("addresses free") {
+        "scale down services on this network, or recreate it with a larger --subnet; each task, \
+         service and node uses one address (swarmctl network ls)"
+    } else if error.starts_with("port ") || error.contains("ports free") {
+        "publish a different port (swarmctl service update --publish)"
+    } else if error == AllocError::IngressMissing.to_string() {
+        "create an ingress network (swarmctl network create --ingress ingress)"
+    } else if error.contains(": address ") {
+        "request a free address in one of the network's subnets (swarmctl network inspect)"
+    } else {
+        "attach the service to a network that is ready (swarmctl network ls)"
+    }
+}

@@ -1,0 +1,286 @@
+//! Address management within one network.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use tracing::warn;
+
+use super::AllocError;
+use super::pool::Pool;
+use crate::api::admin::SubnetStatus;
+use crate::api::network::{self, NODE_LOCAL_DRIVERS};
+use crate::api::types::{IpamConfig, Network};
+
+/// Address usage, in percent, at which a warning is logged.
+const USAGE_WARNING_PERCENT: u128 = 80;
+
+/// Parses an address with or without a prefix length.
+pub fn parse_address(text: &str) -> Option<IpAddr> {
+    let cidr = text.parse::<IpNet>().map(|cidr| cidr.addr());
+    cidr.ok().or_else(|| text.parse().ok())
+}
+
+fn to_bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// Returns the addresses of a block as integers.
+pub(super) fn bounds(block: IpNet) -> RangeInclusive<u128> {
+    to_bits(block.network())..=to_bits(block.broadcast())
+}
+
+/// A subnet and its used addresses.
+#[derive(Debug, PartialEq)]
+pub(super) struct Subnet {
+    cidr: IpNet,
+    /// The part of `cidr` that automatic addresses come from.
+    range: IpNet,
+    pool: Pool,
+}
+
+impl Subnet {
+    /// Parses a config and reserves its network, broadcast, gateway and auxiliary addresses.
+    pub fn parse(config: &IpamConfig) -> Result<Subnet, AllocError> {
+        let invalid =
+            |problem: String| AllocError::InvalidSpec(format!("ipam configuration: {problem}"));
+        let block = |field: &str, text: &str| match text.parse::<IpNet>() {
+            Ok(block) => Ok(block.trunc()),
+            Err(_) => Err(invalid(format!("invalid {field} {text}"))),
+        };
+        let cidr = block("subnet", &config.subnet)?;
+        let range = match config.range.as_str() {
+            "" => cidr,
+            text => block("range", text)?,
+        };
+        let range = if range.contains(&cidr) { cidr } else { range };
+        if !cidr.contains(&range) {
+            return Err(invalid(format!(
+                "subnet {cidr} does not contain range {range}"
+            )));
+        }
+
+        let mut pool = Pool::new(bounds(range));
+        match cidr {
+            IpNet::V4(_) if cidr.prefix_len() >= 31 => {}
+            IpNet::V4(_) => {
+                pool.insert(to_bits(cidr.network()));
+                pool.insert(to_bits(cidr.broadcast()));
+            }
+            IpNet::V6(_) => pool.insert(to_bits(cidr.network())),
+        }
+        let reserved = config
+            .reserved
+            .values()
+            .map(|text| ("reserved address", text));
+        let reserved = reserved.chain([("gateway", &config.gateway)]);
+        for (field, text) in reserved.filter(|(_, text)| !text.is_empty()) {
+            let address = text.parse::<IpAddr>();
+            let address = address.map_err(|_| invalid(format!("invalid {field} {text}")))?;
+            if !cidr.contains(&address) {
+                return Err(invalid(format!(
+                    "subnet {cidr} does not contain {field} {text}"
+                )));
+            }
+            if pool.contains(to_bits(address)) {
+                return Err(invalid(format!("{field} {text} is already reserved")));
+            }
+            pool.insert(to_bits(address));
+        }
+        Ok(Subnet { cidr, range, pool })
+    }
+
+    pub fn cidr(&self) -> IpNet {
+        self.cidr
+    }
+
+    pub fn range(&self) -> IpNet {
+        self.range
+    }
+
+    /// Returns the next free address with the subnet's prefix length, without marking it as used.
+    pub fn next_free(&mut self) -> Option<IpNet> {
+        let bits = self.pool.next_free()?;
+        let address = match self.cidr {
+            IpNet::V4(_) => IpAddr::V4(u32::try_from(bits).ok()?.into()),
+            IpNet::V6(_) => IpAddr::V6(bits.into()),
+        };
+        IpNet::new(address, self.cidr.prefix_len()).ok()
+    }
+
+    fn is_ipv4(&self) -> bool {
+        matches!(self.cidr, IpNet::V4(_))
+    }
+}
+
+/// The kind of object that holds an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    Node,
+    Service,
+    UnassignedTask,
+    AssignedTask,
+}
+
+/// The addresses of an allocated network. Automatic addresses come from IPv4 subnets only, since
+/// the overlay driver requires an IPv4 address on every endpoint.
+#[derive(Debug)]
+pub(super) struct Ipam {
+    network: Arc<Network>,
+    subnets: Vec<Subnet>,
+    /// Number of automatic addresses in the empty network.
+    capacity: u128,
+    /// Number of addresses held, indexed by [`Holder`].
+    held: [u128; 4],
+    usage_warned: bool,
+}
+
+impl PartialEq for Ipam {
+    fn eq(&self, other: &Ipam) -> bool {
+        self.subnets == other.subnets && self.held == other.held
+    }
+}
+
+impl Ipam {
+    /// Creates empty pools for the network's recorded subnets. Logs and skips invalid ones.
+    pub fn new(network: Arc<Network>) -> Ipam {
+        let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
+        let subnets = configs.filter_map(|config| {
+            Subnet::parse(config)
+                .inspect_err(|error| warn!(network = network.id, %error, "ignoring invalid subnet"))
+                .ok()
+        });
+        let mut ipam = Ipam {
+            subnets: subnets.collect(),
+            network,
+            capacity: 0,
+            held: [0; 4],
+            usage_warned: false,
+        };
+        ipam.capacity = ipam.free();
+        ipam
+    }
+
+    pub fn network(&self) -> &Arc<Network> {
+        &self.network
+    }
+
+    /// Returns whether nodes allocate this network's addresses themselves.
+    pub fn is_node_local(&self) -> bool {
+        NODE_LOCAL_DRIVERS.contains(&network::driver(&self.network))
+    }
+
+    pub fn is_unused(&self) -> bool {
+        self.held == [0; 4]
+    }
+
+    /// Returns the number of free automatic addresses.
+    pub fn free(&self) -> u128 {
+        let subnets = self.subnets.iter().filter(|subnet| subnet.is_ipv4());
+        subnets.map(|subnet| subnet.pool.free()).sum()
+    }
+
+    /// Returns the number of addresses that tasks may take in a cluster of `nodes` nodes.
+    ///
+    /// A task starts only if its node has an address in the network too. If tasks could take every
+    /// address, none would start. So one address is held back for each task that may yet be
+    /// assigned to an unattached node.
+    pub fn free_for_tasks(&self, nodes: usize) -> u128 {
+        let unattached = (nodes as u128).saturating_sub(self.held[Holder::Node as usize]);
+        let unassigned = self.held[Holder::UnassignedTask as usize] + 1;
+        self.free().saturating_sub(unattached.min(unassigned))
+    }
+
+    pub fn is_in_use(&self, address: IpAddr) -> bool {
+        let index = self.subnet_index(address);
+        index.is_some_and(|index| self.subnets[index].pool.contains(to_bits(address)))
+    }
+
+    pub fn insert(&mut self, address: IpAddr, holder: Holder) {
+        if let Some(index) = self.subnet_index(address) {
+            self.subnets[index].pool.insert(to_bits(address));
+            self.held[holder as usize] += 1;
+        }
+    }
+
+    pub fn remove(&mut self, address: IpAddr, holder: Holder) {
+        if let Some(index) = self.subnet_index(address) {
+            self.subnets[index].pool.remove(to_bits(address));
+            self.held[holder as usize] = self.held[holder as usize].saturating_sub(1);
+        }
+    }
+
+    /// Returns the next free address without marking it as used.
+    pub fn next_free(&mut self) -> Result<IpNet, AllocError> {
+        let (capacity, used) = (self.capacity, self.capacity.saturating_sub(self.free()));
+        if !self.usage_warned && used * 100 >= capacity * USAGE_WARNING_PERCENT {
+            self.usage_warned = true;
+            warn!(
+                network = self.name(),
+                used, capacity, "network is running out of addresses"
+            );
+        }
+        let mut subnets = self.subnets.iter_mut().filter(|subnet| subnet.is_ipv4());
+        subnets
+            .find_map(Subnet::next_free)
+            .ok_or_else(|| self.exhausted())
+    }
+
+    /// Checks that a requested address is free and returns it with its subnet's prefix length.
+    pub fn check_requested(&self, text: &str) -> Result<IpNet, AllocError> {
+        let cidr = parse_address(text).and_then(|address| {
+            let subnet = &self.subnets[self.subnet_index(address)?];
+            IpNet::new(address, subnet.cidr.prefix_len()).ok()
+        });
+        let network = self.name();
+        match cidr {
+            None => Err(AllocError::AddressOutOfRange {
+                network,
+                address: text.to_owned(),
+            }),
+            Some(cidr) if self.is_in_use(cidr.addr()) => Err(AllocError::AddressInUse {
+                network,
+                address: cidr.addr(),
+            }),
+            Some(cidr) => Ok(cidr),
+        }
+    }
+
+    /// Returns the error for a request that found no usable address.
+    pub fn exhausted(&self) -> AllocError {
+        let (network, capacity) = (self.name(), self.capacity);
+        match self.free() {
+            0 => AllocError::AddressesExhausted { network, capacity },
+            held => AllocError::AddressesHeldBack {
+                network,
+                capacity,
+                held,
+            },
+        }
+    }
+
+    pub fn status(&self) -> Vec<SubnetStatus> {
+        let status = |subnet: &Subnet| SubnetStatus {
+            subnet: subnet.cidr.to_string(),
+            in_use: subnet.pool.used().try_into().unwrap_or(u64::MAX),
+            available: subnet.pool.free().try_into().unwrap_or(u64::MAX),
+        };
+        self.subnets.iter().map(status).collect()
+    }
+
+    fn name(&self) -> String {
+        network::name(&self.network).to_owned()
+    }
+
+    /// Matches ranges first, because one subnet may be listed with several ranges.
+    fn subnet_index(&self, address: IpAddr) -> Option<usize> {
+        let subnets = || self.subnets.iter();
+        subnets()
+            .position(|subnet| subnet.range.contains(&address))
+            .or_else(|| subnets().position(|subnet| subnet.cidr.contains(&address)))
+    }
+}

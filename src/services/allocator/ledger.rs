@@ -1,0 +1,284 @@
+//! Reference counts of everything that stored objects hold.
+//!
+//! [`claims`] is the only definition of what an object holds. Restoring, allocating and freeing all
+//! go through it: a change adds the claims of the new version and removes those of the old one.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ipam::{Holder, Ipam, parse_address};
+use super::ports::{Port, Ports, published};
+use crate::api::network::{self, OVERLAY_DRIVER, is_ingress_port};
+use crate::api::types::{Network, NetworkAttachment, Service, Task};
+use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE};
+use crate::storage::AnyObject;
+use crate::storage::tables::Schema as _;
+
+/// Minimum time for which the subnets and VXLAN IDs of a removed network are avoided, because nodes
+/// tear a network down asynchronously.
+const REUSE_DELAY: Duration = Duration::from_secs(60);
+
+/// A resource that an object holds.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Claim {
+    Address {
+        network_id: String,
+        address: IpAddr,
+        holder: Holder,
+    },
+    /// A port allocated to the service named `owner`, or one that only appears in a spec.
+    Port { port: Port, owner: Option<String> },
+    /// A task's need for its node to be attached to a network.
+    NodeAttachment { node_id: String, network_id: String },
+}
+
+/// Returns the resources that an object holds.
+pub(super) fn claims(object: &AnyObject) -> Vec<Claim> {
+    match object {
+        AnyObject::Node(node) => address_claims(&node.attachments, Holder::Node),
+        AnyObject::Service(service) => service_claims(service),
+        AnyObject::Task(task) => task_claims(task),
+        _ => Vec::new(),
+    }
+}
+
+fn address_claim(network_id: &str, address: &str, holder: Holder) -> Option<Claim> {
+    Some(Claim::Address {
+        address: parse_address(address)?,
+        network_id: network_id.to_owned(),
+        holder,
+    })
+}
+
+fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Claim> {
+    let claims = attachments.iter().flat_map(|attachment| {
+        attachment.addresses.iter().filter_map(move |address| {
+            address_claim(&attachment.network.as_ref()?.id, address, holder)
+        })
+    });
+    claims.collect()
+}
+
+fn service_claims(service: &Service) -> Vec<Claim> {
+    let mut claims = Vec::new();
+    if let Some(spec) = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.endpoint.as_ref())
+    {
+        let ports = spec.ports.iter().map(published);
+        claims.extend(ports.map(|port| Claim::Port { port, owner: None }));
+    }
+    if let Some(endpoint) = &service.endpoint {
+        for port in endpoint.ports.iter().filter(|port| is_ingress_port(port)) {
+            let owner = service.name().map(String::from);
+            claims.push(Claim::Port {
+                port: published(port),
+                owner,
+            });
+        }
+        for vip in &endpoint.virtual_ips {
+            claims.extend(address_claim(&vip.network_id, &vip.addr, Holder::Service));
+        }
+    }
+    claims
+}
+
+fn task_claims(task: &Task) -> Vec<Claim> {
+    let assigned = task::observed(task) >= ASSIGNED;
+    // A task that is shut down before it reaches a node never becomes terminal.
+    if task::is_terminal(task) || (!assigned && task.desired_state > COMPLETE) {
+        return Vec::new();
+    }
+    let holder = if assigned {
+        Holder::AssignedTask
+    } else {
+        Holder::UnassignedTask
+    };
+    let mut claims = address_claims(&task.networks, holder);
+    for network in task
+        .networks
+        .iter()
+        .flat_map(|attachment| &attachment.network)
+    {
+        if !task.node_id.is_empty() && network::driver(network) == OVERLAY_DRIVER {
+            claims.push(Claim::NodeAttachment {
+                node_id: task.node_id.clone(),
+                network_id: network.id.clone(),
+            });
+        }
+    }
+    claims
+}
+
+/// The allocated networks and the sum of all claims.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    networks: BTreeMap<String, Ipam>,
+    /// Removed networks that nodes may still have, with the time of removal.
+    retired: HashMap<String, (Ipam, Instant)>,
+    ingress_id: Option<String>,
+    ports: Ports,
+    /// Number of tasks by node ID and overlay network ID.
+    node_networks: HashMap<String, BTreeMap<String, usize>>,
+}
+
+/// Ignores retired networks, which cannot be fully derived from the store.
+impl PartialEq for Ledger {
+    fn eq(&self, other: &Ledger) -> bool {
+        self.networks == other.networks
+            && self.ports == other.ports
+            && self.node_networks == other.node_networks
+    }
+}
+
+impl Ledger {
+    pub fn ipam(&self, network_id: &str) -> Option<&Ipam> {
+        self.networks.get(network_id)
+    }
+
+    pub fn ipam_mut(&mut self, network_id: &str) -> Option<&mut Ipam> {
+        self.networks.get_mut(network_id)
+    }
+
+    pub fn ports_mut(&mut self) -> &mut Ports {
+        &mut self.ports
+    }
+
+    pub fn ingress_id(&self) -> Option<&str> {
+        self.ingress_id.as_deref()
+    }
+
+    pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+        self.networks.values().map(Ipam::network)
+    }
+
+    /// Returns the removed networks that are still in use or were removed recently.
+    pub fn retired_networks(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
+        self.retired
+            .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
+        self.retired.values().map(|(ipam, _)| ipam.network())
+    }
+
+    /// Returns the IDs of the networks that a node must be attached to, ingress first.
+    pub fn networks_of_node(&self, node_id: &str) -> Vec<String> {
+        let of_tasks = self
+            .node_networks
+            .get(node_id)
+            .into_iter()
+            .flat_map(BTreeMap::keys);
+        let of_tasks = of_tasks
+            .filter(|&id| self.networks.contains_key(id) && self.ingress_id.as_ref() != Some(id));
+        self.ingress_id.iter().chain(of_tasks).cloned().collect()
+    }
+
+    /// Adds an allocated network, unless it is known: an allocation never changes.
+    pub fn insert_network(&mut self, network: &Arc<Network>) {
+        let entry = self.networks.entry(network.id.clone());
+        entry.or_insert_with(|| Ipam::new(network.clone()));
+        if network::is_ingress(network) {
+            self.ingress_id.get_or_insert_with(|| network.id.clone());
+        }
+    }
+
+    pub fn remove_network(&mut self, id: &str, now: Instant) {
+        self.ingress_id.take_if(|ingress_id| ingress_id == id);
+        if let Some((id, ipam)) = self.networks.remove_entry(id) {
+            self.retired.insert(id, (ipam, now));
+        }
+    }
+
+    /// Recovers networks that were removed in an earlier term from their copies in attachments.
+    pub fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
+        for network in attachments
+            .iter()
+            .flat_map(|attachment| &attachment.network)
+        {
+            if !self.networks.contains_key(&network.id) {
+                let entry = self.retired.entry(network.id.clone());
+                entry.or_insert_with(|| (Ipam::new(Arc::new(network.clone())), now));
+            }
+        }
+    }
+
+    /// Returns whether at least one object holds the claimed resource.
+    pub fn is_held(&self, claim: &Claim) -> bool {
+        match claim {
+            Claim::Address {
+                network_id,
+                address,
+                ..
+            } => self
+                .ipam(network_id)
+                .is_some_and(|ipam| ipam.is_in_use(*address)),
+            Claim::Port { port, owner } => owner.is_some() && self.ports.check_free(*port).is_err(),
+            Claim::NodeAttachment {
+                node_id,
+                network_id,
+            } => {
+                let counts = self.node_networks.get(node_id);
+                counts.is_some_and(|counts| counts.contains_key(network_id))
+            }
+        }
+    }
+
+    pub fn insert(&mut self, claim: &Claim) {
+        match claim {
+            Claim::Address {
+                network_id,
+                address,
+                holder,
+            } => {
+                if let Some(ipam) = self.live_or_retired(network_id) {
+                    ipam.insert(*address, *holder);
+                }
+            }
+            Claim::Port { port, owner } => self.ports.insert(*port, owner.as_deref()),
+            Claim::NodeAttachment {
+                node_id,
+                network_id,
+            } => {
+                let counts = self.node_networks.entry(node_id.clone()).or_default();
+                *counts.entry(network_id.clone()).or_default() += 1;
+            }
+        }
+    }
+
+    pub fn remove(&mut self, claim: &Claim) {
+        match claim {
+            Claim::Address {
+                network_id,
+                address,
+                holder,
+            } => {
+                if let Some(ipam) = self.live_or_retired(network_id) {
+                    ipam.remove(*address, *holder);
+                }
+            }
+            Claim::Port { port, owner } => self.ports.remove(*port, owner.as_deref()),
+            Claim::NodeAttachment {
+                node_id,
+                network_id,
+            } => {
+                let Some(counts) = self.node_networks.get_mut(node_id) else {
+                    return;
+                };
+                if let Some((id, count @ 2..)) = counts.remove_entry(network_id) {
+                    counts.insert(id, count - 1);
+                }
+                if counts.is_empty() {
+                    self.node_networks.remove(node_id);
+                }
+            }
+        }
+    }
+
+    fn live_or_retired(&mut self, network_id: &str) -> Option<&mut Ipam> {
+        let retired = self.retired.get_mut(network_id).map(|(ipam, _)| ipam);
+        self.networks.get_mut(network_id).or(retired)
+    }
+}

@@ -1,0 +1,286 @@
+//! Selection of addresses and ports for services, tasks and nodes.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::AllocError;
+use super::ipam::{Holder, Ipam, parse_address};
+use super::ledger::{Claim, Ledger};
+use super::ports::{self, published};
+use super::queue::Wait;
+use super::update::{Attachment, AttachmentKey, ServiceInput, TaskInput, attachment_key};
+use crate::api::network::{self, is_ingress_port, needs_ingress};
+use crate::api::types::endpoint::VirtualIp;
+use crate::api::types::endpoint_spec::ResolutionMode;
+use crate::api::types::{Endpoint, Network, NetworkAttachmentConfig, PortConfig};
+
+/// An allocation that cannot be made yet.
+#[derive(Debug)]
+pub(super) struct Blocked {
+    pub wait: Wait,
+    /// `None` if a dependency is about to be allocated, which is not worth reporting.
+    pub error: Option<Box<AllocError>>,
+}
+
+impl Blocked {
+    pub fn new(wait: Wait, error: impl Into<Option<AllocError>>) -> Blocked {
+        Blocked {
+            wait,
+            error: error.into().map(Box::new),
+        }
+    }
+}
+
+/// A network that awaits allocation, with the error of the last attempt.
+#[derive(Debug)]
+pub(super) struct Unallocated {
+    pub network: Arc<Network>,
+    pub error: Option<AllocError>,
+}
+
+/// The allocation of one object. Chosen resources are inserted into the ledger as tentative claims,
+/// so that they are not chosen twice. The caller must remove those claims again.
+pub(super) struct Planner<'a> {
+    ledger: &'a mut Ledger,
+    unallocated: &'a BTreeMap<String, Unallocated>,
+    node_count: usize,
+    tentative: Vec<Claim>,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(
+        ledger: &'a mut Ledger,
+        unallocated: &'a BTreeMap<String, Unallocated>,
+        node_count: usize,
+    ) -> Planner<'a> {
+        Planner {
+            ledger,
+            unallocated,
+            node_count,
+            tentative: Vec::new(),
+        }
+    }
+
+    /// Returns the tentative claims made so far.
+    pub fn into_claims(self) -> Vec<Claim> {
+        self.tentative
+    }
+
+    /// Returns the service's endpoint. Ports and VIPs that are still needed do not change.
+    pub fn endpoint(&mut self, service: &ServiceInput) -> Result<Endpoint, Blocked> {
+        Ok(Endpoint {
+            spec: service.spec.clone(),
+            ports: self
+                .ports(service)
+                .map_err(|error| Blocked::new(Wait::Ports, error))?,
+            virtual_ips: self.virtual_ips(service)?,
+        })
+    }
+
+    /// Returns the task's attachments, ingress first.
+    pub fn task_attachments(
+        &mut self,
+        task: &TaskInput,
+        service: Option<&ServiceInput>,
+    ) -> Result<Vec<Attachment>, Blocked> {
+        let ingress = self
+            .ingress_for(service)?
+            .map(|target| NetworkAttachmentConfig {
+                target,
+                ..NetworkAttachmentConfig::default()
+            });
+        let configs = match service {
+            Some(service) if task.networks.is_empty() => &service.legacy_networks,
+            _ => &task.networks,
+        };
+        let mut seen = HashSet::new();
+        let mut attachments = Vec::new();
+        for config in ingress
+            .iter()
+            .chain(configs)
+            .filter(|config| seen.insert(&config.target))
+        {
+            attachments.push(Attachment {
+                addresses: self.task_addresses(task, config)?,
+                network: self.ipam(&config.target)?.network().clone(),
+                config: config.clone(),
+            });
+        }
+        Ok(attachments)
+    }
+
+    /// Returns a new attachment for a node's load balancer.
+    pub fn node_attachment(&mut self, network_id: &str) -> Result<Attachment, Blocked> {
+        Ok(Attachment {
+            addresses: vec![self.next_address(network_id, Holder::Node)?],
+            network: self.ipam(network_id)?.network().clone(),
+            config: NetworkAttachmentConfig::default(),
+        })
+    }
+
+    fn ports(&mut self, service: &ServiceInput) -> Result<Vec<PortConfig>, AllocError> {
+        let spec = service.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
+        let current = service
+            .endpoint
+            .as_ref()
+            .map_or(&[][..], |endpoint| &endpoint.ports);
+        let owned = current.iter().filter(|port| is_ingress_port(port));
+        let mut owned: HashSet<_> = owned.map(published).collect();
+        let mut ports = ports::carry_over(spec, current);
+        for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
+            if config.published_port == 0 {
+                config.published_port = self.ledger.ports_mut().next_free(config.protocol())?;
+            }
+            let port = published(config);
+            if !owned.remove(&port) {
+                self.ledger.ports_mut().check_free(port)?;
+                self.claim(Claim::Port {
+                    port,
+                    owner: Some(service.name.clone()),
+                });
+            }
+        }
+        Ok(ports)
+    }
+
+    fn virtual_ips(&mut self, service: &ServiceInput) -> Result<Vec<VirtualIp>, Blocked> {
+        if service
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.mode() == ResolutionMode::Dnsrr)
+        {
+            return Ok(Vec::new());
+        }
+        let ingress = self.ingress_for(Some(service))?;
+        let desired = || ingress.iter().chain(&service.network_ids);
+        let mut missing: HashSet<&String> = desired().collect();
+        let mut vips = Vec::new();
+        for vip in service
+            .endpoint
+            .iter()
+            .flat_map(|endpoint| &endpoint.virtual_ips)
+        {
+            if is_valid(self.ledger, &vip.network_id, &vip.addr) && missing.remove(&vip.network_id)
+            {
+                vips.push(vip.clone());
+            }
+        }
+        for network_id in desired().filter(|id| missing.remove(id)) {
+            let addr = if self.ipam(network_id)?.is_node_local() {
+                String::new()
+            } else {
+                self.next_address(network_id, Holder::Service)?
+            };
+            vips.push(VirtualIp {
+                network_id: network_id.clone(),
+                addr,
+            });
+        }
+        Ok(vips)
+    }
+
+    fn task_addresses(
+        &mut self,
+        task: &TaskInput,
+        config: &NetworkAttachmentConfig,
+    ) -> Result<Vec<String>, Blocked> {
+        let network_id = &config.target;
+        if self.ipam(network_id)?.is_node_local() {
+            return Ok(config.addresses.clone());
+        }
+        let is_reusable =
+            |(id, address): &AttachmentKey| id == network_id && is_valid(self.ledger, id, address);
+        if let Some((_, address)) = task.recorded.iter().map(attachment_key).find(is_reusable) {
+            return Ok(vec![address]);
+        }
+        let node_count = self.node_count;
+        let ipam = self.ipam(network_id)?;
+        let address = if let Some(requested) = config.addresses.iter().find(|text| !text.is_empty())
+        {
+            let address = ipam
+                .check_requested(requested)
+                .map_err(|error| match error {
+                    AllocError::AddressInUse { address, .. } => {
+                        Blocked::new(Wait::Address(address), error)
+                    }
+                    _ => Blocked::new(Wait::Networks, error),
+                })?;
+            self.claim_address(network_id, address, Holder::UnassignedTask)
+        } else if ipam.free_for_tasks(node_count) > 0 {
+            self.next_address(network_id, Holder::UnassignedTask)?
+        } else {
+            return Err(Blocked::new(
+                Wait::TaskCapacity(network_id.clone()),
+                ipam.exhausted(),
+            ));
+        };
+        Ok(vec![address])
+    }
+
+    /// Returns the ID of the ingress network if the service needs it.
+    fn ingress_for(&self, service: Option<&ServiceInput>) -> Result<Option<String>, Blocked> {
+        if !needs_ingress(service.and_then(|service| service.spec.as_ref())) {
+            return Ok(None);
+        }
+        let id = self.ledger.ingress_id().or_else(|| {
+            let mut networks = self.unallocated.values().map(|entry| &entry.network);
+            Some(
+                networks
+                    .find(|network| network::is_ingress(network))?
+                    .id
+                    .as_str(),
+            )
+        });
+        match id {
+            Some(id) => Ok(Some(id.to_owned())),
+            None => Err(Blocked::new(Wait::Networks, AllocError::IngressMissing)),
+        }
+    }
+
+    fn ipam(&mut self, network_id: &str) -> Result<&mut Ipam, Blocked> {
+        self.ledger.ipam_mut(network_id).ok_or_else(|| {
+            let error = match self.unallocated.get(network_id) {
+                None => Some(AllocError::NetworkNotFound(network_id.to_owned())),
+                Some(entry) => entry
+                    .error
+                    .clone()
+                    .map(|cause| AllocError::NetworkUnallocated {
+                        network: network::name(&entry.network).to_owned(),
+                        cause: Box::new(cause),
+                    }),
+            };
+            Blocked::new(Wait::Networks, error)
+        })
+    }
+
+    fn next_address(&mut self, network_id: &str, holder: Holder) -> Result<String, Blocked> {
+        match self.ipam(network_id)?.next_free() {
+            Ok(address) => Ok(self.claim_address(network_id, address, holder)),
+            Err(error) => Err(Blocked::new(Wait::Capacity(network_id.to_owned()), error)),
+        }
+    }
+
+    fn claim_address(&mut self, network_id: &str, cidr: IpNet, holder: Holder) -> String {
+        self.claim(Claim::Address {
+            network_id: network_id.to_owned(),
+            address: cidr.addr(),
+            holder,
+        });
+        cidr.to_string()
+    }
+
+    fn claim(&mut self, claim: Claim) {
+        self.ledger.insert(&claim);
+        self.tentative.push(claim);
+    }
+}
+
+/// Returns whether a stored address can be kept: it is well-formed and the ledger accounts for it.
+pub(super) fn is_valid(ledger: &Ledger, network_id: &str, address: &str) -> bool {
+    ledger.ipam(network_id).is_some_and(|ipam| {
+        ipam.is_node_local()
+            || parse_address(address).is_some_and(|address| ipam.is_in_use(address))
+    })
+}

@@ -1,0 +1,95 @@
+//! The allocator's work queue, and the objects that wait for a resource.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+/// An object to allocate, by ID. The order of the variants is their priority.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Key {
+    Network(String),
+    Node(String),
+    Service(String),
+    Task(String),
+}
+
+/// A condition that an object waits for. Strings are network IDs, except in `Service`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Wait {
+    /// Any free address.
+    Capacity(String),
+    /// A free address that is not held back for nodes.
+    TaskCapacity(String),
+    /// The release of a specific address.
+    Address(IpAddr),
+    /// The release of any port.
+    Ports,
+    /// A change to the allocation of any network.
+    Networks,
+    /// A change to the allocation of a service.
+    Service(String),
+}
+
+/// A priority queue in which each key is either ready or waiting, at most once.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    ready: BTreeSet<Key>,
+    waiters: BTreeMap<Wait, BTreeSet<Key>>,
+    /// The inverse of `waiters`.
+    waits: HashMap<Key, Vec<Wait>>,
+}
+
+impl Queue {
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub fn push(&mut self, key: Key) {
+        self.remove(&key);
+        self.ready.insert(key);
+    }
+
+    pub fn pop(&mut self) -> Option<Key> {
+        self.ready.pop_first()
+    }
+
+    pub fn remove(&mut self, key: &Key) {
+        self.ready.remove(key);
+        for wait in self.waits.remove(key).unwrap_or_default() {
+            if let Some(waiters) = self.waiters.get_mut(&wait) {
+                waiters.remove(key);
+                if waiters.is_empty() {
+                    self.waiters.remove(&wait);
+                }
+            }
+        }
+    }
+
+    /// Makes a key wait. A key with several conditions is woken by any of them.
+    pub fn park(&mut self, key: Key, wait: Wait) {
+        self.waits
+            .entry(key.clone())
+            .or_default()
+            .push(wait.clone());
+        self.waiters.entry(wait).or_default().insert(key);
+    }
+
+    pub fn has_waiters(&self, wait: &Wait) -> bool {
+        self.waiters.contains_key(wait)
+    }
+
+    /// Returns the conditions that have waiters, in order.
+    pub fn conditions(&self) -> impl Iterator<Item = &Wait> {
+        self.waiters.keys()
+    }
+
+    pub fn wake(&mut self, wait: &Wait) {
+        self.wake_first(wait, usize::MAX);
+    }
+
+    /// Wakes the `count` waiters with the highest priority.
+    pub fn wake_first(&mut self, wait: &Wait, count: usize) {
+        let waiters = self.waiters.get(wait).into_iter().flatten();
+        let woken: Vec<Key> = waiters.take(count).cloned().collect();
+        woken.into_iter().for_each(|key| self.push(key));
+    }
+}

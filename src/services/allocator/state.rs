@@ -1,0 +1,449 @@
+//! The allocator's state machine: store changes in, updates out.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::ipam::Ipam;
+use super::ledger::{Claim, Ledger, claims};
+use super::networks::AddressSpace;
+use super::planner::{Blocked, Planner, Unallocated, is_valid};
+use super::queue::{Key, Queue, Wait};
+use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key};
+use super::{AllocError, metrics};
+use crate::api::admin::NetworkStatus;
+use crate::api::network;
+use crate::api::types::{Cluster, Network, Node, Service, Task, TaskState};
+use crate::services::orchestrator::task::{NEW, RUNNING};
+use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
+
+/// Maximum number of objects per plan, which bounds its memory and the time to compute it.
+const PLAN_OBJECTS_MAX: usize = 5_000;
+
+/// The allocation status of a service, on which its tasks depend.
+#[derive(Debug, Clone, PartialEq)]
+enum ServiceStatus {
+    Pending,
+    Allocated,
+    Failed(Box<AllocError>),
+}
+
+/// The allocator's view of the store. All maps are keyed by object ID.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    ledger: Ledger,
+    /// Incremented whenever the claims of an object change.
+    revision: u64,
+    /// Claims of the plan being computed; empty outside [`State::plan`].
+    tentative: Vec<Claim>,
+    queue: Queue,
+    /// The address pools, which are fixed when the cluster is created.
+    cluster: Option<Arc<Cluster>>,
+    unallocated: BTreeMap<String, Unallocated>,
+    nodes: HashMap<String, Vec<AttachmentKey>>,
+    services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
+    new_tasks: BTreeMap<String, TaskInput>,
+}
+
+impl State {
+    /// Restores every recorded allocation and queues the objects that may need one.
+    pub fn load(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
+        let mut state = State {
+            cluster: view.find::<Cluster>(By::All)?.pop(),
+            ..State::default()
+        };
+        view.each::<Network>(By::All, |network| state.restore(network, now))?;
+        view.each::<Node>(By::All, |node| state.restore(node, now))?;
+        view.each::<Service>(By::All, |service| state.restore(service, now))?;
+        view.each::<Task>(live_tasks(view), |task| state.restore(task, now))?;
+        Ok(state)
+    }
+
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub fn network_status(&self, id: &str) -> NetworkStatus {
+        let error = self
+            .unallocated
+            .get(id)
+            .and_then(|entry| entry.error.as_ref());
+        NetworkStatus {
+            subnets: self.ledger.ipam(id).map(Ipam::status).unwrap_or_default(),
+            error: error.map(AllocError::to_string).unwrap_or_default(),
+        }
+    }
+
+    /// Applies a committed change.
+    pub fn observe(&mut self, change: &Change, now: Instant) {
+        let object = &change.object;
+        if change.action == Action::Remove {
+            self.replace_claims(&claims(object), &[]);
+            self.untrack(object, now);
+        } else {
+            let old = change.old.as_ref().map(claims).unwrap_or_default();
+            self.replace_claims(&old, &claims(object));
+            self.track(object);
+        }
+    }
+
+    pub fn has_work(&self) -> bool {
+        self.queue.has_ready() || self.available_capacity().next().is_some()
+    }
+
+    /// Allocates queued objects and returns the resulting writes.
+    ///
+    /// The plan's claims reach the ledger only when its writes are observed, so the caller must
+    /// observe every successful write before it plans again.
+    pub fn plan(&mut self, now: Instant) -> Vec<Update> {
+        let available = self
+            .available_capacity()
+            .map(|(wait, count)| (wait.clone(), count));
+        for (wait, count) in available.collect::<Vec<_>>() {
+            self.queue.wake_first(&wait, count);
+        }
+        let mut space = None;
+        let mut updates = Vec::new();
+        for _ in 0..PLAN_OBJECTS_MAX {
+            updates.extend(match self.queue.pop() {
+                Some(Key::Network(id)) => {
+                    let space = space.get_or_insert_with(|| self.address_space(now));
+                    self.plan_network(id, space)
+                }
+                Some(Key::Node(id)) => self.plan_node(id),
+                Some(Key::Service(id)) => self.plan_service(id),
+                Some(Key::Task(id)) => self.plan_task(id),
+                None => break,
+            });
+        }
+        for claim in std::mem::take(&mut self.tentative) {
+            self.ledger.remove(&claim);
+        }
+        updates
+    }
+
+    /// Requeues the objects that may have conflicted with an update that turned out to be stale.
+    pub fn retry_conflicts(&mut self) {
+        let waits = self.queue.conditions();
+        let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
+        for wait in waits.cloned().collect::<Vec<_>>() {
+            self.queue.wake(&wait);
+        }
+    }
+
+    fn restore<T: StoreObject>(&mut self, object: &Arc<T>, now: Instant) {
+        let object = T::into_any(object.clone());
+        let claims = claims(&object);
+        if let AnyObject::Task(task) = &object
+            && !claims.is_empty()
+        {
+            self.ledger.restore_retired(&task.networks, now);
+        }
+        for claim in &claims {
+            // Both holders keep the resource. Taking it from either could break a working service.
+            if !matches!(claim, Claim::NodeAttachment { .. }) && self.ledger.is_held(claim) {
+                warn!(
+                    kind = T::TABLE.name(),
+                    id = object.id(),
+                    ?claim,
+                    "duplicate allocation"
+                );
+            }
+            self.ledger.insert(claim);
+        }
+        self.track(&object);
+    }
+
+    fn replace_claims(&mut self, old: &[Claim], new: &[Claim]) {
+        if old == new {
+            return;
+        }
+        self.revision += 1;
+        for claim in new {
+            if let Claim::NodeAttachment { node_id, .. } = claim
+                && !self.ledger.is_held(claim)
+            {
+                self.queue.push(Key::Node(node_id.clone()));
+            }
+            self.ledger.insert(claim);
+        }
+        for claim in old {
+            self.ledger.remove(claim);
+            match claim {
+                _ if self.ledger.is_held(claim) => {}
+                Claim::Address { address, .. } => self.queue.wake(&Wait::Address(*address)),
+                Claim::Port { .. } => self.queue.wake(&Wait::Ports),
+                Claim::NodeAttachment { node_id, .. } => {
+                    self.queue.push(Key::Node(node_id.clone()))
+                }
+            }
+        }
+    }
+
+    /// Records a created or updated object, and queues it if its input changed.
+    fn track(&mut self, object: &AnyObject) {
+        let id = || object.id().to_owned();
+        match object {
+            AnyObject::Network(network) if network::is_allocated(network) => {
+                self.ledger.insert_network(network);
+                self.network_settled(network);
+            }
+            AnyObject::Network(network) => {
+                self.unallocated.insert(
+                    id(),
+                    Unallocated {
+                        network: network.clone(),
+                        error: None,
+                    },
+                );
+                self.queue.push(Key::Network(id()));
+            }
+            AnyObject::Node(node) => {
+                let attachments: Vec<_> = node.attachments.iter().map(attachment_key).collect();
+                if self.nodes.get(&node.id) != Some(&attachments) {
+                    self.nodes.insert(id(), attachments);
+                    self.queue.push(Key::Node(id()));
+                }
+            }
+            AnyObject::Service(service) => {
+                let input = Arc::new(ServiceInput::of(service));
+                if self
+                    .services
+                    .get(&service.id)
+                    .is_none_or(|(known, _)| *known != input)
+                {
+                    self.services.insert(id(), (input, ServiceStatus::Pending));
+                    self.queue.push(Key::Service(id()));
+                }
+            }
+            AnyObject::Task(task) => match TaskInput::of(task) {
+                Some(input) if self.new_tasks.get(&task.id) == Some(&input) => {}
+                Some(input) => {
+                    self.new_tasks.insert(id(), input);
+                    self.queue.push(Key::Task(id()));
+                }
+                None => self.untrack_task(&task.id),
+            },
+            _ => {}
+        }
+    }
+
+    fn untrack(&mut self, object: &AnyObject, now: Instant) {
+        let id = object.id();
+        match object {
+            AnyObject::Network(network) => {
+                self.ledger.remove_network(id, now);
+                self.network_settled(network);
+            }
+            AnyObject::Node(_) => {
+                self.nodes.remove(id);
+                self.queue.remove(&Key::Node(id.to_owned()));
+            }
+            AnyObject::Service(_) => {
+                self.services.remove(id);
+                self.queue.remove(&Key::Service(id.to_owned()));
+            }
+            AnyObject::Task(_) => self.untrack_task(id),
+            _ => {}
+        }
+    }
+
+    fn untrack_task(&mut self, id: &str) {
+        if let Some((id, _)) = self.new_tasks.remove_entry(id) {
+            self.queue.remove(&Key::Task(id));
+        }
+    }
+
+    /// Queues the objects that depend on a network that was allocated or removed.
+    fn network_settled(&mut self, network: &Network) {
+        self.unallocated.remove(&network.id);
+        self.queue.wake(&Wait::Networks);
+        let is_ingress = network::is_ingress(network);
+        for (node_id, attachments) in &self.nodes {
+            if is_ingress || attachments.iter().any(|(id, _)| *id == network.id) {
+                self.queue.push(Key::Node(node_id.clone()));
+            }
+        }
+    }
+
+    /// Returns the capacity conditions that are met, and how many waiters each can serve. Waking no
+    /// more than that keeps a release cheap however many tasks are waiting.
+    fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
+        // Capacity conditions sort first.
+        let counts = self.queue.conditions().map_while(|wait| {
+            let free = match wait {
+                Wait::Capacity(id) => self.ledger.ipam(id).map(Ipam::free),
+                Wait::TaskCapacity(id) => self
+                    .ledger
+                    .ipam(id)
+                    .map(|ipam| ipam.free_for_tasks(self.nodes.len())),
+                _ => return None,
+            };
+            // If the network is gone, all waiters must report that instead.
+            Some((
+                wait,
+                free.and_then(|free| free.try_into().ok())
+                    .unwrap_or(usize::MAX),
+            ))
+        });
+        counts.filter(|(_, count)| *count > 0)
+    }
+
+    fn address_space(&mut self, now: Instant) -> AddressSpace {
+        let mut space = AddressSpace::new(self.cluster.as_deref());
+        self.ledger
+            .networks()
+            .for_each(|network| space.insert(network));
+        self.ledger
+            .retired_networks(now)
+            .for_each(|network| space.avoid(network));
+        self.unallocated
+            .values()
+            .for_each(|entry| space.avoid(&entry.network));
+        space
+    }
+
+    fn plan_network(&mut self, id: String, space: &mut AddressSpace) -> Option<Update> {
+        let entry = self.unallocated.get_mut(&id)?;
+        match space.allocate(&entry.network) {
+            Ok(network) => {
+                entry.error = None;
+                space.insert(&network);
+                Some(Update::Network(Box::new(network)))
+            }
+            Err(error) => {
+                if entry.error.replace(error.clone()).as_ref() != Some(&error) {
+                    self.queue.wake(&Wait::Networks);
+                }
+                self.park(Key::Network(id), Blocked::new(Wait::Networks, error));
+                None
+            }
+        }
+    }
+
+    /// Attaches a node to each network independently, so that a full one does not affect others.
+    fn plan_node(&mut self, id: String) -> Option<Update> {
+        let mut keep = self.nodes.get(&id)?.clone();
+        let current = keep.len();
+        let mut missing = self.ledger.networks_of_node(&id);
+        keep.retain(|(id, address)| missing.contains(id) && is_valid(&self.ledger, id, address));
+        missing.retain(|id| keep.iter().all(|(kept, _)| kept != id));
+        let mut add = Vec::new();
+        for network_id in missing {
+            match self.attempt(|planner| planner.node_attachment(&network_id)) {
+                Ok(attachment) => add.push(attachment),
+                Err(blocked) => self.park(Key::Node(id.clone()), blocked),
+            }
+        }
+        (keep.len() < current || !add.is_empty()).then_some(Update::Node { id, keep, add })
+    }
+
+    fn plan_service(&mut self, id: String) -> Option<Update> {
+        let (input, previous) = self.services.get(&id)?.clone();
+        let status = match self.attempt(|planner| planner.endpoint(&input)) {
+            Ok(endpoint) => {
+                let is_current = match &input.endpoint {
+                    Some(current) => *current == endpoint,
+                    None => endpoint.ports.is_empty() && endpoint.virtual_ips.is_empty(),
+                };
+                if !is_current {
+                    self.services.get_mut(&id)?.1 = ServiceStatus::Pending;
+                    return Some(Update::Service {
+                        id,
+                        input,
+                        endpoint,
+                    });
+                }
+                ServiceStatus::Allocated
+            }
+            Err(blocked) => {
+                let error = blocked.error.clone();
+                self.park(Key::Service(id.clone()), blocked);
+                error.map_or(ServiceStatus::Pending, ServiceStatus::Failed)
+            }
+        };
+        if status != previous {
+            self.services.get_mut(&id)?.1 = status;
+            self.queue.wake(&Wait::Service(id));
+        }
+        None
+    }
+
+    fn plan_task(&mut self, id: String) -> Option<Update> {
+        let task = self.new_tasks.get(&id)?.clone();
+        let service_wait = Wait::Service(task.service_id.clone());
+        let service = match self.services.get(&task.service_id) {
+            None if task.service_id.is_empty() => Ok(None),
+            Some((service, ServiceStatus::Allocated)) => Ok(Some(service.clone())),
+            Some((_, ServiceStatus::Failed(error))) => {
+                Err(Blocked::new(service_wait.clone(), AllocError::clone(error)))
+            }
+            _ => Err(Blocked::new(service_wait.clone(), None)),
+        };
+        let allocation = service.and_then(|service| {
+            let networks =
+                self.attempt(|planner| planner.task_attachments(&task, service.as_deref()));
+            Ok((networks?, service))
+        });
+        match allocation {
+            Ok((networks, service)) => Some(Update::Task {
+                id,
+                networks,
+                service,
+            }),
+            Err(blocked) => {
+                let error = blocked.error.as_ref().map(ToString::to_string);
+                self.park(Key::Task(id.clone()), blocked);
+                // A service update can always unblock the task, for example by unpublishing a port.
+                self.queue.park(Key::Task(id.clone()), service_wait);
+                Some(Update::TaskError { id, error: error? })
+            }
+        }
+    }
+
+    /// Runs an allocation that takes either all of its resources or none.
+    fn attempt<T>(
+        &mut self,
+        allocate: impl FnOnce(&mut Planner<'_>) -> Result<T, Blocked>,
+    ) -> Result<T, Blocked> {
+        let mut planner = Planner::new(&mut self.ledger, &self.unallocated, self.nodes.len());
+        let result = allocate(&mut planner);
+        let claims = planner.into_claims();
+        if result.is_ok() {
+            self.tentative.extend(claims);
+        } else {
+            claims.iter().for_each(|claim| self.ledger.remove(claim));
+        }
+        result
+    }
+
+    fn park(&mut self, key: Key, Blocked { wait, error }: Blocked) {
+        if let Some(error) = error {
+            if let Some(failures) = &*metrics::FAILURES {
+                failures.with_label_values(&[error.reason()]).inc();
+            }
+            // Log only the first of possibly thousands of objects with the same problem.
+            if !self.queue.has_waiters(&wait) {
+                warn!(object = ?key, %error, "allocation failed");
+            }
+        }
+        self.queue.park(key, wait);
+    }
+}
+
+/// Returns a selector that covers all non-terminal tasks. A table scan is faster than index lookups
+/// unless most tasks are terminal.
+fn live_tasks(view: &ReadTx) -> By {
+    let totals = view.task_totals();
+    if totals.sum(|_, observed| observed <= RUNNING) * 2 >= totals.total() {
+        return By::All;
+    }
+    let states = (NEW..=RUNNING).filter_map(|state| TaskState::try_from(state).ok());
+    By::Or(states.map(By::TaskState).collect())
+}

@@ -1,0 +1,208 @@
+//! Allocator tests over a real store, in virtual time.
+
+mod testutil;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use self::testutil::Harness;
+use super::AUDIT_INTERVAL;
+use crate::api::types::{Network, Task};
+use crate::services::leader::reconcile::Reconciler as _;
+use crate::services::testutil::scaled;
+use crate::storage::{Action, AnyObject, Change, EventBatch};
+
+/// Runs the golden scripts. Set `UPDATE_GOLDENFILES=1` to regenerate their output.
+#[test]
+fn scripts() {
+    let root = std::env::var("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
+    let directory = Path::new(&root).join("src/services/allocator/tests/scripts");
+    for entry in std::fs::read_dir(directory).unwrap() {
+        goldenscript::run(&mut Harness::new(), entry.unwrap().path()).unwrap();
+    }
+}
+
+/// Returns a command over so few objects, addresses and ports that they compete. Networks are
+/// replaced over time, since their IDs are never reused.
+fn random_command(rng: &mut StdRng, step: usize) -> String {
+    let generation = step / 40;
+    if step.is_multiple_of(40) {
+        return format!("network net{}; rm network net{generation}", generation + 2);
+    }
+    let mut pick = |count: usize| rng.random_range(0..count);
+    let (service, node) = (format!("s{}", pick(4)), format!("n{}", pick(3)));
+    let task = format!("{service}.{}", pick(5));
+    let networks = format!(
+        "net=net{} net=net{}",
+        generation + 2,
+        generation + 1 + pick(2)
+    );
+    match pick(16) {
+        0 => format!("service {service} {networks} port={}/80", 8000 + pick(2)),
+        1 => format!(
+            "service {service} {networks} port=0/80 port={}/81",
+            30000 + pick(4)
+        ),
+        2 => format!("service {service} {networks} dnsrr"),
+        3 => format!("service {service} {networks}"),
+        4 => format!("rm service {service}"),
+        5 | 6 => format!("node {node}"),
+        7 => format!("rm node {node}"),
+        8 => format!("state {task} FAILED"),
+        9 => format!("stop {task}"),
+        10..=12 => format!("assign {task} {node}"),
+        _ => format!("rm task {task}; task {task}"),
+    }
+}
+
+/// Races changes and leader changes against planned writes. `settle` checks for leaks and
+/// duplicates. A lost wakeup shows up as an allocation that only a new leader makes.
+#[test]
+fn random_interleavings_preserve_invariants() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut harness = Harness::new();
+    harness.run("cluster 29 10.0.0.0/24; restart; network ingress ingress subnet=10.9.0.0/28");
+    for step in 0..scaled(10_000) {
+        let pass = harness.plan();
+        harness.execute(&random_command(&mut rng, step));
+        if rng.random_bool(0.02) {
+            harness.execute("restart");
+        } else if let Some(pass) = pass {
+            harness.perform(pass);
+        }
+        if step.is_multiple_of(25) {
+            harness.settle();
+            let changes = harness.run("restart");
+            assert!(
+                changes.lines().all(|line| line.contains("NEW")),
+                "step {step}:\n{changes}"
+            );
+        }
+    }
+}
+
+#[test]
+fn leader_change_writes_nothing() {
+    let mut harness = Harness::new();
+    harness.execute("network ingress ingress; node n0; node n1");
+    for i in 0..scaled(200) {
+        let endpoint = ["", "dnsrr", "port=0/80 port=90/90/host port=0/81"][i % 3];
+        let network = format!("net{}", i / 4);
+        // Descending IDs put unallocated objects before allocated ones in the store's order.
+        let s = format!("s{}", 999 - i);
+        harness.run(&format!(
+            "network {network}; service {s} net={network} {endpoint}; task {s}.1; task {s}.2; \
+             restart"
+        ));
+        harness.run(&format!("assign {s}.1 n{}", i % 2));
+        let applied = harness.store.applied();
+        harness.run("restart");
+        assert_eq!(harness.store.applied(), applied);
+    }
+}
+
+#[test]
+fn redeploying_a_stack_leaks_nothing() {
+    let mut harness = Harness::new();
+    harness.run("network ingress ingress subnet=10.9.0.0/29; node n");
+    let idle = harness.execute("usage ingress");
+    for i in 0..scaled(2000) {
+        let deploy = format!("network net{i}; service web net=net{i} port=0/80; task web.1");
+        assert!(harness.run(&deploy).contains("PENDING"));
+        harness.run(&format!("assign web.1 n; service web net=net{i}"));
+        harness.run(&format!("rm service web; rm network net{i}"));
+        harness.run("rm task web.1");
+        assert_eq!(harness.execute("usage ingress"), idle);
+    }
+}
+
+#[test]
+fn dynamic_ports_run_out_per_protocol() {
+    let mut harness = Harness::new();
+    let ports = "port=0/80 ".repeat(2768);
+    harness.run(&format!("network ingress ingress; service all {ports}"));
+    let changes = harness.run("service tcp port=0/80; task tcp.1; service udp port=0/80/udp");
+    assert!(
+        changes.contains("0 of 2768 dynamic tcp ports free"),
+        "{changes}"
+    );
+    assert!(changes.contains("30000:80/Udp"), "{changes}");
+    assert!(
+        harness
+            .run("rm service all")
+            .contains("task tcp.1: PENDING")
+    );
+}
+
+#[test]
+fn audit_repairs_a_leak() {
+    let mut harness = Harness::new();
+    harness.run("network a subnet=10.0.0.0/30; task first net=a");
+    let leaked = AnyObject::Task(Arc::new(harness.get::<Task>("first").unwrap()));
+    harness.run("rm task first");
+    let change = Change {
+        action: Action::Create,
+        object: leaked,
+        old: None,
+    };
+    let batch = EventBatch {
+        index: 0,
+        changes: vec![Arc::new(change)],
+    };
+    harness.allocation.observe(&batch, harness.now);
+    assert!(harness.execute("usage a").contains("available=0"));
+
+    harness.now.instant += AUDIT_INTERVAL;
+    assert!(
+        harness
+            .run("task second net=a")
+            .contains("PENDING a=10.0.0.2/30")
+    );
+}
+
+#[test]
+fn late_write_of_a_failed_pass_is_not_allocated_twice() {
+    let mut harness = Harness::new();
+    harness.run("network a");
+    harness.execute("task late net=a");
+    let failed = harness.plan().unwrap();
+    harness.execute("task early net=a");
+    harness.reload();
+    let next = harness.plan().unwrap();
+    harness.perform(failed);
+    harness.perform(next);
+    let changes = harness.settle();
+    assert!(
+        changes.contains("task early: PENDING a=10.0.0.3/24"),
+        "{changes}"
+    );
+}
+
+#[test]
+fn corrupt_records_do_not_block_other_allocations() {
+    let mut harness = Harness::new();
+    harness.run("network a subnet=10.0.0.0/30; network b; task original net=a");
+    let mut task = harness.get::<Task>("original").unwrap();
+    task.id = "duplicate".into();
+    harness.put(task.clone());
+    task.id = "garbled".into();
+    task.networks[0].addresses = vec!["?".into()];
+    harness.put(task);
+    let mut network = harness.get::<Network>("b").unwrap();
+    network.ipam.as_mut().unwrap().configs[0].subnet = "?".into();
+    harness.put(network);
+
+    let changes = harness.run("restart; rm task original; network c; task x net=a; task y net=c");
+    assert!(
+        changes.contains("task x: NEW") && changes.contains("task y: PENDING"),
+        "{changes}"
+    );
+    assert!(
+        harness
+            .run("rm task duplicate")
+            .contains("task x: PENDING a=10.0.0.2/30")
+    );
+}

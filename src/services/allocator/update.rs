@@ -1,0 +1,226 @@
+//! The inputs of allocation decisions, and the store writes that result from them.
+
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use crate::api::types::{
+    Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
+    Task, TaskStatus,
+};
+use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING};
+use crate::storage::tables::Schema as _;
+use crate::storage::{StoreError, Tx};
+
+/// The fields of a service that determine its allocation.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct ServiceInput {
+    pub name: String,
+    /// The networks of the task template, or else those of the deprecated `ServiceSpec.networks`.
+    pub network_ids: Vec<String>,
+    /// The deprecated `ServiceSpec.networks`.
+    pub legacy_networks: Vec<NetworkAttachmentConfig>,
+    pub spec: Option<EndpointSpec>,
+    pub endpoint: Option<Endpoint>,
+}
+
+impl ServiceInput {
+    pub fn of(service: &Service) -> ServiceInput {
+        let spec = service.spec.as_ref();
+        let legacy_networks = spec.map(|spec| spec.networks.clone()).unwrap_or_default();
+        let networks = match spec.and_then(|spec| spec.task.as_ref()) {
+            Some(task) if !task.networks.is_empty() => &task.networks,
+            _ => &legacy_networks,
+        };
+        ServiceInput {
+            name: service.name().unwrap_or_default().into_owned(),
+            network_ids: networks
+                .iter()
+                .map(|config| config.target.clone())
+                .collect(),
+            legacy_networks,
+            spec: spec.and_then(|spec| spec.endpoint.clone()),
+            endpoint: service.endpoint.clone(),
+        }
+    }
+}
+
+/// The fields of a new task that determine its allocation.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct TaskInput {
+    pub service_id: String,
+    pub networks: Vec<NetworkAttachmentConfig>,
+    /// Attachments that a SwarmKit leader recorded without advancing the task.
+    pub recorded: Vec<NetworkAttachment>,
+}
+
+impl TaskInput {
+    /// Returns `None` if the task needs no allocation.
+    pub fn of(task: &Task) -> Option<TaskInput> {
+        needs_allocation(task).then(|| TaskInput {
+            service_id: task.service_id.clone(),
+            networks: task
+                .spec
+                .as_ref()
+                .map(|spec| spec.networks.clone())
+                .unwrap_or_default(),
+            recorded: task.networks.clone(),
+        })
+    }
+}
+
+fn needs_allocation(task: &Task) -> bool {
+    task::observed(task) == NEW && task.desired_state <= COMPLETE
+}
+
+/// The network ID and first address of an attachment; empty where missing.
+pub(super) type AttachmentKey = (String, String);
+
+pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
+    let network_id = attachment
+        .network
+        .as_ref()
+        .map(|network| network.id.clone());
+    let address = attachment.addresses.first().cloned();
+    (network_id.unwrap_or_default(), address.unwrap_or_default())
+}
+
+/// A planned attachment. It shares the network until it is written, which keeps plans small.
+#[derive(Debug)]
+pub(super) struct Attachment {
+    pub network: Arc<Network>,
+    pub addresses: Vec<String>,
+    pub config: NetworkAttachmentConfig,
+}
+
+impl Attachment {
+    fn to_proto(&self) -> NetworkAttachment {
+        NetworkAttachment {
+            network: Some(Network::clone(&self.network)),
+            addresses: self.addresses.clone(),
+            aliases: self.config.aliases.clone(),
+            driver_attachment_opts: self.config.driver_attachment_opts.clone(),
+        }
+    }
+}
+
+/// A write to the fields of one object that the allocator owns.
+#[derive(Debug)]
+pub(super) enum Update {
+    Network(Box<Network>),
+    Node {
+        id: String,
+        keep: Vec<AttachmentKey>,
+        add: Vec<Attachment>,
+    },
+    Service {
+        id: String,
+        input: Arc<ServiceInput>,
+        endpoint: Endpoint,
+    },
+    Task {
+        id: String,
+        networks: Vec<Attachment>,
+        service: Option<Arc<ServiceInput>>,
+    },
+    TaskError {
+        id: String,
+        error: String,
+    },
+}
+
+/// The result of applying an [`Update`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Applied {
+    Done,
+    /// The object was removed or its input changed after the update was planned.
+    Stale,
+}
+
+/// The ID of the updated object.
+impl AsRef<str> for Update {
+    fn as_ref(&self) -> &str {
+        match self {
+            Update::Network(network) => &network.id,
+            Update::Node { id, .. }
+            | Update::Service { id, .. }
+            | Update::Task { id, .. }
+            | Update::TaskError { id, .. } => id,
+        }
+    }
+}
+
+impl Update {
+    /// Applies the update to the current version of its object.
+    pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<Applied, StoreError> {
+        match self {
+            Update::Network(allocated) => {
+                let Some(stored) = tx.get::<Network>(&allocated.id)? else {
+                    return Ok(Applied::Stale);
+                };
+                tx.update(Network {
+                    driver_state: allocated.driver_state.clone(),
+                    ipam: allocated.ipam.clone(),
+                    ..Network::clone(&stored)
+                })?;
+            }
+            Update::Node { id, keep, add } => {
+                let Some(stored) = tx.get::<Node>(id)? else {
+                    return Ok(Applied::Stale);
+                };
+                let mut node = Node::clone(&stored);
+                node.attachments
+                    .retain(|attachment| keep.contains(&attachment_key(attachment)));
+                node.attachments
+                    .extend(add.iter().map(Attachment::to_proto));
+                tx.update(node)?;
+            }
+            Update::Service {
+                id,
+                input,
+                endpoint,
+            } => {
+                let stored = tx.get::<Service>(id)?;
+                let Some(stored) = stored.filter(|stored| ServiceInput::of(stored) == **input)
+                else {
+                    return Ok(Applied::Stale);
+                };
+                tx.update(Service {
+                    endpoint: Some(endpoint.clone()),
+                    ..Service::clone(&stored)
+                })?;
+            }
+            Update::Task {
+                id,
+                networks,
+                service,
+            } => {
+                let Some(stored) = tx.get::<Task>(id)?.filter(|task| needs_allocation(task)) else {
+                    return Ok(Applied::Stale);
+                };
+                let mut task = Task::clone(&stored);
+                task.networks = networks.iter().map(Attachment::to_proto).collect();
+                let endpoint = service
+                    .as_ref()
+                    .and_then(|service| service.endpoint.clone());
+                task.endpoint = endpoint.or(task.endpoint);
+                task.status = Some(TaskStatus {
+                    state: PENDING,
+                    timestamp: Some(now),
+                    message: "pending task scheduling".to_owned(),
+                    ..TaskStatus::default()
+                });
+                tx.update(task)?;
+            }
+            Update::TaskError { id, error } => {
+                task::edit(tx, id, |task| {
+                    let status = task.status.get_or_insert_default();
+                    let previous = std::mem::replace(&mut status.err, error.clone());
+                    status.timestamp = Some(now);
+                    previous != *error && needs_allocation(task)
+                })?;
+            }
+        }
+        Ok(Applied::Done)
+    }
+}

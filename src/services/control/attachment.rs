@@ -1,0 +1,107 @@
+//! The `ResourceAllocator` service, which attaches standalone containers to swarm networks.
+//!
+//! An attachment is a task without a service, created on the calling node. The Engine learns the
+//! container's address when the dispatcher delivers that task.
+
+use prost::Message as _;
+use tonic::{Request, Response, Status};
+
+use super::{ControlError, ControlResult, ControlService, fetch_mut, present, required};
+use crate::api::types::resource_allocator_server::ResourceAllocator;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::*;
+use crate::api::{ids, time};
+use crate::identity::Caller;
+use crate::services::allocator::parse_address;
+use crate::storage::{By, Tx};
+
+/// Maximum encoded size of an attach request. Workers are less trusted than managers.
+const REQUEST_BYTES_MAX: usize = 4096;
+
+#[tonic::async_trait]
+impl ResourceAllocator for ControlService {
+    async fn attach_network(
+        &self,
+        request: Request<AttachNetworkRequest>,
+    ) -> Result<Response<AttachNetworkResponse>, Status> {
+        let node_id = Caller::of(&request)?.node_id;
+        let request = request.into_inner();
+        let attachment_id = self.update(|tx| attach(tx, node_id, request)).await?;
+        Ok(Response::new(AttachNetworkResponse { attachment_id }))
+    }
+
+    async fn detach_network(
+        &self,
+        request: Request<DetachNetworkRequest>,
+    ) -> Result<Response<DetachNetworkResponse>, Status> {
+        let node_id = Caller::of(&request)?.node_id;
+        let id = request.into_inner().attachment_id;
+        self.update(move |tx| detach(tx, &node_id, &id)).await?;
+        Ok(Response::new(DetachNetworkResponse {}))
+    }
+}
+
+fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> ControlResult<String> {
+    if request.encoded_len() > REQUEST_BYTES_MAX {
+        return Err(ControlError::invalid(format!(
+            "attach request exceeds the limit of {REQUEST_BYTES_MAX} bytes"
+        )));
+    }
+    let config = present(request.config)?;
+    let target = required(&config.target)?;
+    for address in &config.addresses {
+        if !address.is_empty() && parse_address(address).is_none() {
+            return Err(ControlError::invalid(format!(
+                "invalid address {address:?}"
+            )));
+        }
+    }
+    let network = match tx.get::<Network>(target)? {
+        None => tx.find::<Network>(By::Name(target.to_owned()))?.pop(),
+        found => found,
+    };
+    let network = network.ok_or_else(|| ControlError::not_found("network", target))?;
+    if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
+        return Err(ControlError::PermissionDenied(format!(
+            "network {target} not manually attachable"
+        )));
+    }
+    let task = tx.create(Task {
+        id: ids::new_id(),
+        node_id,
+        spec: Some(TaskSpec {
+            runtime: Some(Runtime::Attachment(NetworkAttachmentSpec {
+                container_id: request.container_id,
+            })),
+            networks: vec![NetworkAttachmentConfig {
+                target: network.id.clone(),
+                addresses: config.addresses,
+                ..Default::default()
+            }],
+            ..Default::default()
+        }),
+        status: Some(TaskStatus {
+            state: TaskState::New as i32,
+            timestamp: Some(time::now()),
+            message: "created".to_owned(),
+            ..Default::default()
+        }),
+        desired_state: TaskState::Running as i32,
+        ..Default::default()
+    })?;
+    Ok(task.id.clone())
+}
+
+fn detach(tx: &mut Tx, node_id: &str, id: &str) -> ControlResult<()> {
+    let task = fetch_mut::<Task>(tx, "attachment", required(id)?)?;
+    // A worker must not be able to delete service tasks through this RPC.
+    if !task.service_id.is_empty() {
+        return Err(ControlError::not_found("attachment", id));
+    }
+    if task.node_id != node_id {
+        return Err(ControlError::PermissionDenied(format!(
+            "attachment {id} doesn't belong to this node"
+        )));
+    }
+    Ok(tx.delete::<Task>(id)?)
+}

@@ -1,0 +1,275 @@
+//! Network RPCs. The allocator fills in subnets and VXLAN IDs after a network is created.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use prost::Message;
+use prost_types::Any;
+use tonic::Response;
+
+use super::filter::{NameFilters, first_of, labels_match};
+use super::{ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required};
+use crate::api::admin::SubnetStatus;
+use crate::api::network::{
+    self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
+};
+use crate::api::types::*;
+use crate::api::{ids, validate};
+use crate::services::allocator::{AddressSpace, Allocator, validate_ipam_config};
+use crate::services::orchestrator::task::{self, COMPLETE};
+use crate::storage::tables::Schema as _;
+use crate::storage::{By, StoreError, Tx};
+
+/// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
+const SPEC_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of subnets per network.
+const SUBNETS_MAX: usize = 256;
+
+impl ControlService {
+    pub(super) async fn create_network(
+        &self,
+        request: CreateNetworkRequest,
+    ) -> ControlResult<Response<CreateNetworkResponse>> {
+        let spec = present(request.spec)?;
+        validate_spec(&spec)?;
+        let network = Network {
+            id: ids::new_id(),
+            spec: Some(spec),
+            ..Default::default()
+        };
+        let network = self.update(|tx| create(tx, network)).await?;
+        let network = Some(Arc::unwrap_or_clone(network));
+        Ok(Response::new(CreateNetworkResponse { network }))
+    }
+
+    pub(super) async fn get_network(
+        &self,
+        request: GetNetworkRequest,
+    ) -> ControlResult<Response<GetNetworkResponse>> {
+        let id = required(&request.network_id)?;
+        self.read(|tx| {
+            let mut network = fetch::<Network>(tx, "network", id)?;
+            network.extra = extra(&self.allocator, id, request.appdata.as_ref());
+            Ok(GetNetworkResponse {
+                network: Some(network),
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn list_networks(
+        &self,
+        request: ListNetworksRequest,
+    ) -> ControlResult<Response<ListNetworksResponse>> {
+        let filters = request.filters.unwrap_or_default();
+        let allocator = self.allocator.clone();
+        let mut found = self.collector();
+        self.list(move |tx| {
+            let names =
+                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+            for network in tx.find::<Network>(first_of(names.selectors()))? {
+                if names.all_match(&network.id, network::name(&network))
+                    && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
+                {
+                    found.push(Network {
+                        extra: extra(&allocator, &network.id, request.appdata.as_ref()),
+                        ..Arc::unwrap_or_clone(network)
+                    })?;
+                }
+            }
+            Ok(ListNetworksResponse {
+                networks: found.objects,
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn remove_network(
+        &self,
+        request: RemoveNetworkRequest,
+    ) -> ControlResult<Response<RemoveNetworkResponse>> {
+        required(&request.network_id)?;
+        self.update(move |tx| {
+            let network = fetch_mut::<Network>(tx, "network", &request.network_id)?;
+            check_removable(tx, &network)?;
+            Ok(tx.delete::<Network>(&network.id)?)
+        })
+        .await?;
+        Ok(Response::new(RemoveNetworkResponse {}))
+    }
+}
+
+/// Returns whether an ingress network exists. Tries the default name before scanning the table.
+pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
+    let exists = |by| -> Result<bool, StoreError> {
+        Ok(tx
+            .find::<Network>(by)?
+            .iter()
+            .any(|network| network::is_ingress(network)))
+    };
+    Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
+}
+
+fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
+    if spec.ingress && spec.attachable {
+        return Err(ControlError::invalid(
+            "ingress network cannot be attachable",
+        ));
+    }
+    let annotations = spec.annotations.clone().unwrap_or_default();
+    validate::dns_name(&annotations.name)?;
+    if annotations.labels.contains_key(PREDEFINED_LABEL) {
+        return Err(ControlError::PermissionDenied(format!(
+            "label {PREDEFINED_LABEL} is reserved for predefined networks"
+        )));
+    }
+    let driver = spec.driver_config.as_ref();
+    if spec.ingress && driver.is_some_and(|driver| driver.name != OVERLAY_DRIVER) {
+        return Err(ControlError::Unimplemented(
+            "only overlay driver is currently supported for ingress network".into(),
+        ));
+    }
+    let ipam = spec.ipam.clone().unwrap_or_default();
+    if driver
+        .into_iter()
+        .chain(&ipam.driver)
+        .any(|driver| driver.name.is_empty())
+    {
+        return Err(ControlError::invalid(
+            "driver name: if driver is specified name is required",
+        ));
+    }
+    if spec.encoded_len() > SPEC_BYTES_MAX || ipam.configs.len() > SUBNETS_MAX {
+        return Err(ControlError::invalid(format!(
+            "network spec exceeds the limit of {SPEC_BYTES_MAX} bytes or {SUBNETS_MAX} subnets"
+        )));
+    }
+    Ok(ipam.configs.iter().try_for_each(validate_ipam_config)?)
+}
+
+/// Stores a network if a trial allocation succeeds, so that conflicts are reported to the caller.
+fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
+    let name = network::name(&network);
+    if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
+        return Err(ControlError::AlreadyExists(format!(
+            "{}: network {name} already exists",
+            StoreError::NameConflict
+        )));
+    }
+    let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
+    for existing in tx.find::<Network>(By::All)? {
+        space.insert(&existing);
+    }
+    space.allocate(&network)?;
+    Ok(tx.create(network)?)
+}
+
+fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
+    let (id, name) = (&network.id, network::name(network));
+    if network::is_predefined(network) {
+        return Err(ControlError::precondition(format!(
+            "network {name} ({id}) is a swarm predefined network and cannot be removed"
+        )));
+    }
+    if network::is_ingress(network) {
+        for service in tx.find::<Service>(By::All)? {
+            let spec = service.spec.as_ref();
+            if network::needs_ingress(spec.and_then(|spec| spec.endpoint.as_ref())) {
+                return Err(ControlError::precondition(format!(
+                    "ingress network cannot be removed because service {} depends on it",
+                    service.id
+                )));
+            }
+        }
+    }
+    let in_use = |kind: &str, user: &str| {
+        ControlError::precondition(format!("network {id} is in use by {kind} {user}"))
+    };
+    if let Some(service) = tx
+        .find::<Service>(By::ReferencedNetwork(id.clone()))?
+        .first()
+    {
+        return Err(in_use("service", &service.id));
+    }
+    for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {
+        // Tasks of a removed service are about to be shut down. Counting them would make
+        // `docker stack rm` race with the orchestrator.
+        if task.desired_state <= COMPLETE
+            && !task::is_terminal(&task)
+            && (task.service_id.is_empty() || tx.get::<Service>(&task.service_id)?.is_some())
+        {
+            return Err(in_use("task", &task.id));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the `Network.extra` that `appdata` requests, in our format or in Docker Engine's.
+fn extra(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
+    let appdata = appdata?;
+    let status = allocator.network_status(network_id)?;
+    if appdata.type_url == STATUS_REQUEST_TYPE {
+        return Some(Any {
+            type_url: STATUS_TYPE.to_owned(),
+            value: status.encode_to_vec(),
+        });
+    }
+    let requested = appdata
+        .type_url
+        .ends_with("docker.engine.netextra.GetNetworkExtraOptions")
+        && EngineExtraOptions::decode(appdata.value.as_slice())
+            .ok()?
+            .with_ipam_status;
+    let subnets: Vec<_> = status
+        .subnets
+        .iter()
+        .filter_map(EngineSubnetStatus::of)
+        .collect();
+    (requested && !subnets.is_empty()).then(|| Any {
+        type_url: "type.googleapis.com/docker.engine.netextra.Extra".to_owned(),
+        value: EngineExtra { subnets }.encode_to_vec(),
+    })
+}
+
+/// The message `docker.engine.netextra.GetNetworkExtraOptions`.
+#[derive(Message)]
+struct EngineExtraOptions {
+    #[prost(bool, tag = "1")]
+    with_ipam_status: bool,
+}
+
+/// The message `docker.engine.netextra.Extra`.
+#[derive(Message)]
+struct EngineExtra {
+    #[prost(message, repeated, tag = "1")]
+    subnets: Vec<EngineSubnetStatus>,
+}
+
+#[derive(Message)]
+struct EngineSubnetStatus {
+    /// The address bytes, followed by the prefix length.
+    #[prost(bytes = "vec", tag = "1")]
+    subnet: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    in_use: u64,
+    #[prost(uint64, tag = "3")]
+    available: u64,
+}
+
+impl EngineSubnetStatus {
+    fn of(status: &SubnetStatus) -> Option<EngineSubnetStatus> {
+        let cidr: IpNet = status.subnet.parse().ok()?;
+        let mut subnet = match cidr.addr() {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        };
+        subnet.push(cidr.prefix_len());
+        Some(EngineSubnetStatus {
+            subnet,
+            in_use: status.in_use,
+            available: status.available,
+        })
+    }
+}

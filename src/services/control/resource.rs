@@ -1,0 +1,209 @@
+//! Extension and resource RPCs. An extension registers a kind of user-defined resource.
+//!
+//! The manager stores its own records, such as join tokens, as resources of reserved kinds (see
+//! [`records`]). These RPCs can read those but not change them.
+
+use std::sync::Arc;
+
+use tonic::Response;
+
+use super::filter::{NameFilters, labels_match};
+use super::{
+    ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required, set_version,
+};
+use crate::api::types::*;
+use crate::api::{ids, naming};
+use crate::services::records;
+use crate::storage::{By, StoreError, StoreObject, Tx};
+
+/// Maximum number of resources to name in an error.
+const LISTED_RESOURCES_MAX: usize = 10;
+
+impl ControlService {
+    pub(super) async fn create_extension(
+        &self,
+        request: CreateExtensionRequest,
+    ) -> ControlResult<Response<CreateExtensionResponse>> {
+        let extension = Extension {
+            id: ids::new_id(),
+            meta: None,
+            annotations: request.annotations,
+            description: request.description,
+        };
+        let extension = Some(self.update(|tx| create(tx, extension)).await?);
+        Ok(Response::new(CreateExtensionResponse { extension }))
+    }
+
+    pub(super) async fn get_extension(
+        &self,
+        request: GetExtensionRequest,
+    ) -> ControlResult<Response<GetExtensionResponse>> {
+        let id = required(&request.extension_id)?;
+        self.read(|tx| {
+            let extension = Some(fetch(tx, "extension", id)?);
+            Ok(GetExtensionResponse { extension })
+        })
+        .await
+    }
+
+    pub(super) async fn remove_extension(
+        &self,
+        request: RemoveExtensionRequest,
+    ) -> ControlResult<Response<RemoveExtensionResponse>> {
+        required(&request.extension_id)?;
+        self.update(move |tx| {
+            let extension = fetch_mut::<Extension>(tx, "extension", &request.extension_id)?;
+            let kind = name_of(&extension);
+            reject_reserved(&kind)?;
+            let resources = tx.find::<Resource>(By::Kind(kind.clone()))?;
+            if !resources.is_empty() {
+                let listed = resources.iter().take(LISTED_RESOURCES_MAX);
+                let names: Vec<_> = listed.map(|resource| name_of(resource.as_ref())).collect();
+                return Err(ControlError::invalid(format!(
+                    "cannot remove extension {kind}: in use by {} resource(s), including {}",
+                    resources.len(),
+                    names.join(", ")
+                )));
+            }
+            Ok(tx.delete::<Extension>(&extension.id)?)
+        })
+        .await?;
+        Ok(Response::new(RemoveExtensionResponse {}))
+    }
+
+    pub(super) async fn create_resource(
+        &self,
+        request: CreateResourceRequest,
+    ) -> ControlResult<Response<CreateResourceResponse>> {
+        reject_reserved(required(&request.kind)?)?;
+        let resource = Resource {
+            id: ids::new_id(),
+            meta: None,
+            annotations: request.annotations,
+            kind: request.kind,
+            payload: request.payload,
+        };
+        let resource = Some(self.update(|tx| create(tx, resource)).await?);
+        Ok(Response::new(CreateResourceResponse { resource }))
+    }
+
+    pub(super) async fn get_resource(
+        &self,
+        request: GetResourceRequest,
+    ) -> ControlResult<Response<GetResourceResponse>> {
+        let id = required(&request.resource_id)?;
+        self.read(|tx| {
+            let resource = Some(fetch(tx, "resource", id)?);
+            Ok(GetResourceResponse { resource })
+        })
+        .await
+    }
+
+    pub(super) async fn list_resources(
+        &self,
+        request: ListResourcesRequest,
+    ) -> ControlResult<Response<ListResourcesResponse>> {
+        let filters = request.filters.unwrap_or_default();
+        let mut found = self.collector();
+        self.list(move |tx| {
+            let names =
+                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+            let by = match names.union() {
+                By::All if !filters.kind.is_empty() => By::Kind(filters.kind.clone()),
+                by => by,
+            };
+            for resource in tx.find::<Resource>(by)? {
+                let labels = resource.annotations.as_ref().map(|a| &a.labels);
+                // Reserved kinds are listed only when requested explicitly.
+                let kind_matches = match filters.kind.as_str() {
+                    "" => !records::is_ours(&resource.kind),
+                    kind => kind == resource.kind,
+                };
+                if kind_matches && labels_match(&filters.labels, labels) {
+                    found.push(Arc::unwrap_or_clone(resource))?;
+                }
+            }
+            Ok(ListResourcesResponse {
+                resources: found.objects,
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn update_resource(
+        &self,
+        request: UpdateResourceRequest,
+    ) -> ControlResult<Response<UpdateResourceResponse>> {
+        required(&request.resource_id)?;
+        let version = present(request.resource_version)?;
+        let resource = self.update(move |tx| {
+            let mut resource = fetch_mut::<Resource>(tx, "resource", &request.resource_id)?;
+            reject_reserved(&resource.kind)?;
+            if let Some(annotations) = request.annotations {
+                if annotations.name != name_of(&resource) {
+                    return Err(ControlError::invalid("resources cannot be renamed"));
+                }
+                resource.annotations = Some(annotations);
+            }
+            resource.payload = request.payload.or(resource.payload);
+            set_version(&mut resource, version);
+            tx.update(resource).map_err(|error| match error {
+                // SwarmKit uses InvalidArgument here and Unknown for all other objects.
+                StoreError::SequenceConflict { .. } => ControlError::invalid(error.to_string()),
+                error => error.into(),
+            })
+        });
+        let resource = Some(Arc::unwrap_or_clone(resource.await?));
+        Ok(Response::new(UpdateResourceResponse { resource }))
+    }
+
+    pub(super) async fn remove_resource(
+        &self,
+        request: RemoveResourceRequest,
+    ) -> ControlResult<Response<RemoveResourceResponse>> {
+        required(&request.resource_id)?;
+        self.update(move |tx| {
+            let resource = fetch_mut::<Resource>(tx, "resource", &request.resource_id)?;
+            reject_reserved(&resource.kind)?;
+            Ok(tx.delete::<Resource>(&resource.id)?)
+        })
+        .await?;
+        Ok(Response::new(RemoveResourceResponse {}))
+    }
+}
+
+/// Validates and stores a new extension or resource.
+fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
+    let (table, name) = (T::TABLE.name(), name_of(&object));
+    if name.is_empty() {
+        return Err(ControlError::invalid(format!(
+            "{table} name must be provided"
+        )));
+    }
+    // Resource names are unique across kinds, so a reserved name could block one of our records.
+    reject_reserved(&name)?;
+    let kind = object.kind().unwrap_or_default().to_owned();
+    match tx.create(object) {
+        Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
+            "{table} {name} already exists"
+        ))),
+        Err(StoreError::NoKind) => Err(ControlError::invalid(format!(
+            "Kind {kind} is not registered"
+        ))),
+        result => Ok(Arc::unwrap_or_clone(result?)),
+    }
+}
+
+/// Rejects a reserved kind or name. Ignores case, as the store does.
+fn reject_reserved(name: &str) -> ControlResult<()> {
+    if records::is_ours(&naming::lower(name)) {
+        return Err(ControlError::PermissionDenied(format!(
+            "{name} is reserved for the manager's own records"
+        )));
+    }
+    Ok(())
+}
+
+fn name_of(object: &impl StoreObject) -> String {
+    object.name().unwrap_or_default().into_owned()
+}

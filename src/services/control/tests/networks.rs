@@ -1,0 +1,202 @@
+//! Network and attachment RPCs.
+
+use super::*;
+use crate::api::network::PREDEFINED_LABEL;
+use crate::api::types::resource_allocator_server::ResourceAllocator;
+use crate::identity::Caller;
+
+fn spec(name: &str) -> NetworkSpec {
+    NetworkSpec {
+        annotations: named(name),
+        ..Default::default()
+    }
+}
+
+fn driver(name: &str) -> Option<Driver> {
+    Some(Driver {
+        name: name.into(),
+        ..Default::default()
+    })
+}
+
+async fn create(bed: &Bed, spec: NetworkSpec) -> Result<Response<CreateNetworkResponse>, Status> {
+    Control::create_network(
+        &bed.control,
+        Request::new(CreateNetworkRequest { spec: Some(spec) }),
+    )
+    .await
+}
+
+async fn remove(bed: &Bed, id: &str) -> String {
+    let request = RemoveNetworkRequest {
+        network_id: id.into(),
+        ..Default::default()
+    };
+    seen(&Control::remove_network(&bed.control, Request::new(request)).await)
+}
+
+fn from_node<T>(node_id: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(Caller {
+        node_id: node_id.into(),
+        organization: String::new(),
+        role: Some(NodeRole::Worker),
+        remote_addr: None,
+        forwarded_by: None,
+        local: false,
+    });
+    request
+}
+
+#[tokio::test]
+async fn create_rejects_invalid_specs() {
+    let bed = Bed::new();
+    bed.put([ingress_network()]).await;
+    type Edit = fn(&mut NetworkSpec);
+    let cases: [(Edit, &str); 9] = [
+        (|s| s.annotations = named("a b"), "InvalidArgument"),
+        (
+            |s| s.annotations = named("INGRESS"),
+            "AlreadyExists: name conflicts",
+        ),
+        (
+            |s| s.annotations = labelled("a", &[(PREDEFINED_LABEL, "")]),
+            "PermissionDenied",
+        ),
+        (|s| s.ingress = true, "AlreadyExists: ingress"),
+        (
+            |s| (s.ingress, s.attachable) = (true, true),
+            "InvalidArgument",
+        ),
+        (
+            |s| (s.ingress, s.driver_config) = (true, driver("bridge")),
+            "Unimplemented",
+        ),
+        (|s| s.driver_config = driver("invalid"), "InvalidArgument"),
+        (|s| s.driver_config = driver(""), "InvalidArgument"),
+        (
+            |s| s.ipam.get_or_insert_default().driver = driver("dhcp"),
+            "InvalidArgument",
+        ),
+    ];
+    for (edit, expected) in cases {
+        let mut spec = spec("app");
+        edit(&mut spec);
+        let result = seen(&create(&bed, spec).await);
+        assert!(result.starts_with(expected), "{expected}: {result}");
+    }
+    assert_eq!(bed.all::<Network>().len(), 1);
+}
+
+#[tokio::test]
+async fn create_validates_subnets() {
+    let bed = Bed::new();
+    for (subnet, range, gateway, expected) in [
+        ("", "", "", "invalid subnet"),
+        ("10.0.0.0/24", "x", "", "invalid range"),
+        ("10.0.0.0/24", "10.0.0.0/16", "", "not contain range"),
+        ("10.0.0.0/24", "10.0.1.0/25", "", "not contain range"),
+        ("10.0.0.0/24", "", "x", "invalid gateway"),
+        ("10.0.0.0/24", "", "10.0.1.1", "not contain gateway"),
+        ("10.0.0.0/24", "", "10.0.0.255", "already reserved"),
+        ("0.0.0.0/0", "", "", "ResourceExhausted"),
+        ("::/0", "", "", "OK"),
+        ("10.0.0.0/8", "10.0.0.0/25", "10.0.0.254", "OK"),
+        ("10.1.0.0/16", "", "", "10.1.0.0/16 overlaps 10.0.0.0/8"),
+        ("0.0.0.0/24", "", "", "no free /24 in 10.0.0.0/8"),
+    ] {
+        let mut spec = spec(&crate::api::ids::new_id());
+        spec.ipam.get_or_insert_default().configs.push(IpamConfig {
+            subnet: subnet.into(),
+            range: range.into(),
+            gateway: gateway.into(),
+            ..Default::default()
+        });
+        let result = seen(&create(&bed, spec).await);
+        assert!(result.contains(expected), "{expected}: {result}");
+    }
+    assert_eq!(bed.all::<Network>().len(), 2);
+}
+
+#[tokio::test]
+async fn remove_rejects_networks_in_use() {
+    let bed = Bed::new();
+    let mut host = Network {
+        id: "host".into(),
+        ..Default::default()
+    };
+    host.spec.get_or_insert_default().annotations = labelled("host", &[(PREDEFINED_LABEL, "true")]);
+    bed.put([ingress_network(), host]).await;
+    let id = ok(create(&bed, spec("app")).await).network.unwrap().id;
+    let mut web = publishing("web", &[port(80, port_config::PublishMode::Ingress)]);
+    task_of(&mut web).networks.push(NetworkAttachmentConfig {
+        target: id.clone(),
+        ..Default::default()
+    });
+    let service_id = bed.create(web.clone()).await.id;
+    let tasks = [
+        task("live", "", "n", TaskState::Running),
+        task("finished", "", "n", TaskState::Failed),
+        task("replica", &service_id, "n", TaskState::Running),
+    ];
+    bed.put(tasks.map(|task| Task {
+        spec: web.task.clone(),
+        ..task
+    }))
+    .await;
+    for id in ["host", "ingressid", &id] {
+        assert!(remove(&bed, id).await.starts_with("FailedPrecondition"));
+    }
+
+    bed.store
+        .update(|tx| tx.delete::<Service>(&service_id))
+        .await
+        .unwrap();
+    assert_eq!(remove(&bed, "ingressid").await, "OK");
+    assert!(remove(&bed, &id).await.ends_with("in use by task live"));
+    bed.store
+        .update(|tx| tx.delete::<Task>("live"))
+        .await
+        .unwrap();
+    assert_eq!(remove(&bed, &id).await, "OK");
+    assert!(remove(&bed, &id).await.starts_with("NotFound"));
+}
+
+#[tokio::test]
+async fn attachments_belong_to_the_calling_node() {
+    let bed = Bed::new();
+    ok(create(&bed, spec("closed")).await);
+    let open = NetworkSpec {
+        attachable: true,
+        ..spec("open")
+    };
+    let network_id = ok(create(&bed, open).await).network.unwrap().id;
+    bed.put([task("replica", "web", "n1", TaskState::Running)])
+        .await;
+    let attach = |target: &str| {
+        let mut request = AttachNetworkRequest::default();
+        request.config.get_or_insert_default().target = target.into();
+        bed.control.attach_network(from_node("n1", request))
+    };
+    let detach = async |node: &str, id: &str| {
+        let request = DetachNetworkRequest {
+            attachment_id: id.into(),
+        };
+        seen(&bed.control.detach_network(from_node(node, request)).await)
+    };
+
+    assert!(seen(&attach("").await).starts_with("InvalidArgument"));
+    assert_eq!(seen(&attach("x").await), "NotFound: network x not found");
+    assert!(seen(&attach("closed").await).starts_with("PermissionDenied"));
+    assert!(detach("n1", "").await.starts_with("InvalidArgument"));
+    assert!(detach("n1", "replica").await.starts_with("NotFound"));
+    for target in ["open", &network_id] {
+        let id = ok(attach(target).await).attachment_id;
+        let task = bed.get::<Task>(&id).unwrap();
+        assert_eq!(task.node_id, "n1");
+        assert_eq!(task.spec.as_ref().unwrap().networks[0].target, network_id);
+        assert!(detach("n2", &id).await.starts_with("PermissionDenied"));
+        assert_eq!(detach("n1", &id).await, "OK");
+        assert!(detach("n1", &id).await.starts_with("NotFound"));
+    }
+}

@@ -1,0 +1,63 @@
+//! Read-only volume RPCs. CSI volumes cannot be created or changed.
+
+use std::sync::Arc;
+
+use tonic::Response;
+
+use super::filter::{NameFilters, Values, first_of, labels_match};
+use super::{ControlResult, ControlService, fetch, required};
+use crate::api::types::*;
+use crate::storage::{By, ReadTx};
+
+impl ControlService {
+    pub(super) async fn get_volume(
+        &self,
+        request: GetVolumeRequest,
+    ) -> ControlResult<Response<GetVolumeResponse>> {
+        let id = required(&request.volume_id)?;
+        let volume = |tx: &ReadTx| fetch::<Volume>(tx, "volume", id);
+        self.read(|tx| {
+            Ok(GetVolumeResponse {
+                volume: Some(volume(tx)?),
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn list_volumes(
+        &self,
+        request: ListVolumesRequest,
+    ) -> ControlResult<Response<ListVolumesResponse>> {
+        let has_filters = request.filters.is_some();
+        let filters = request.filters.unwrap_or_default();
+        let mut found = self.collector();
+        self.list(move |tx| {
+            let names =
+                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+            let (groups, drivers) = (
+                Values::new(&filters.groups)?,
+                Values::new(&filters.drivers)?,
+            );
+            let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
+            let by_group = groups.by(By::VolumeGroup);
+            let by_driver = drivers.by(By::Driver);
+            let by = first_of([by_name, by_id_prefix, by_group, by_driver, by_name_prefix]);
+            for volume in tx.find::<Volume>(by)? {
+                let spec = volume.spec.clone().unwrap_or_default();
+                let annotations = spec.annotations.unwrap_or_default();
+                let driver = spec.driver.as_ref();
+                let matches = names.all_match(&volume.id, &annotations.name)
+                    && groups.contain(&spec.group)
+                    && driver.is_some_and(|driver| drivers.contain(&driver.name))
+                    && labels_match(&filters.labels, Some(&annotations.labels));
+                if !has_filters || matches {
+                    found.push(Arc::unwrap_or_clone(volume))?;
+                }
+            }
+            Ok(ListVolumesResponse {
+                volumes: found.objects,
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,65 @@
+//! Standalone containers on swarm networks, and services on node-local networks.
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::Lan;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, engine_available, wait_for};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+#[test]
+fn worker_uses_attachable_and_predefined_networks() {
+    if !engine_available("worker_uses_attachable_and_predefined_networks") {
+        return;
+    }
+    let lan = Lan::new();
+    let hosts = [lan.host(), lan.host()];
+    let manager = Swarmd::start_on(&hosts[0], &["--executor", "none"]);
+    let engine = Engine::start_on(&hosts[1]);
+    engine.join(&manager);
+    let ctl = |command: &str| manager.ctl(&words(command));
+    let docker = |command: &str| engine.docker(&words(command));
+    ctl("network create --attachable --subnet 10.60.0.0/24 open");
+    ctl("network create closed");
+
+    docker(&format!(
+        "run -d --name fixed --network open --ip 10.60.0.77 {IMAGE} sleep 1000"
+    ));
+    let ping = docker(&format!("run --rm --network open {IMAGE} ping -c 1 fixed"));
+    assert!(ping.contains("from 10.60.0.77"), "{ping}");
+    let denied = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
+    let denied = String::from_utf8_lossy(&denied.stderr);
+    assert!(denied.contains("not manually attachable"), "{denied}");
+    assert!(
+        !manager
+            .ctl_output(&words("network rm open"))
+            .status
+            .success()
+    );
+
+    docker("rm -f fixed");
+    wait_for("the attachments are released", SOON, || {
+        let status = manager.ctl_json(&words("network inspect open"))["status"].take();
+        let tasks = ctl("task ls --all --quiet");
+        if status["subnets"][0]["free"] == 253 && tasks.trim().is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{status} {tasks}"))
+        }
+    });
+    ctl("network rm open");
+
+    for network in ["bridge", "host"] {
+        ctl(&format!(
+            "service create --name on-{network} --network {network} --image {IMAGE} \
+             --command sleep --args 1000 --wait"
+        ));
+        let filter = format!("name=on-{network}");
+        assert_eq!(
+            engine.docker(&["ps", "-f", &filter, "--format", "{{.Networks}}"]),
+            network
+        );
+    }
+}
