@@ -64,6 +64,14 @@ pub fn lower(name: &str) -> String {
         .collect()
 }
 
+/// Reports whether a node has registered as a Docker Engine rather than as `swarmd`.
+pub fn is_docker_engine(node: &Node) -> bool {
+    let description = node.description.as_ref();
+    let engine = description.and_then(|description| description.engine.as_ref());
+    let version = engine.map_or("", |engine| &engine.engine_version);
+    !version.is_empty() && !version.starts_with("swarmd/")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,15 +15,13 @@ use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
+use crate::api::naming::is_docker_engine;
 use crate::api::types::{Cluster, Node, NodeRole};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::ca::signer::keys_of;
 use crate::services::ca::store_status;
 use crate::storage::{By, Store, StoreError, Tx};
-
-/// How the version of an engine begins that is one of ours.
-const OWN_ENGINE: &str = "swarmd/";
 
 /// Why the key stays as it is.
 #[derive(Debug, thiserror::Error)]
@@ -167,14 +165,7 @@ fn protect(
 /// A manager that is a Docker Engine, if there is one.
 fn engine_among_managers(tx: &Tx) -> Result<Option<String>, StoreError> {
     let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
-    let is_engine = |node: &&Arc<Node>| {
-        let description = node.description.as_ref();
-        let engine = description.and_then(|description| description.engine.as_ref());
-        engine.is_some_and(|engine| {
-            !engine.engine_version.is_empty() && !engine.engine_version.starts_with(OWN_ENGINE)
-        })
-    };
-    let found = managers.iter().find(is_engine);
+    let found = managers.iter().find(|node| is_docker_engine(node));
     Ok(found.map(|node| node.id.clone()))
 }
 

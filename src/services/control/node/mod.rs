@@ -18,6 +18,7 @@ use super::members::{self, Member};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
+use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time};
 use crate::identity::pki::cert::Certificate;
@@ -126,6 +127,9 @@ impl ControlService {
                         if is_desired_manager(node) && desired_role == NodeRole::Worker {
                             check_demotion(tx, node, members.as_deref(), insist)?;
                         }
+                        if !is_desired_manager(node) && desired_role == NodeRole::Manager {
+                            check_promotion(node)?;
+                        }
                         Ok(())
                     };
                     if let Some(id) = pair::swarmd_id(&node).filter(|_| merged) {
@@ -207,6 +211,18 @@ fn no_raft_access() -> ControlError {
     )
 }
 
+/// Rejects the promotion of an Engine, which would stop working while it tries to join raft.
+fn check_promotion(node: &Node) -> ControlResult<()> {
+    if is_docker_engine(node) {
+        return Err(ControlError::FailedPrecondition(format!(
+            "cannot promote node {}: a Docker Engine cannot be a manager of this cluster; \
+             run swarmd --pair-engine on that host and join with the manager token",
+            node_name(node)
+        )));
+    }
+    Ok(())
+}
+
 fn check_demotion(
     tx: &Tx,
     node: &Node,
@@ -222,10 +238,10 @@ fn check_demotion(
         ));
     }
     let members = members.ok_or_else(no_raft_access)?;
-    let member = members::of_node(members, &node.id).ok_or_else(|| ControlError::NotFound {
-        kind: "raft member of node",
-        id: node.id.clone(),
-    })?;
+    let Some(member) = members::of_node(members, &node.id) else {
+        // The node never joined raft, so the quorum is unaffected.
+        return Ok(());
+    };
     if insist {
         return Ok(());
     }

@@ -170,13 +170,10 @@ async fn demotion_of_a_node_outside_of_the_group() {
     let bed = Bed::new();
     bed.put(["m1", "m2"].map(|id| node(id, Manager, Ready)))
         .await;
-    *bed.group.members.lock() = Some(vec![member(1, "m1", true)]);
-    assert_eq!(
-        demote(&bed, "m2").await,
-        "NotFound: raft member of node m2 not found"
-    );
     *bed.group.members.lock() = None;
     assert!(demote(&bed, "m2").await.starts_with("FailedPrecondition: "));
+    *bed.group.members.lock() = Some(vec![member(1, "m1", true)]);
+    assert_eq!(demote(&bed, "m2").await, "OK");
 }
 
 #[tokio::test]
