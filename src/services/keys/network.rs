@@ -1,126 +1,230 @@
-//! The keys that engines encrypt their overlay networks with.
+//! The key manager: the keys with which Engines encrypt gossip and overlay traffic.
 //!
-//! Engines gossip with each other (`networking:gossip`) and encrypt overlay traffic
-//! (`networking:ipsec`) under keys that the manager hands out with every session message. They are
-//! strict about them: exactly [`KEYS_PER_SUBSYSTEM`] keys of each subsystem, no Lamport time used
-//! twice, no other subsystem. A set that breaks one of these rules is refused as a whole, and then
-//! the engine's networks silently stop working, which is why a set is only ever made here.
+//! Engines receive the keys in every session message. They require exactly [`KEYS_PER_SUBSYSTEM`]
+//! keys per subsystem, unique Lamport times, and at most one replaced key per subsystem and update.
+//! They silently reject any other set, so keys are created and rotated only here.
 //!
-//! The first set is made in the transaction that creates the cluster object, so that no engine ever
-//! sees a cluster without keys. Keys are not rotated yet. Nothing here logs or prints a key.
+//! The first keys are written together with the cluster object. The time of each rotation is
+//! committed with the new keys, so leader changes neither postpone nor repeat it.
 
-use rand::RngCore;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
+
+use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
-use crate::api::types::{Cluster, EncryptionKey};
+use crate::api::types::{Cluster, EncryptionKey, Resource};
+use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::records::{self, Record};
+use crate::storage::{StoreError, Tx};
 
-/// Subsystem of the keys that protect the engines' gossip.
+/// Subsystem of the keys that encrypt gossip.
 pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
-
-/// Subsystem of the keys that protect encrypted overlay traffic.
+/// Subsystem of the keys that encrypt overlay traffic.
 pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
-
-/// Keys an engine demands of each subsystem: the newest is only accepted, the
-/// second oldest encrypts, the oldest is on its way out.
+/// Keys per subsystem. The middle one encrypts and all decrypt, so nodes can be one rotation apart.
 pub const KEYS_PER_SUBSYSTEM: usize = 3;
 
-/// Bytes of an AES-128-GCM key.
-const KEY_BYTES: usize = 16;
+const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
+/// Least time between two rotations by one leader, even if its clock jumps.
+const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
+/// Interval between checks. It also lets nodes reconnect to a new leader before the first one.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RECORD_ID: &str = "network-key-rotation";
 
-/// The keys of a cluster and the clock that gave each its time, as the cluster object holds them.
-#[derive(Clone, PartialEq)]
-pub struct NetworkKeys {
-    /// [`KEYS_PER_SUBSYSTEM`] keys for gossip, then as many for overlay traffic, oldest first.
-    pub keys: Vec<EncryptionKey>,
-    /// Lamport time of the newest key.
-    pub lamport_clock: u64,
+/// The record of the latest rotation.
+#[derive(prost::Message)]
+struct Rotation {
+    #[prost(int64, tag = "1")]
+    unix_seconds: i64,
 }
 
-/// Draws the first keys of a new cluster.
-///
-/// The Lamport clock starts at a random 16-bit number, so that the keys of two clusters are not
-/// mistaken for each other by an engine that leaves one and joins the other.
-pub fn first_network_keys() -> NetworkKeys {
-    let mut rng = rand::rng();
-    let mut lamport_clock = rng.next_u64() & 0xffff;
-    let mut keys = Vec::with_capacity(2 * KEYS_PER_SUBSYSTEM);
-    for subsystem in [SUBSYSTEM_GOSSIP, SUBSYSTEM_IPSEC] {
-        for _ in 0..KEYS_PER_SUBSYSTEM {
-            let mut key = vec![0; KEY_BYTES];
-            rng.fill_bytes(&mut key);
-            lamport_clock += 1;
-            keys.push(EncryptionKey {
-                subsystem: subsystem.to_owned(),
-                algorithm: Algorithm::Aes128Gcm as i32,
-                key,
-                lamport_time: lamport_clock,
-            });
-        }
-    }
-    NetworkKeys {
-        keys,
-        lamport_clock,
-    }
+impl Record for Rotation {
+    const KIND: &'static str = "swarmmanager.network-keys";
+    const TYPE_URL: &'static str = "type.googleapis.com/google.protobuf.Timestamp";
+    const DESCRIPTION: &'static str = "Time of the latest rotation of the network keys";
 }
 
-/// Gives a cluster object its first keys, unless it has some. Says whether the object changed.
+/// Creates a cluster's first keys unless it has some. Returns whether the cluster changed.
 ///
-/// Right at any time: for the object a new cluster starts with, and for one that was brought in
-/// from a cluster without networks.
+/// The Lamport clock starts at a random value, so that an Engine that moves between clusters does
+/// not confuse their keys.
 pub fn ensure_network_keys(cluster: &mut Cluster) -> bool {
     if !cluster.network_bootstrap_keys.is_empty() {
         return false;
     }
-    let first = first_network_keys();
-    cluster.network_bootstrap_keys = first.keys;
-    cluster.encryption_key_lamport_clock = first.lamport_clock;
+    cluster.encryption_key_lamport_clock = rand::random::<u16>().into();
+    for subsystem in [SUBSYSTEM_GOSSIP, SUBSYSTEM_IPSEC] {
+        for _ in 0..KEYS_PER_SUBSYSTEM {
+            add_key(cluster, subsystem);
+        }
+    }
     true
+}
+
+/// Replaces the oldest key of each subsystem.
+pub(crate) fn rotate(cluster: &mut Cluster) {
+    for subsystem in [SUBSYSTEM_GOSSIP, SUBSYSTEM_IPSEC] {
+        let keys = &mut cluster.network_bootstrap_keys;
+        let times = keys
+            .iter()
+            .filter(|key| key.subsystem == subsystem)
+            .map(|key| key.lamport_time);
+        if times.clone().count() >= KEYS_PER_SUBSYSTEM {
+            let oldest = times.min();
+            keys.retain(|key| Some(key.lamport_time) != oldest);
+        }
+        add_key(cluster, subsystem);
+    }
+}
+
+fn add_key(cluster: &mut Cluster, subsystem: &str) {
+    cluster.encryption_key_lamport_clock += 1;
+    cluster.network_bootstrap_keys.push(EncryptionKey {
+        subsystem: subsystem.to_owned(),
+        algorithm: Algorithm::Aes128Gcm.into(),
+        key: rand::random::<[u8; 16]>().to_vec(),
+        lamport_time: cluster.encryption_key_lamport_clock,
+    });
+}
+
+/// Rotates the keys if they are due at Unix time `now`, and returns the new Lamport clock.
+fn rotate_if_due(tx: &mut Tx, cluster_id: &str, now: i64) -> Result<Option<u64>, StoreError> {
+    let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
+    let stored = tx.get::<Resource>(RECORD_ID)?;
+    let rotated_at = match stored.as_deref().and_then(records::read::<Rotation>) {
+        Some(rotation) => rotation.unix_seconds,
+        None => cluster
+            .meta
+            .and_then(|meta| meta.created_at)
+            .map_or(0, |created| created.seconds),
+    };
+    // A time far in the future came from a wrong clock and must not suspend rotation.
+    if now.abs_diff(rotated_at) < ROTATION_PERIOD.as_secs() {
+        return Ok(None);
+    }
+    let record = records::resource(RECORD_ID, &Rotation { unix_seconds: now });
+    records::ensure_kind::<Rotation>(tx)?;
+    match stored {
+        Some(stored) => tx.update(Resource {
+            meta: stored.meta,
+            ..record
+        })?,
+        None => tx.create(record)?,
+    };
+    let mut cluster = Cluster::clone(&cluster);
+    rotate(&mut cluster);
+    Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
+}
+
+/// The leader service that rotates the network keys every 12 hours.
+pub struct KeyManager;
+
+impl LeaderService for KeyManager {
+    fn name(&self) -> &'static str {
+        "key-manager"
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async move {
+            ready.loaded();
+            term.cancel
+                .run_until_cancelled(rotate_periodically(&term))
+                .await;
+            Ok(())
+        })
+    }
+}
+
+async fn rotate_periodically(term: &Term) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let now = time::now().seconds;
+        match term
+            .store
+            .update(|tx| rotate_if_due(tx, &term.cluster_id, now))
+            .await
+        {
+            Ok(Some(lamport_clock)) => {
+                tracing::info!(lamport_clock, "rotated network keys");
+                tokio::time::sleep(ROTATION_GAP_MIN).await;
+            }
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, "cannot rotate network keys"),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
+    use crate::storage::testutil::TestStore;
 
-    // 08-A26, the part without rotation.
-    #[test]
-    fn a_fresh_cluster_gets_three_keys_per_subsystem_with_consecutive_times() {
-        let mut cluster = Cluster::default();
+    fn cluster() -> Cluster {
+        let mut cluster = Cluster {
+            id: "c".into(),
+            ..Default::default()
+        };
         assert!(ensure_network_keys(&mut cluster));
+        cluster
+    }
 
-        let keys = &cluster.network_bootstrap_keys;
-        let subsystems: Vec<&str> = keys.iter().map(|key| key.subsystem.as_str()).collect();
-        assert_eq!(
-            subsystems,
-            [
-                "networking:gossip",
-                "networking:gossip",
-                "networking:gossip",
-                "networking:ipsec",
-                "networking:ipsec",
-                "networking:ipsec"
-            ]
-        );
-        let first = keys[0].lamport_time;
-        assert!((1..=0x1_0000).contains(&first));
-        let times: Vec<u64> = keys.iter().map(|key| key.lamport_time).collect();
-        assert_eq!(times, (first..first + 6).collect::<Vec<_>>());
-        assert_eq!(cluster.encryption_key_lamport_clock, first + 5);
-        assert!(
-            keys.iter()
-                .all(|key| key.key.len() == 16 && key.algorithm == 0)
-        );
-        let distinct: BTreeSet<&[u8]> = keys.iter().map(|key| key.key.as_slice()).collect();
-        assert_eq!(distinct.len(), 6);
+    /// Lists the keys as their subsystem and their distance from the Lamport clock.
+    fn ages(cluster: &Cluster) -> String {
+        let age = |key: &EncryptionKey| {
+            format!(
+                "{}-{} ",
+                key.subsystem,
+                cluster.encryption_key_lamport_clock - key.lamport_time
+            )
+        };
+        let ages: String = cluster.network_bootstrap_keys.iter().map(age).collect();
+        ages.trim().replace("networking:", "")
     }
 
     #[test]
-    fn existing_keys_are_adopted() {
-        let mut cluster = Cluster::default();
-        ensure_network_keys(&mut cluster);
+    fn first_keys_are_created_once() {
+        let mut cluster = cluster();
+        assert_eq!(
+            ages(&cluster),
+            "gossip-5 gossip-4 gossip-3 ipsec-2 ipsec-1 ipsec-0"
+        );
         let before = cluster.clone();
         assert!(!ensure_network_keys(&mut cluster));
         assert_eq!(cluster, before);
+    }
+
+    #[test]
+    fn rotation_replaces_the_oldest_key_of_each_subsystem() {
+        let mut cluster = cluster();
+        let before = cluster.network_bootstrap_keys.clone();
+        rotate(&mut cluster);
+        assert_eq!(
+            ages(&cluster),
+            "gossip-6 gossip-5 ipsec-3 ipsec-2 gossip-1 ipsec-0"
+        );
+        let (kept, added) = cluster.network_bootstrap_keys.split_at(4);
+        assert!(kept.iter().all(|key| before.contains(key)));
+        assert!(
+            added
+                .iter()
+                .all(|new| before.iter().all(|old| old.key != new.key))
+        );
+    }
+
+    #[tokio::test]
+    async fn schedule_depends_only_on_the_store() {
+        let test = TestStore::new();
+        let store = test.store();
+        store.update(|tx| tx.create(cluster())).await.unwrap();
+        let created = time::now().seconds;
+        let mut rotations = Vec::new();
+        for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 27] {
+            let rotated = store
+                .update(|tx| rotate_if_due(tx, "c", created + hour * 3600))
+                .await;
+            rotations.extend(rotated.unwrap().map(|_| hour));
+        }
+        assert_eq!(rotations, [13, 25, 9000, 26]);
     }
 }
