@@ -12,6 +12,7 @@ pub mod logbroker;
 pub mod orchestrator;
 pub mod records;
 pub mod scheduler;
+pub mod secret_driver;
 pub mod server;
 #[cfg(test)]
 mod tests;

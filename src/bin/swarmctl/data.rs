@@ -30,7 +30,13 @@ pub struct Create {
 pub enum SecretCommand {
     /// Create a secret from standard input or a file
     #[command(after_help = "Example:\n  printf s3cret | swarmctl secret create db-password")]
-    Create(Create),
+    Create {
+        #[command(flatten)]
+        create: Create,
+        /// Fetch the value from this secret plugin instead of storing it
+        #[arg(short, long, conflicts_with = "file")]
+        driver: Option<String>,
+    },
     /// List secrets, newest first
     Ls {
         /// Only IDs
@@ -86,10 +92,18 @@ impl Row for DataRow {
 
 pub async fn run_secret(context: &mut Context, command: SecretCommand) -> anyhow::Result<()> {
     match command {
-        SecretCommand::Create(create) => {
+        SecretCommand::Create { create, driver } => {
             let spec = SecretSpec {
                 annotations: Some(annotations(&create)?),
-                data: read(&create)?,
+                data: if driver.is_some() {
+                    Vec::new()
+                } else {
+                    read(&create)?
+                },
+                driver: driver.map(|name| Driver {
+                    name,
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             let request = CreateSecretRequest { spec: Some(spec) };

@@ -12,10 +12,8 @@ use super::filter::{NameFilters, labels_match};
 use super::{ControlService, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
+use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
 use crate::storage::{By, ReadTx, StoreError, Tx};
-
-/// Largest content of a secret plus one, in bytes.
-const SECRET_BYTES_LIMIT: usize = 500 * 1024;
 
 impl ControlService {
     pub(super) async fn create_secret(
@@ -24,8 +22,10 @@ impl ControlService {
     ) -> ControlResult<Response<CreateSecretResponse>> {
         let spec = present(request.spec)?;
         check_spec(&spec)?;
-        if spec.driver.is_some() {
-            return Err(ControlError::not_available("secret drivers"));
+        if let Some(driver) = &spec.driver
+            && let Err(error) = SecretDrivers::default().resolve(&driver.name)
+        {
+            return Err(ControlError::InvalidArgument(error.to_string()));
         }
         let store = self.store.clone();
         let secret = Secret {

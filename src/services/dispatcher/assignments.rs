@@ -8,8 +8,7 @@
 //! It keeps a fingerprint of each task and not the task, so it stays small for a node that has run
 //! thousands, and it can be fed the whole set again at any time to find out what it missed.
 //!
-//! Values of secrets that a driver provides are not available yet; such secrets are not sent, and
-//! their tasks are, as when a secret is missing. Volumes are not sent either.
+//! Driver secrets get their values just before a message is sent. Volumes are not sent.
 //!
 //! The stream of assignments: everything a node has to run, then what changes.
 //!
@@ -23,11 +22,11 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
-use tracing::warn;
 
 use super::active::ActiveTerm;
 use super::batching::Batching;
 use super::counters::add;
+use super::driver_secrets::DriverSecrets;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::session::OpenStream;
@@ -252,20 +251,7 @@ impl AssignmentSet {
 fn fetch(key: &Key, payloads: &impl Payloads) -> Result<Option<Pending>, StoreError> {
     let (kind, id) = key;
     Ok(match kind {
-        Kind::Secret => {
-            let secret = payloads.secret(id)?;
-            let by_driver = |secret: &Arc<Secret>| {
-                secret
-                    .spec
-                    .as_ref()
-                    .is_some_and(|spec| spec.driver.is_some())
-            };
-            if secret.as_ref().is_some_and(by_driver) {
-                warn!(secret = %id, "secret drivers are not available yet; the secret is not sent");
-                return Ok(None);
-            }
-            secret.map(Pending::Secret)
-        }
+        Kind::Secret => payloads.secret(id)?.map(Pending::Secret),
         Kind::Config => payloads.config(id)?.map(Pending::Config),
         Kind::Task => None,
     })
@@ -373,6 +359,7 @@ pub fn start(
     });
     let stream = AssignmentStream {
         set: set?,
+        driver_secrets: DriverSecrets::default(),
         events,
         batching: Batching::new(active.settings.assignment_events_max),
         node_id: Arc::clone(&session.node_id),
@@ -401,6 +388,7 @@ struct AssignmentStream {
     active: Arc<ActiveTerm>,
     node_id: Arc<str>,
     set: AssignmentSet,
+    driver_secrets: DriverSecrets,
     /// Changes of the node's tasks.
     events: Subscription,
     batching: Batching,
@@ -475,7 +463,15 @@ impl AssignmentStream {
 
     async fn send(&mut self, outbox: &Outbox<AssignmentsMessage>) {
         self.batching.sent();
-        let message = self.set.take_message();
+        let mut message = self.set.take_message();
+        let drivers = &self.active.settings.secret_drivers;
+        let in_use = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
+        // Boxed, so that thousands of idle streams do not each hold space for a plugin call.
+        Box::pin(
+            self.driver_secrets
+                .resolve(&mut message.changes, in_use, drivers),
+        )
+        .await;
         add(&self.active.counters.assignment_messages, 1);
         add(
             &self.active.counters.assignment_changes,
@@ -526,8 +522,8 @@ mod tests {
 
     use super::*;
     use crate::api::types::{
-        ConfigReference, ContainerSpec, Driver, Meta, ResourceReference, SecretReference,
-        SecretSpec, TaskSpec, TaskStatus, Version,
+        ConfigReference, ContainerSpec, Meta, ResourceReference, SecretReference, SecretSpec,
+        TaskSpec, TaskStatus, Version,
     };
 
     /// All states, in order.
@@ -553,10 +549,8 @@ mod tests {
 
     impl Payloads for Shelf {
         fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
-            let driver = id.starts_with("driver").then(Driver::default);
             let spec = SecretSpec {
                 data: b"payload".to_vec(),
-                driver,
                 ..Default::default()
             };
             let secret = Secret {
@@ -823,22 +817,6 @@ mod tests {
             told(&mut set),
             ["-secret missing-s", "-config missing-c", "-task t1"]
         );
-    }
-
-    #[test]
-    fn secrets_of_drivers_are_not_sent_but_their_tasks_are() {
-        let mut set = AssignmentSet::default();
-        feed(
-            &mut set,
-            &task(
-                "t1",
-                TaskState::Assigned,
-                Naming::Container,
-                &["driver-s"],
-                &[],
-            ),
-        );
-        assert_eq!(told(&mut set), ["+task t1"]);
     }
 
     // 08-A18, the status change

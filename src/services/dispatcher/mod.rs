@@ -30,6 +30,7 @@ mod active;
 pub(super) mod assignments;
 mod batching;
 mod counters;
+mod driver_secrets;
 mod duplicate_node;
 mod error;
 mod feed;

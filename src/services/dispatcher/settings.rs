@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::api::time;
 use crate::api::types::{Cluster, Node};
+use crate::services::secret_driver::SecretDrivers;
 
 /// Heartbeat period of a cluster whose object names none.
 pub const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
@@ -66,6 +67,8 @@ pub struct Settings {
     /// Streams that one session may have open together. An agent uses two, and for a moment twice
     /// as many when it reconnects.
     pub session_streams_max: usize,
+    /// Plugins that provide the values of driver secrets.
+    pub secret_drivers: SecretDrivers,
 }
 
 impl Default for Settings {
@@ -85,6 +88,7 @@ impl Default for Settings {
             assignment_wait_max: Duration::from_secs(1),
             assignment_events_max: 100,
             session_streams_max: 8,
+            secret_drivers: SecretDrivers::default(),
         }
     }
 }

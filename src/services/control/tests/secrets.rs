@@ -85,7 +85,10 @@ async fn secret_drivers() {
     let bed = Bed::new();
     for (driver, expected) in [
         ("", "InvalidArgument: secret driver must have a name"),
-        ("vault", "Unimplemented: secret drivers: not available yet"),
+        (
+            "vault",
+            "InvalidArgument: plugin \"vault\" not found: it has no socket in /run/docker/plugins",
+        ),
     ] {
         let driver = Some(Driver {
             name: driver.into(),

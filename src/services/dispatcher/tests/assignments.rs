@@ -312,3 +312,59 @@ async fn the_older_stream_repeats_the_whole_list() {
     world.delete::<Task>("t1").await;
     assert_eq!(ids(next(&mut feed).await), ["t2", "t3"]);
 }
+
+/// Serves a secret plugin named `vault` whose values are the requests themselves.
+fn serve_secret_plugin(dir: &std::path::Path, error: &'static str, task_specific: bool) {
+    let respond = move |request: String| async move {
+        let value = data_encoding::BASE64.encode(request.as_bytes());
+        serde_json::json!({ "Value": value, "Err": error, "DoNotReuse": task_specific }).to_string()
+    };
+    let routes =
+        axum::Router::new().route("/SecretProvider.GetSecret", axum::routing::post(respond));
+    let listener = tokio::net::UnixListener::bind(dir.join("vault.sock")).unwrap();
+    tokio::spawn(axum::serve(listener, routes).into_future());
+}
+
+#[tokio::test]
+async fn driver_secrets_are_fetched_shared_and_released() {
+    for (error, task_specific, assigned, released) in [
+        ("", false, "+secret +t1 +t2", "-t1"),
+        ("", true, "+secret.t1 +secret.t2 +t1 +t2", "-secret.t1 -t1"),
+        ("denied", false, "+t1 +t2", "-t1"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        serve_secret_plugin(dir.path(), error, task_specific);
+        let mut settings = unlimited();
+        settings.secret_drivers.dir = dir.path().into();
+        let world = World::leading(settings, READY).await;
+        let mut stored = secret("secret");
+        stored
+            .spec
+            .as_mut()
+            .unwrap()
+            .driver
+            .get_or_insert_default()
+            .name = "vault".into();
+        world.create(stored).await;
+        for id in ["t1", "t2"] {
+            world
+                .create(with_payloads(task(id, "n1", TaskState::Assigned)))
+                .await;
+        }
+        let (session_id, _session) = world.register("n1").await;
+        let mut stream = world.assignments("n1", &session_id).await.unwrap();
+        let message = next(&mut stream).await;
+        assert_eq!(changes(&message).join(" "), assigned);
+        if let Some(Item::Secret(sent)) = message.changes[0].assignment.clone().unwrap().item {
+            assert_eq!(sent.internal, task_specific);
+            let request: serde_json::Value =
+                serde_json::from_slice(&sent.spec.unwrap().data).unwrap();
+            assert_eq!(
+                ["SecretName", "TaskID", "NodeID"].map(|key| &request[key]),
+                ["secret", "t1", "n1"]
+            );
+        }
+        world.delete::<Task>("t1").await;
+        assert_eq!(changes(&next(&mut stream).await).join(" "), released);
+    }
+}

@@ -1,0 +1,122 @@
+//! Resolution of driver secrets in outgoing assignment messages.
+//!
+//! A reusable value is fetched once per stream and sent under the secret's ID. A task-specific one
+//! is fetched per task, sent as `SECRET.TASK`, and removed when the task releases the secret. If a
+//! fetch fails, the task is sent without the secret and fails on the node.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use crate::api::types::assignment::Item;
+use crate::api::types::assignment_change::AssignmentAction;
+use crate::api::types::{Assignment, AssignmentChange, Secret, SecretSpec};
+use crate::services::secret_driver::{DriverError, SecretDrivers, SecretValue};
+
+/// The driver secrets in use on one assignment stream, by ID.
+#[derive(Default)]
+pub struct DriverSecrets(BTreeMap<String, InUse>);
+
+#[derive(Default)]
+struct InUse {
+    spec: SecretSpec,
+    /// Whether a reusable value has been sent.
+    shared: bool,
+    /// Tasks that were sent a value of their own.
+    owners: BTreeSet<String>,
+}
+
+impl DriverSecrets {
+    /// Replaces the valueless driver secrets among `changes` with fetched values. `users` returns
+    /// the IDs of the tasks that use a secret.
+    pub async fn resolve<'a>(
+        &mut self,
+        changes: &mut Vec<AssignmentChange>,
+        users: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
+        drivers: &SecretDrivers,
+    ) {
+        changes.retain(|change| match item(change) {
+            Some(Item::Secret(Secret {
+                id,
+                spec: Some(spec),
+                ..
+            })) if spec.driver.is_some() => {
+                self.0.entry(id.clone()).or_default().spec = spec.clone();
+                false
+            }
+            _ => true,
+        });
+        let mut resolved = Vec::new();
+        for (id, secret) in &mut self.0 {
+            let users = users(id);
+            let uses = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
+            for task_id in secret.owners.extract_if(.., |task_id| !uses(task_id)) {
+                let id = format!("{id}.{task_id}");
+                resolved.push(secret_change(
+                    AssignmentAction::Remove,
+                    Secret {
+                        id,
+                        ..Default::default()
+                    },
+                ));
+            }
+            for change in changes.iter() {
+                let Some(Item::Task(task)) = item(change) else {
+                    continue;
+                };
+                if secret.shared || secret.owners.contains(&task.id) || !uses(&task.id) {
+                    continue;
+                }
+                match drivers.fetch(&secret.spec, task).await {
+                    Ok(value) => resolved.push(secret.deliver(id, &task.id, value)),
+                    Err(error) => {
+                        tracing::warn!(secret = id, task = task.id, %error, "cannot fetch secret");
+                        // A hung plugin delays the node's other assignments once, not once per task.
+                        if matches!(error, DriverError::Timeout) {
+                            break;
+                        }
+                    }
+                }
+            }
+        }
+        self.0.retain(|id, _| users(id).is_some());
+        changes.splice(..0, resolved);
+    }
+}
+
+impl InUse {
+    fn deliver(&mut self, id: &str, task_id: &str, value: SecretValue) -> AssignmentChange {
+        let id = if value.task_specific {
+            self.owners.insert(task_id.to_owned());
+            format!("{id}.{task_id}")
+        } else {
+            self.shared = true;
+            id.to_owned()
+        };
+        let spec = Some(SecretSpec {
+            data: value.data,
+            ..self.spec.clone()
+        });
+        secret_change(
+            AssignmentAction::Update,
+            Secret {
+                id,
+                spec,
+                internal: value.task_specific,
+                meta: None,
+            },
+        )
+    }
+}
+
+fn item(change: &AssignmentChange) -> Option<&Item> {
+    change.assignment.as_ref()?.item.as_ref()
+}
+
+fn secret_change(action: AssignmentAction, secret: Secret) -> AssignmentChange {
+    AssignmentChange {
+        assignment: Some(Assignment {
+            item: Some(Item::Secret(secret)),
+        }),
+        action: action.into(),
+    }
+}

@@ -1,0 +1,183 @@
+//! A client for Docker secret plugins (`secretprovider`).
+//!
+//! A secret with a driver has no stored value. The leader fetches it from the plugin whenever it
+//! assigns a task, so the plugin must run on every manager. A plugin is found by its Unix socket,
+//! `NAME.sock` or `NAME/NAME.sock` in the plugin directory.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use tokio::net::UnixStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::api::naming::task_name;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{SecretSpec, Task};
+
+/// Exclusive upper bound on the size of a secret's value.
+pub const SECRET_BYTES_LIMIT: usize = 500 * 1024;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+
+/// A failure to find or call a plugin.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    #[error("plugin {name:?} not found: it has no socket in {}", dir.display())]
+    NotFound { name: String, dir: PathBuf },
+    #[error("plugin did not respond within {REQUEST_TIMEOUT:?}")]
+    Timeout,
+    #[error("plugin failed: {0}")]
+    Failed(String),
+}
+
+fn failed(error: impl ToString) -> DriverError {
+    DriverError::Failed(error.to_string())
+}
+
+/// A secret's value as returned by a plugin.
+pub struct SecretValue {
+    pub data: Vec<u8>,
+    /// The value is valid for the requesting task only.
+    pub task_specific: bool,
+}
+
+#[derive(Default, serde::Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct PluginResponse {
+    value: Option<String>,
+    err: Option<String>,
+    do_not_reuse: bool,
+}
+
+/// The secret plugins of this host.
+#[derive(Debug, Clone)]
+pub struct SecretDrivers {
+    /// The plugin directory, `/run/docker/plugins` by default.
+    pub dir: PathBuf,
+}
+
+impl Default for SecretDrivers {
+    fn default() -> Self {
+        SecretDrivers {
+            dir: PathBuf::from("/run/docker/plugins"),
+        }
+    }
+}
+
+impl SecretDrivers {
+    /// Returns the socket of a plugin.
+    pub fn resolve(&self, name: &str) -> Result<PathBuf, DriverError> {
+        let file = format!("{name}.sock");
+        let escapes = name.starts_with('/') || name.contains("..");
+        [self.dir.join(&file), self.dir.join(name).join(&file)]
+            .into_iter()
+            .find(|path| !escapes && path.exists())
+            .ok_or_else(|| DriverError::NotFound {
+                name: name.to_owned(),
+                dir: self.dir.clone(),
+            })
+    }
+
+    /// Fetches the value of a secret for a task.
+    pub async fn fetch(
+        &self,
+        secret: &SecretSpec,
+        task: &Task,
+    ) -> Result<SecretValue, DriverError> {
+        let socket = self.resolve(secret.driver.as_ref().map_or("", |driver| &driver.name))?;
+        let call = tokio::time::timeout(REQUEST_TIMEOUT, post(socket, request_body(secret, task)));
+        let response = call.await.map_err(|_| DriverError::Timeout)??;
+        let data = data_encoding::BASE64
+            .decode(response.value.unwrap_or_default().as_bytes())
+            .map_err(failed)?;
+        if !(1..SECRET_BYTES_LIMIT).contains(&data.len()) {
+            return Err(failed(format!(
+                "secret data must be larger than 0 and less than {SECRET_BYTES_LIMIT} bytes"
+            )));
+        }
+        Ok(SecretValue {
+            data,
+            task_specific: response.do_not_reuse,
+        })
+    }
+}
+
+fn request_body(secret: &SecretSpec, task: &Task) -> String {
+    let secret = secret.annotations.clone().unwrap_or_default();
+    let service = task.service_annotations.clone().unwrap_or_default();
+    let (hostname, image) = match task.spec.as_ref().and_then(|spec| spec.runtime.as_ref()) {
+        Some(Runtime::Container(container)) => {
+            (container.hostname.as_str(), container.image.as_str())
+        }
+        _ => ("", ""),
+    };
+    let endpoint = task
+        .endpoint
+        .as_ref()
+        .and_then(|endpoint| endpoint.spec.as_ref())
+        .map(|spec| {
+            let ports = spec.ports.iter().map(|port| {
+                json!({
+                    "Name": port.name,
+                    "Protocol": port.protocol,
+                    "TargetPort": port.target_port,
+                    "PublishedPort": port.published_port,
+                    "PublishMode": port.publish_mode,
+                })
+            });
+            json!({ "Mode": spec.mode, "Ports": ports.collect::<Vec<_>>() })
+        });
+    json!({
+        "SecretName": secret.name,
+        "SecretLabels": secret.labels,
+        "ServiceHostname": hostname,
+        "ServiceID": task.service_id,
+        "ServiceName": service.name,
+        "ServiceLabels": service.labels,
+        "ServiceEndpointSpec": endpoint,
+        "TaskID": task.id,
+        "TaskName": task_name(task),
+        "TaskImage": image,
+        "NodeID": task.node_id,
+    })
+    .to_string()
+}
+
+async fn post(socket: PathBuf, body: String) -> Result<PluginResponse, DriverError> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await.map_err(failed)?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
+        .await
+        .map_err(failed)?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let request = http::Request::post("/SecretProvider.GetSecret")
+        .header(header::HOST, "plugin")
+        .header(header::ACCEPT, MEDIA_TYPE)
+        .header(header::CONTENT_TYPE, MEDIA_TYPE)
+        .body(Full::new(Bytes::from(body)))
+        .map_err(failed)?;
+    let (head, body) = sender
+        .send_request(request)
+        .await
+        .map_err(failed)?
+        .into_parts();
+    let body = Limited::new(body, 2 * SECRET_BYTES_LIMIT)
+        .collect()
+        .await
+        .map_err(failed)?;
+    match serde_json::from_slice(&body.to_bytes()) {
+        Ok(PluginResponse {
+            err: Some(error), ..
+        }) if !error.is_empty() => Err(failed(error)),
+        Ok(response) if head.status.is_success() => Ok(response),
+        // A parse error could quote the secret.
+        _ => Err(failed(format!(
+            "invalid response with status {}",
+            head.status
+        ))),
+    }
+}
