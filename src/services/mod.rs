@@ -18,3 +18,4 @@ pub mod server;
 mod tests;
 #[cfg(test)]
 pub(super) mod testutil;
+pub mod watch;

@@ -191,6 +191,11 @@ macro_rules! with_table {
 }
 
 impl AnyObject {
+    /// Returns the object's name, labels and custom indexes.
+    pub fn annotations(&self) -> Option<&Annotations> {
+        with_object!(self, object => object.annotations())
+    }
+
     /// All index entries of this object.
     pub fn index_keys(&self) -> Result<KeyList, StoreError> {
         with_object!(self, object => index_keys(object.as_ref()))

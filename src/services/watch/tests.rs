@@ -1,0 +1,267 @@
+use futures::FutureExt as _;
+use tonic::Code;
+
+use super::*;
+use crate::api::types::select_by::By;
+use crate::api::types::watch_request::WatchEntry;
+use crate::api::types::{
+    Annotations, Extension, IndexEntry, Node, Resource, SelectBy, SelectByCustom, SelectBySlot,
+    Task,
+};
+use crate::storage::testutil::TestStore;
+use crate::storage::{StoreError, StoreObject};
+
+const CREATE: i32 = 1;
+const UPDATE: i32 = 2;
+const REMOVE: i32 = 4;
+
+type Messages = BoxStream<'static, Result<WatchMessage, Status>>;
+
+fn request(kind: &str, action: i32, filters: Vec<By>) -> WatchRequest {
+    let filters = filters
+        .into_iter()
+        .map(|by| SelectBy { by: Some(by) })
+        .collect();
+    WatchRequest {
+        entries: vec![WatchEntry {
+            kind: kind.into(),
+            action,
+            filters,
+        }],
+        ..Default::default()
+    }
+}
+
+fn resuming(index: u64, request: &WatchRequest) -> WatchRequest {
+    WatchRequest {
+        resume_from: Some(Version { index }),
+        ..request.clone()
+    }
+}
+
+async fn watch(store: &Store, request: WatchRequest) -> Result<Messages, Status> {
+    let service = WatchService::new(store.clone(), CancellationToken::new());
+    let mut messages = service.watch(Request::new(request)).await?.into_inner();
+    assert_eq!(next(&mut messages).await, WatchMessage::default());
+    Ok(messages)
+}
+
+async fn next(messages: &mut Messages) -> WatchMessage {
+    messages.next().await.unwrap().unwrap()
+}
+
+fn ids(message: WatchMessage) -> Vec<String> {
+    let id = |event: watch_message::Event| match event.object.unwrap().object.unwrap() {
+        object::Object::Node(node) => node.id,
+        object::Object::Task(task) => task.id,
+        object::Object::Resource(resource) => resource.id,
+        other => panic!("{other:?}"),
+    };
+    message.events.into_iter().map(id).collect()
+}
+
+fn node(id: &str) -> Node {
+    Node {
+        id: id.into(),
+        ..Default::default()
+    }
+}
+
+fn named(name: &str) -> Option<Annotations> {
+    let indices = vec![IndexEntry {
+        key: "tag".into(),
+        val: name.into(),
+    }];
+    Some(Annotations {
+        name: name.into(),
+        indices,
+        ..Default::default()
+    })
+}
+
+async fn create<T: StoreObject>(store: &Store, objects: impl IntoIterator<Item = T> + Send) {
+    let created = store.update(|tx| {
+        objects
+            .into_iter()
+            .try_for_each(|object| tx.create(object).map(drop))
+    });
+    created.await.unwrap();
+}
+
+async fn promote(store: &Store, id: &str) {
+    let updated = store.update(|tx| {
+        let node = tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?;
+        tx.update(Node {
+            role: 1,
+            ..Node::clone(&node)
+        })
+    });
+    updated.await.unwrap();
+}
+
+#[tokio::test]
+async fn invalid_entries_are_rejected() {
+    let test = TestStore::new();
+    for (request, text) in [
+        (request("", CREATE, vec![]), "no kind of object specified"),
+        (request("node", 8, vec![]), "unrecognized action"),
+        (
+            request(
+                "node",
+                CREATE,
+                vec![By::Id("a".into()), By::IdPrefix("a".into())],
+            ),
+            "conflicting filters specified",
+        ),
+        (
+            request("task", CREATE, vec![By::Role(1)]),
+            "unsupported filter for kind task",
+        ),
+    ] {
+        let status = watch(&test.store(), request).await.err().unwrap();
+        assert_eq!(
+            (status.code(), status.message()),
+            (Code::InvalidArgument, text)
+        );
+    }
+}
+
+#[tokio::test]
+async fn transaction_arrives_as_one_message_of_the_selected_actions() {
+    let test = TestStore::new();
+    let store = test.store();
+    let mut messages = watch(&store, request("node", CREATE | REMOVE, vec![]))
+        .await
+        .unwrap();
+    create(&store, [node("a"), node("b")]).await;
+    let created = next(&mut messages).await;
+    assert_eq!(created.version.unwrap().index, store.applied());
+    assert_eq!(ids(created), ["a", "b"]);
+    promote(&store, "a").await;
+    store.update(|tx| tx.delete::<Node>("b")).await.unwrap();
+    assert_eq!(next(&mut messages).await.events[0].action, REMOVE);
+    assert!(messages.next().now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn old_object_is_sent_only_live_and_on_request() {
+    let test = TestStore::new();
+    let store = test.store();
+    create(&store, [node("a")]).await;
+    let version = store.applied();
+    let plain = request("node", UPDATE, vec![By::Role(1)]);
+    let with_old = WatchRequest {
+        include_old_object: true,
+        ..plain.clone()
+    };
+    let (plain, live) = (
+        watch(&store, plain).await,
+        watch(&store, with_old.clone()).await,
+    );
+    promote(&store, "a").await;
+    let replayed = watch(&store, resuming(version, &with_old)).await;
+    for (messages, has_old) in [(plain, false), (live, true), (replayed, false)] {
+        assert_eq!(
+            next(&mut messages.unwrap()).await.events[0]
+                .old_object
+                .is_some(),
+            has_old
+        );
+    }
+}
+
+#[tokio::test]
+async fn filters_select_objects() {
+    let test = TestStore::new();
+    let store = test.store();
+    let version = store.applied();
+    let tasks = [("web", 1), ("web", 2), ("db", 2)].map(|(service, slot)| Task {
+        id: format!("{service}{slot}"),
+        annotations: named(service),
+        service_id: service.into(),
+        slot,
+        ..Default::default()
+    });
+    create(&store, tasks).await;
+    let kinds = ["mykind2", "mykind"];
+    create(
+        &store,
+        kinds.map(|kind| Extension {
+            id: kind.into(),
+            annotations: named(kind),
+            ..Default::default()
+        }),
+    )
+    .await;
+    create(
+        &store,
+        kinds.map(|kind| Resource {
+            id: kind.into(),
+            annotations: named(kind),
+            kind: kind.into(),
+            ..Default::default()
+        }),
+    )
+    .await;
+    let tag = SelectByCustom {
+        index: "tag".into(),
+        value: "d".into(),
+        ..Default::default()
+    };
+    for (kind, filters, expected) in [
+        (
+            "task",
+            vec![By::Slot(SelectBySlot {
+                service_id: "web".into(),
+                slot: 2,
+            })],
+            "web2",
+        ),
+        (
+            "task",
+            vec![By::NamePrefix("w".into()), By::IdPrefix("web1".into())],
+            "web1",
+        ),
+        ("task", vec![By::CustomPrefix(tag)], "db2"),
+        ("mykind", vec![], "mykind"),
+    ] {
+        let mut messages = watch(&store, resuming(version, &request(kind, CREATE, filters)))
+            .await
+            .unwrap();
+        assert_eq!(ids(next(&mut messages).await), [expected]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn versions_outside_the_log_are_rejected() {
+    let test = TestStore::new();
+    let store = test.store();
+    create(&store, [node("a")]).await;
+    test.proposer().compact(store.applied());
+    for (version, code) in [(0, Code::OutOfRange), (u64::MAX, Code::InvalidArgument)] {
+        let watched = watch(&store, resuming(version, &request("node", CREATE, vec![]))).await;
+        assert_eq!(watched.err().unwrap().code(), code);
+    }
+}
+
+#[tokio::test]
+async fn slow_client_is_disconnected_and_can_resume() {
+    let test = TestStore::new();
+    let store = test.store();
+    let (version, request) = (store.applied(), request("node", CREATE, vec![]));
+    let mut messages = watch(&store, request.clone()).await.unwrap();
+    for batch in 0..51 {
+        create(&store, (0..200).map(|n| node(&format!("{batch}-{n}")))).await;
+    }
+    let status = messages.next().await.unwrap().unwrap_err();
+    assert_eq!(status.code(), Code::ResourceExhausted);
+    assert!(
+        status
+            .message()
+            .ends_with(&format!("resume from version {version}"))
+    );
+    let mut messages = watch(&store, resuming(version, &request)).await.unwrap();
+    for batch in 0..51 {
+        assert_eq!(ids(next(&mut messages).await)[0], format!("{batch}-0"));
+    }
+}
