@@ -29,6 +29,7 @@ pub mod db;
 pub mod dependencies;
 pub mod exec;
 pub mod key;
+mod logs;
 pub(crate) mod machine;
 pub mod remotes;
 pub mod reporter;

@@ -11,7 +11,9 @@
 //! results in. After a gap the reference is forgotten, so that the fresh stream
 //! starts clean ("Do better" 22).
 
+use std::collections::HashMap;
 use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
 
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
@@ -142,7 +144,7 @@ impl Session {
             end = read_messages(context, self.messages) => end,
             end = heartbeats(self.client.clone(), self.id.clone()) => end,
             end = assignments(context, self.client.clone(), self.id.clone()) => end,
-            end = log_subscriptions(self.connection.channel.clone()) => end,
+            end = log_subscriptions(context, self.connection.channel.clone()) => end,
             end = description_changes(context, &self.description) => end,
             Some(status) = reports_failed.recv() => failed("cannot report task statuses", &status),
         };
@@ -285,7 +287,7 @@ async fn assignments(
 }
 
 /// Keeps this node known as one that can be asked for logs. A manager without a log broker is fine.
-async fn log_subscriptions(channel: Channel) -> SessionEnd {
+async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     let mut client = LogBrokerClient::new(channel);
     let mut subscriptions = match client
         .listen_subscriptions(ListenSubscriptionsRequest {})
@@ -295,12 +297,19 @@ async fn log_subscriptions(channel: Channel) -> SessionEnd {
         Err(status) if status.code() == Code::Unimplemented => return std::future::pending().await,
         Err(status) => return failed("cannot listen for log requests", &status),
     };
+    let mut publishers = HashMap::new();
     loop {
         match subscriptions.message().await {
-            Ok(Some(subscription)) => tracing::debug!(
-                subscription = subscription.id,
-                "logs are asked for; this node does not publish any yet"
-            ),
+            Ok(Some(subscription)) if subscription.close => {
+                publishers.remove(&subscription.id);
+            }
+            Ok(Some(subscription)) => {
+                let id = subscription.id.clone();
+                let (worker, executor) = (context.worker.clone(), context.executor.clone());
+                let publishing =
+                    super::logs::publish(client.clone(), worker, executor, subscription);
+                publishers.insert(id, AbortOnDropHandle::new(tokio::spawn(publishing)));
+            }
             Ok(None) => {
                 return SessionEnd::Failed("the manager ended the log requests".to_owned());
             }

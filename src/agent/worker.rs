@@ -61,6 +61,7 @@ pub(crate) enum Request {
         reply: oneshot::Sender<Result<(), WorkerError>>,
     },
     Statuses(oneshot::Sender<Vec<(String, TaskStatus)>>),
+    Tasks(oneshot::Sender<Vec<Arc<Task>>>),
     Leave {
         timeout: Duration,
         reply: oneshot::Sender<Left>,
@@ -130,6 +131,11 @@ impl Worker {
     /// The current status of every task.
     pub async fn statuses(&self) -> Result<Vec<(String, TaskStatus)>, WorkerError> {
         self.ask(Request::Statuses).await
+    }
+
+    /// Returns the tasks that may have logs on this node.
+    pub async fn tasks(&self) -> Result<Vec<Arc<Task>>, WorkerError> {
+        self.ask(Request::Tasks).await
     }
 
     /// Removes all tasks, and waits for that at most this long.
@@ -216,6 +222,10 @@ impl Actor {
                     }
                     Some(Request::Statuses(reply)) => {
                         let _ = reply.send(self.statuses());
+                    }
+                    Some(Request::Tasks(reply)) => {
+                        let tasks = self.tasks.values().map(|entry| entry.handle.task());
+                        let _ = reply.send(tasks.collect());
                     }
                     Some(Request::Leave { timeout, reply }) => {
                         let _ = reply.send(self.leave(timeout).await);

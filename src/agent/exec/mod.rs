@@ -16,7 +16,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use crate::api::types::{ContainerStatus, EncryptionKey, Node, NodeDescription, PortStatus, Task};
+use crate::api::types::{
+    ContainerStatus, EncryptionKey, LogStream, Node, NodeDescription, PortStatus, Task,
+};
 
 /// How a step of a task ended if not simply well.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -87,6 +89,11 @@ pub trait Executor: Send + Sync + 'static {
     /// The controller of one task. An error means the task can never run here.
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>>;
 
+    /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
+    fn log(&self, _task_id: &str) -> Option<Box<dyn LogCursor>> {
+        None
+    }
+
     /// Frees whatever belongs to tasks other than these. Called after a complete list of assignments was
     /// taken, with every task that is assigned or being removed. Nothing to do by default.
     fn retain(&self, _task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
@@ -134,4 +141,22 @@ pub trait Controller: Send + Sync + 'static {
     fn warning(&self) -> Option<String> {
         None
     }
+}
+
+/// One line of a task's output, or part of a long one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogEntry {
+    /// Nanoseconds since the Unix epoch, strictly increasing within a log.
+    pub time_ns: i64,
+    pub stream: LogStream,
+    /// The line continues in the next entry of the same stream.
+    pub partial: bool,
+    /// The text without its line terminator.
+    pub text: Vec<u8>,
+}
+
+/// A read position in a log that may still be growing.
+pub trait LogCursor: Send {
+    /// Returns a bounded batch of the next entries, or none at the current end. Blocks on the disk.
+    fn read(&mut self) -> std::io::Result<Vec<LogEntry>>;
 }

@@ -15,10 +15,11 @@
 //! not stand still because nobody can keep its log.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::agent::exec::{LogCursor, LogEntry};
 use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
@@ -30,6 +31,8 @@ const ENTRY_BYTES_MAX: usize = 16 << 10;
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// Time, stream, partial flag, length.
 const ENTRY_HEAD_BYTES: usize = 8 + 1 + 1 + 4;
+/// File bytes after which a cursor returns its batch.
+const BATCH_BYTES: u64 = 64 << 10;
 
 /// Where and how a task's log is kept.
 #[derive(Debug, Clone)]
@@ -40,29 +43,6 @@ pub struct LogConfig {
     pub file_bytes_max: u64,
     /// Files kept.
     pub files_max: u64,
-}
-
-/// One line, or a piece of one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogEntry {
-    /// Nanoseconds since 1970.
-    pub time_ns: i64,
-    pub stream: LogStream,
-    /// The line goes on in the next entry of the same stream.
-    pub partial: bool,
-    /// Without the line end.
-    pub text: Vec<u8>,
-}
-
-/// Which entries to read.
-#[derive(Debug, Clone, Default)]
-pub struct LogFilter {
-    /// Empty means all.
-    pub streams: Vec<LogStream>,
-    /// Only entries from this time on, nanoseconds since 1970.
-    pub since_ns: Option<i64>,
-    /// Only the last so many entries.
-    pub tail: Option<usize>,
 }
 
 /// Writes the log of a task.
@@ -213,45 +193,74 @@ impl Frame {
     }
 }
 
-/// Reads a task's log, oldest entry first. Runs beside a writer.
-pub(crate) fn read(
-    dir: &Path,
-    task_id: &str,
-    key: Dek,
-    filter: &LogFilter,
-) -> io::Result<Vec<LogEntry>> {
-    let sealer = sealer(task_id, key).map_err(io::Error::other)?;
-    let mut entries = std::collections::VecDeque::new();
-    let numbers = match numbers(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        numbers => numbers?,
-    };
-    for number in numbers {
-        let mut file = match File::open(file_path(dir, number)) {
-            Ok(file) => file,
-            // Rotated away meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(error),
-        };
-        let mut position = 0;
-        while let Some(sealed) = next_frame(&mut file)? {
-            let opened = sealer
-                .open(&[&name(number, position)], 0, &sealed)
-                .map_err(io::Error::other)?;
-            position += 1;
-            for entry in parse(&opened.body)? {
-                let since = filter.since_ns.is_none_or(|since| entry.time_ns >= since);
-                let stream = filter.streams.is_empty() || filter.streams.contains(&entry.stream);
-                if since && stream {
-                    entries.push_back(entry);
-                    if filter.tail.is_some_and(|tail| entries.len() > tail) {
-                        entries.pop_front();
-                    }
-                }
+/// A reader that runs concurrently with the writer. It skips files that were rotated away.
+pub(crate) struct FileCursor {
+    dir: PathBuf,
+    sealer: Sealer,
+    number: u64,
+    frames: u64,
+    offset: u64,
+    last_time_ns: i64,
+}
+
+impl FileCursor {
+    pub(crate) fn new(dir: PathBuf, task_id: &str, key: Dek) -> Result<FileCursor, SealError> {
+        Ok(FileCursor {
+            dir,
+            sealer: sealer(task_id, key)?,
+            number: 0,
+            frames: 0,
+            offset: 0,
+            last_time_ns: 0,
+        })
+    }
+
+    fn read_file(&mut self) -> io::Result<Vec<LogEntry>> {
+        let mut file = File::open(file_path(&self.dir, self.number))?;
+        let end = file.seek(io::SeekFrom::Start(self.offset))? + BATCH_BYTES;
+        let mut entries = Vec::new();
+        while self.offset < end
+            && let Some(sealed) = next_frame(&mut file)?
+        {
+            let opened = self
+                .sealer
+                .open(&[&name(self.number, self.frames)], 0, &sealed);
+            entries.extend(parse(&opened.map_err(io::Error::other)?.body)?);
+            self.frames += 1;
+            self.offset += 4 + sealed.len() as u64;
+        }
+        // The entries of a frame share one time, but clients resume by timestamp.
+        for entry in &mut entries {
+            entry.time_ns = entry.time_ns.max(self.last_time_ns.saturating_add(1));
+            self.last_time_ns = entry.time_ns;
+        }
+        Ok(entries)
+    }
+}
+
+impl LogCursor for FileCursor {
+    fn read(&mut self) -> io::Result<Vec<LogEntry>> {
+        // Listed first: a file that already has a successor cannot grow after it was read.
+        let mut numbers = empty_if_missing(numbers(&self.dir))?;
+        numbers.retain(|number| *number >= self.number);
+        for number in numbers {
+            if number > self.number {
+                (self.number, self.frames, self.offset) = (number, 0, 0);
+            }
+            let entries = empty_if_missing(self.read_file())?;
+            if !entries.is_empty() {
+                return Ok(entries);
             }
         }
+        Ok(Vec::new())
     }
-    Ok(entries.into())
+}
+
+fn empty_if_missing<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result,
+    }
 }
 
 /// The next whole frame, or `None` at the end of what is written.
@@ -375,8 +384,34 @@ mod tests {
             .collect()
     }
 
-    fn read_all(config: &LogConfig, filter: &LogFilter) -> Vec<String> {
-        texts(&read(&config.dir, "task", key(), filter).unwrap())
+    fn cursor(config: &LogConfig) -> FileCursor {
+        FileCursor::new(config.dir.clone(), "task", key()).unwrap()
+    }
+
+    fn read_all(config: &LogConfig) -> Vec<String> {
+        let mut cursor = cursor(config);
+        let batches = std::iter::repeat_with(|| texts(&cursor.read().unwrap()));
+        batches
+            .take_while(|batch| !batch.is_empty())
+            .flatten()
+            .collect()
+    }
+
+    #[test]
+    fn cursor_follows_the_writer_across_rotations() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = LogConfig {
+            file_bytes_max: 300,
+            ..config(dir.path())
+        };
+        let mut cursor = cursor(&config);
+        assert!(cursor.read().unwrap().is_empty());
+        let mut log = LogWriter::open(config, key()).unwrap();
+        for n in 0..50 {
+            log.write(LogStream::Stdout, format!("{n}\n").as_bytes());
+            assert_eq!(texts(&cursor.read().unwrap()), [format!("out {n}")]);
+            assert!(cursor.read().unwrap().is_empty());
+        }
     }
 
     #[test]
@@ -388,22 +423,12 @@ mod tests {
         log.write(LogStream::Stderr, b"oops\n\n");
         log.write(LogStream::Stdout, b"o\nthree");
         assert_eq!(
-            read_all(&config, &LogFilter::default()),
+            read_all(&config),
             ["out one", "err oops", "err ", "out two"]
         );
         log.end(LogStream::Stdout);
         log.end(LogStream::Stderr);
-        let tail = LogFilter {
-            tail: Some(2),
-            streams: vec![LogStream::Stdout],
-            since_ns: Some(0),
-        };
-        assert_eq!(read_all(&config, &tail), ["out two", "out three"]);
-        let future = LogFilter {
-            since_ns: Some(i64::MAX),
-            ..Default::default()
-        };
-        assert!(read_all(&config, &future).is_empty());
+        assert_eq!(read_all(&config)[4..], ["out three"]);
         let raw = std::fs::read(config.dir.join("1.log")).unwrap();
         assert!(!raw.windows(5).any(|window| window == b"three"));
     }
@@ -416,7 +441,7 @@ mod tests {
         let line = vec![b'x'; ENTRY_BYTES_MAX * 2 + 5];
         log.write(LogStream::Stdout, &line);
         log.write(LogStream::Stdout, b"\n");
-        let entries = read(&config.dir, "task", key(), &LogFilter::default()).unwrap();
+        let entries = cursor(&config).read().unwrap();
         let lengths: Vec<(usize, bool)> = entries
             .iter()
             .map(|entry| (entry.text.len(), entry.partial))
@@ -445,7 +470,7 @@ mod tests {
                 .len();
             assert!(length < 2200, "{length}");
         }
-        let lines = read_all(&config, &LogFilter::default());
+        let lines = read_all(&config);
         assert_eq!(lines.last().unwrap(), "out line 999");
         let first: usize = lines[0].rsplit(' ').next().unwrap().parse().unwrap();
         assert_eq!(lines.len(), 1000 - first, "no gap");
@@ -461,10 +486,7 @@ mod tests {
         log.file.write_all(b"the beginning").unwrap();
         log.file.set_len(log.bytes).unwrap();
         log.write(LogStream::Stdout, b"two\n");
-        assert_eq!(
-            read_all(&config, &LogFilter::default()),
-            ["out one", "out two"]
-        );
+        assert_eq!(read_all(&config), ["out one", "out two"]);
     }
 
     #[test]
@@ -478,19 +500,16 @@ mod tests {
         let path = config.dir.join("1.log");
         let whole = std::fs::read(&path).unwrap();
         std::fs::write(&path, &whole[..whole.len() - 1]).unwrap();
-        assert_eq!(read_all(&config, &LogFilter::default()), ["out one"]);
+        assert_eq!(read_all(&config), ["out one"]);
 
         // A later writer begins a file of its own.
         let mut log = LogWriter::open(config.clone(), key()).unwrap();
         log.write(LogStream::Stdout, b"three\n");
-        assert_eq!(
-            read_all(&config, &LogFilter::default()),
-            ["out one", "out three"]
-        );
+        assert_eq!(read_all(&config), ["out one", "out three"]);
 
         // Leaving the first frame out is noticed.
         let first = 4 + u32::from_le_bytes(whole[..4].try_into().unwrap()) as usize;
         std::fs::write(&path, &whole[first..]).unwrap();
-        assert!(read(&config.dir, "task", key(), &LogFilter::default()).is_err());
+        assert!(cursor(&config).read().is_err());
     }
 }

@@ -37,7 +37,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::{Controller, Executor, ExecutorError, TaskError};
+use super::{Controller, Executor, ExecutorError, LogCursor, TaskError};
 use crate::agent::dependencies::Dependencies;
 use crate::agent::key::WorkerKey;
 use crate::agent::machine;
@@ -48,7 +48,6 @@ use crate::storage::files;
 use controller::ProcessController;
 use site::Roots;
 
-pub use log::{LogEntry, LogFilter};
 pub use plan::{HOST_IMAGE, Strictness};
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
@@ -149,15 +148,6 @@ impl ProcessExecutor {
                 dependencies,
             }),
         })
-    }
-
-    /// The log of a task on this node, oldest entry first.
-    pub fn log(&self, task_id: &str, filter: &LogFilter) -> io::Result<Vec<LogEntry>> {
-        let Some(site) = self.inner.roots.site(task_id) else {
-            return Ok(Vec::new());
-        };
-        let key = self.inner.key.log_key(task_id).map_err(io::Error::other)?;
-        log::read(&site.control.log_dir(), task_id, key, filter)
     }
 }
 
@@ -263,6 +253,12 @@ impl Executor for ProcessExecutor {
             Ok(Arc::new(controller) as Arc<dyn Controller>)
         };
         Box::pin(std::future::ready(made()))
+    }
+
+    fn log(&self, task_id: &str) -> Option<Box<dyn LogCursor>> {
+        let dir = self.inner.roots.site(task_id)?.control.log_dir();
+        let key = self.inner.key.log_key(task_id).ok()?;
+        Some(Box::new(log::FileCursor::new(dir, task_id, key).ok()?))
     }
 
     fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {

@@ -61,6 +61,9 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
             Some(Request::Statuses(reply)) => {
                 let _ = reply.send(tasks.statuses());
             }
+            Some(Request::Tasks(reply)) => {
+                let _ = reply.send(Vec::new());
+            }
             Some(Request::Leave { reply, .. }) => {
                 for id in tasks.assign(ListKind::Complete, Vec::new(), Instant::now(), &report) {
                     reporter.forget(&id);

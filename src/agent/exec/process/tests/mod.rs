@@ -91,13 +91,10 @@ impl Host {
     }
 
     fn lines(&self, stream: LogStream) -> Vec<String> {
-        let filter = LogFilter {
-            streams: vec![stream],
-            ..Default::default()
-        };
-        let entries = self.executor().log("t", &filter).unwrap();
+        let entries = self.executor().log("t").unwrap().read().unwrap();
         entries
             .into_iter()
+            .filter(|entry| entry.stream == stream)
             .map(|entry| String::from_utf8(entry.text).unwrap())
             .collect()
     }
@@ -525,7 +522,7 @@ async fn limits_reach_the_program() {
     assert_eq!(run(&*controller).await, Ok(()));
     let own = rustix::process::geteuid().as_raw().to_string();
     let uid = if root { "65534" } else { own.as_str() };
-    let entries = host.executor().log(&id, &LogFilter::default()).unwrap();
+    let entries = host.executor().log(&id).unwrap().read().unwrap();
     let lines: Vec<&[u8]> = entries.iter().map(|entry| entry.text.as_slice()).collect();
     assert_eq!(lines, [b"99", uid.as_bytes()]);
     // Enforced, or said to be not.

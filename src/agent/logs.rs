@@ -1,0 +1,229 @@
+//! Publishing of task logs to the manager's log broker.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::exec::{Executor, LogCursor, LogEntry};
+use super::worker::Worker;
+use crate::api::time;
+use crate::api::types::log_broker_client::LogBrokerClient;
+use crate::api::types::{
+    LogContext, LogMessage, LogSelector, LogStream, LogSubscriptionOptions, PublishLogsMessage,
+    SubscriptionMessage, Task,
+};
+
+/// Interval between polls for new lines and new tasks under `follow`.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Lines per message. At 16 KiB each they stay below the broker's limit of 4 MiB.
+const BATCH_LINES_MAX: usize = 128;
+
+/// Serves one subscription, until its logs end or the broker closes the stream.
+pub(super) async fn publish(
+    mut client: LogBrokerClient<Channel>,
+    worker: Worker,
+    executor: Arc<dyn Executor>,
+    subscription: SubscriptionMessage,
+) {
+    let (sender, batches) = mpsc::channel(1);
+    let publisher = Publisher {
+        id: subscription.id.clone(),
+        selector: subscription.selector.unwrap_or_default(),
+        options: subscription.options.unwrap_or_default(),
+        sender,
+    };
+    let result = tokio::select! {
+        sent = client.publish_logs(ReceiverStream::new(batches)) => sent.map(drop).map_err(Into::into),
+        Err(error) = publisher.run(worker, executor) => Err(error),
+    };
+    if let Err(error) = result {
+        tracing::debug!(subscription = subscription.id, %error, "log publishing ended");
+    }
+}
+
+struct Publisher {
+    id: String,
+    selector: LogSelector,
+    options: LogSubscriptionOptions,
+    sender: mpsc::Sender<PublishLogsMessage>,
+}
+
+impl Publisher {
+    async fn run(mut self, worker: Worker, executor: Arc<dyn Executor>) -> anyhow::Result<()> {
+        let mut logs: BTreeMap<String, TaskLog> = BTreeMap::new();
+        loop {
+            let mut previous = std::mem::take(&mut logs);
+            let mut tasks = worker.tasks().await?;
+            tasks.retain(|task| self.selects(task));
+            let mut idle = true;
+            for task in tasks {
+                let mut log = previous
+                    .remove(&task.id)
+                    .unwrap_or_else(|| TaskLog::new(&*executor, &task, &self.options));
+                let (messages, log) =
+                    tokio::task::spawn_blocking(move || (log.read(), log)).await?;
+                logs.insert(task.id.clone(), log);
+                for batch in messages.chunks(BATCH_LINES_MAX) {
+                    idle = false;
+                    self.send(batch.to_vec(), false).await?;
+                }
+            }
+            // Tasks that appear later have only new lines.
+            self.options.tail = 0;
+            if idle && !self.options.follow {
+                return self.send(Vec::new(), true).await;
+            }
+            if idle {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    fn selects(&self, task: &Task) -> bool {
+        self.selector.task_ids.contains(&task.id)
+            || self.selector.service_ids.contains(&task.service_id)
+            || self.selector.node_ids.contains(&task.node_id)
+    }
+
+    async fn send(&self, messages: Vec<LogMessage>, close: bool) -> anyhow::Result<()> {
+        let subscription_id = self.id.clone();
+        Ok(self
+            .sender
+            .send(PublishLogsMessage {
+                subscription_id,
+                messages,
+                close,
+            })
+            .await?)
+    }
+}
+
+/// One task's log, filtered by a subscription's options.
+struct TaskLog {
+    context: LogContext,
+    /// `None` once the log has ended or failed.
+    cursor: Option<Box<dyn LogCursor>>,
+    /// A second cursor that locates the tail before the first read, and the tail's length.
+    tail: Option<(Box<dyn LogCursor>, u64)>,
+    /// Lines still to skip from the start.
+    skip: u64,
+    streams: Vec<i32>,
+    since_ns: i128,
+    /// Without `follow`, the time of the request: a busy task cannot keep the stream open.
+    until_ns: i128,
+}
+
+impl TaskLog {
+    fn new(executor: &dyn Executor, task: &Task, options: &LogSubscriptionOptions) -> TaskLog {
+        let tail = u64::try_from(-1 - options.tail).ok();
+        TaskLog {
+            context: LogContext {
+                service_id: task.service_id.clone(),
+                node_id: task.node_id.clone(),
+                task_id: task.id.clone(),
+            },
+            cursor: executor.log(&task.id),
+            tail: tail.and_then(|lines| Some((executor.log(&task.id)?, lines))),
+            skip: u64::try_from(options.tail).unwrap_or(0),
+            streams: options.streams.clone(),
+            since_ns: options
+                .since
+                .as_ref()
+                .map_or(i128::MIN, time::timestamp_nanos),
+            until_ns: if options.follow {
+                i128::MAX
+            } else {
+                time::timestamp_nanos(&time::now())
+            },
+        }
+    }
+
+    /// Returns the next lines, or none at the current end. An error becomes the log's last line.
+    fn read(&mut self) -> Vec<LogMessage> {
+        self.try_read().unwrap_or_else(|error| {
+            self.cursor = None;
+            vec![LogMessage {
+                context: Some(self.context.clone()),
+                timestamp: Some(time::now()),
+                stream: LogStream::Stderr.into(),
+                data: format!("swarmd: cannot read the task's log: {error}\n").into_bytes(),
+                attrs: Vec::new(),
+            }]
+        })
+    }
+
+    fn try_read(&mut self) -> io::Result<Vec<LogMessage>> {
+        if let Some((cursor, lines)) = self.tail.take() {
+            self.seek_tail(cursor, lines)?;
+        }
+        let mut messages = Vec::new();
+        while messages.is_empty()
+            && let Some(cursor) = &mut self.cursor
+        {
+            let mut entries = cursor.read()?;
+            match entries.last() {
+                None => break,
+                Some(last) if i128::from(last.time_ns) > self.until_ns => self.cursor = None,
+                Some(_) => {}
+            }
+            entries.retain(|entry| self.matches(entry));
+            let skipped = self.skip.min(entries.len() as u64);
+            self.skip -= skipped;
+            messages.extend(
+                entries
+                    .into_iter()
+                    .skip(skipped as usize)
+                    .map(|entry| self.message(entry)),
+            );
+        }
+        Ok(messages)
+    }
+
+    /// Moves `since_ns` past all but the last `lines` entries written so far.
+    fn seek_tail(&mut self, mut cursor: Box<dyn LogCursor>, lines: u64) -> io::Result<()> {
+        let now = time::timestamp_nanos(&time::now());
+        let mut times = VecDeque::new();
+        loop {
+            let entries = cursor.read()?;
+            if entries
+                .first()
+                .is_none_or(|first| i128::from(first.time_ns) > now)
+            {
+                return Ok(());
+            }
+            times.extend(
+                entries
+                    .iter()
+                    .filter(|entry| self.matches(entry))
+                    .map(|entry| entry.time_ns),
+            );
+            let excess = (times.len() as u64).saturating_sub(lines) as usize;
+            if let Some(last_dropped) = times.drain(..excess).next_back() {
+                self.since_ns = i128::from(last_dropped) + 1;
+            }
+        }
+    }
+
+    fn matches(&self, entry: &LogEntry) -> bool {
+        (self.since_ns..=self.until_ns).contains(&entry.time_ns.into())
+            && (self.streams.is_empty() || self.streams.contains(&entry.stream.into()))
+    }
+
+    fn message(&self, mut entry: LogEntry) -> LogMessage {
+        if !entry.partial {
+            entry.text.push(b'\n');
+        }
+        LogMessage {
+            context: Some(self.context.clone()),
+            timestamp: Some(time::timestamp_from_nanos(entry.time_ns.into())),
+            stream: entry.stream.into(),
+            data: entry.text,
+            attrs: Vec::new(),
+        }
+    }
+}
