@@ -6,6 +6,7 @@ pub mod ca;
 pub mod control;
 pub mod dispatcher;
 pub mod explain;
+pub mod gossip;
 pub mod keys;
 pub mod leader;
 pub mod logbroker;

@@ -9,7 +9,7 @@ use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::{
     Certificate, Cluster, IssuanceStatus, IssueNodeCertificateRequest,
-    IssueNodeCertificateResponse, Node, NodeRole, NodeSpec,
+    IssueNodeCertificateResponse, Node, NodeRole, NodeSpec, NodeStatus,
 };
 use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
@@ -69,7 +69,7 @@ impl Shared {
         let now = self.security.clock().unix_secs();
         let admission = self
             .store
-            .update(move |tx| admit(tx, &cluster_id, request, now))
+            .update(move |tx| admit(tx, &cluster_id, request, address, now))
             .await;
         match admission {
             Ok((node_id, token)) => {
@@ -134,6 +134,7 @@ fn admit(
     tx: &mut Tx,
     cluster_id: &str,
     request: IssueNodeCertificateRequest,
+    address: Option<std::net::IpAddr>,
     now_unix_s: i64,
 ) -> Result<(String, Option<String>), AdmissionError> {
     let cluster = tx
@@ -155,6 +156,11 @@ fn admit(
     let mut node = Node {
         spec: Some(spec),
         role: role as i32,
+        // Lets a manager on the same host release the gossip port before an Engine binds it.
+        status: address.map(|address| NodeStatus {
+            addr: address.to_canonical().to_string(),
+            ..Default::default()
+        }),
         vxlanudp_port: cluster.vxlanudp_port,
         ..Default::default()
     };

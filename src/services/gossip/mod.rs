@@ -1,0 +1,191 @@
+//! The gossip rendezvous, through which Docker Engines find each other.
+//!
+//! Engines exchange overlay endpoints by gossip, and enter the gossip cluster only through port
+//! 7946 of the managers. Every manager therefore runs a minimal member that joins no network.
+//!
+//! An Engine that finds the port taken runs without gossip. The rendezvous therefore holds the port
+//! only while the cluster has Engines and none of them is on this host; a local Engine serves as
+//! the rendezvous itself. See `docs/design/networking.md`.
+
+mod swim;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod wire;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use self::transport::{Directory, Transport};
+use self::wire::Keyring;
+use crate::api::naming::is_docker_engine;
+use crate::api::types::{Cluster, Node, WeightedPeer, node_status};
+use crate::storage::{Action, By, Interest, RecvError, Store, Table};
+
+/// The TCP and UDP port on which Engines expect every member.
+const PORT: u16 = 7946;
+/// Interval between attempts to bind the port or to read the nodes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The rendezvous of one manager. It runs on followers too.
+pub struct Rendezvous {
+    pub store: Store,
+    pub cluster_id: String,
+    pub managers: watch::Receiver<Vec<WeightedPeer>>,
+    pub listen: IpAddr,
+    pub advertise: IpAddr,
+}
+
+/// A node that is an Engine, or has not registered yet and may turn out to be one.
+#[derive(Clone, Copy, PartialEq)]
+struct Engine {
+    ip: IpAddr,
+    down: bool,
+}
+
+impl Engine {
+    fn of(node: &Node) -> Option<Engine> {
+        let status = node.status.as_ref()?;
+        let down = status.state() == node_status::State::Down;
+        let joining = node.description.is_none() && !down;
+        let ip = status.addr.parse::<IpAddr>().ok()?.to_canonical();
+        (joining || is_docker_engine(node)).then_some(Engine { ip, down })
+    }
+}
+
+/// Engines by node ID.
+type Engines = HashMap<String, Engine>;
+
+impl Rendezvous {
+    /// Runs until the store closes or the future is dropped.
+    pub async fn run(self) {
+        // Only an Engine on this host can reach a loopback address, and it needs the port.
+        if self.advertise.is_loopback() {
+            return;
+        }
+        let (sender, engines) = watch::channel(Engines::new());
+        tokio::select! {
+            () = self.track_engines(sender) => {}
+            _ = self.serve_while_needed(engines) => {}
+        }
+    }
+
+    async fn track_engines(&self, engines: watch::Sender<Engines>) {
+        loop {
+            let mut found = Engines::new();
+            let (loaded, mut events) =
+                self.store
+                    .view_and_watch(&[Interest::Table(Table::Node)], |view| {
+                        view.each::<Node>(By::All, |node| {
+                            found.extend(Engine::of(node).map(|engine| (node.id.clone(), engine)));
+                        })
+                    });
+            if let Err(error) = loaded {
+                warn!(%error, "cannot read nodes for gossip");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            engines.send_replace(found);
+            loop {
+                let batch = match events.recv().await {
+                    Ok(batch) => batch,
+                    Err(RecvError::Lagged(_)) => break,
+                    Err(RecvError::Closed) => return,
+                };
+                for change in &batch.changes {
+                    let id = change.object.id();
+                    let node = change
+                        .get::<Node>()
+                        .filter(|_| change.action != Action::Remove);
+                    engines.send_if_modified(|engines| {
+                        match node.and_then(|node| Engine::of(node)) {
+                            Some(engine) => engines.insert(id.to_owned(), engine) != Some(engine),
+                            None => engines.remove(id).is_some(),
+                        }
+                    });
+                }
+            }
+        }
+    }
+
+    /// Reports whether to hold the port. A local Engine keeps it while down, for its restart.
+    fn is_needed(&self, engines: &Engines) -> bool {
+        let is_local = |engine: &Engine| engine.ip == self.advertise || engine.ip.is_loopback();
+        !engines.is_empty() && !engines.values().any(is_local)
+    }
+
+    async fn serve_while_needed(
+        &self,
+        mut engines: watch::Receiver<Engines>,
+    ) -> Result<(), watch::error::RecvError> {
+        let directory = StoreDirectory {
+            rendezvous: self,
+            engines: engines.clone(),
+        };
+        loop {
+            engines.wait_for(|engines| self.is_needed(engines)).await?;
+            tokio::select! {
+                () = self.serve(&directory) => {}
+                _ = engines.wait_for(|engines| !self.is_needed(engines)) => {}
+            }
+            info!("gossip rendezvous stopped: this host has an Engine, or the cluster has none");
+        }
+    }
+
+    async fn serve(&self, directory: &dyn Directory) {
+        let listen = SocketAddr::new(self.listen, PORT);
+        for attempt in 0u64.. {
+            match Transport::bind(listen, SocketAddr::new(self.advertise, PORT), directory).await {
+                Ok(transport) => {
+                    info!(%listen, "gossip rendezvous started");
+                    transport.run().await;
+                }
+                Err(error) if attempt == 0 => warn!(%listen, %error, "cannot bind gossip port"),
+                Err(_) => {}
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+struct StoreDirectory<'a> {
+    rendezvous: &'a Rendezvous,
+    engines: watch::Receiver<Engines>,
+}
+
+impl Directory for StoreDirectory<'_> {
+    fn keys(&self) -> Keyring {
+        let Rendezvous {
+            store, cluster_id, ..
+        } = self.rendezvous;
+        let cluster = store.view(|view| view.get::<Cluster>(cluster_id));
+        Keyring::new(
+            &cluster
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+                .network_bootstrap_keys,
+        )
+    }
+
+    fn seeds(&self) -> Vec<SocketAddr> {
+        let (managers, engines) = (self.rendezvous.managers.borrow(), self.engines.borrow());
+        managers
+            .iter()
+            .filter_map(|manager| manager.peer.as_ref()?.addr.parse::<SocketAddr>().ok())
+            .map(|addr| addr.ip())
+            .chain(
+                engines
+                    .values()
+                    .filter(|engine| !engine.down)
+                    .map(|engine| engine.ip),
+            )
+            .filter(|ip| *ip != self.rendezvous.advertise)
+            .map(|ip| SocketAddr::new(ip, PORT))
+            .collect()
+    }
+}

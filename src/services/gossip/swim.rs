@@ -1,0 +1,496 @@
+//! The SWIM membership protocol as a state machine without I/O.
+//!
+//! The caller feeds [`Swim`] with messages and ticks and sends the packets that it queues. Besides
+//! the members, it tracks and relays the networks that each has joined: Engines exchange endpoints
+//! directly with the other members of a network.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::seq::IteratorRandom as _;
+use tokio::time::Instant;
+
+use super::wire::{
+    self, Ack, Alive, Event, Failure, Health, Message, NetworkEntry, NetworkState, Ping, PushPull,
+};
+
+/// Interval between calls of [`Swim::tick`]. The timings match the Engine's.
+pub const TICK: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a probe is retried through other members.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// Time for a suspect member to refute, per decimal digit of the member count.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time for which a dead member is remembered, so that stale announcements cannot revive it.
+const DEAD_RETENTION: Duration = Duration::from_secs(30);
+/// Time for which a member's departure from a network is remembered.
+const LEAVE_RETENTION: Duration = Duration::from_secs(30 * 60);
+/// Members contacted per gossip round and per indirect probe.
+const FANOUT: usize = 3;
+/// Transmissions of a broadcast, per decimal digit of the member count.
+const RETRANSMITS: u32 = 4;
+/// Payload of a packet that fits an Ethernet frame after encryption.
+const PACKET_BYTES_MAX: usize = 1350;
+/// Protocol versions 1 to 5 are understood and 2 is spoken, as by Engines.
+const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
+
+// Bounds on the state that a member holding the keys can create.
+const MEMBERS_MAX: usize = 20_000;
+const NETWORK_ENTRIES_MAX: usize = 250_000;
+const BROADCASTS_MAX: usize = 4096;
+const RELAYS_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 128;
+
+struct Member {
+    alive: Alive,
+    addr: SocketAddr,
+    health: Health,
+    changed_at: Instant,
+    /// Lamport time of the member's latest cluster-level event.
+    event_time: u64,
+}
+
+struct Participation {
+    lamport_time: u64,
+    left_at: Option<Instant>,
+}
+
+/// The topic of a broadcast. A newer broadcast replaces an older one on the same topic.
+#[derive(PartialEq, Eq, Hash)]
+enum Topic {
+    Health(String),
+    Event(String, String),
+}
+
+struct Broadcast {
+    message: Vec<u8>,
+    transmits: u32,
+}
+
+struct Probe {
+    ping: Ping,
+    incarnation: u32,
+    indirect_at: Option<Instant>,
+}
+
+/// A probe sent on behalf of another member.
+struct Relay {
+    requester: SocketAddr,
+    seq_no: u32,
+    nack: bool,
+    deadline: Instant,
+}
+
+/// One member's view of the gossip cluster.
+pub struct Swim {
+    own: Alive,
+    members: BTreeMap<String, Member>,
+    /// Keyed by member name and network ID.
+    networks: BTreeMap<(String, String), Participation>,
+    lamport_time: u64,
+    broadcasts: HashMap<Topic, Broadcast>,
+    seq_no: u32,
+    probe: Option<Probe>,
+    relays: HashMap<u32, Relay>,
+    next_probe: Instant,
+    next_reap: Instant,
+    packets: Vec<(SocketAddr, Vec<u8>)>,
+}
+
+impl Swim {
+    /// Creates a member with a random name that is reachable at `addr`.
+    pub fn new(addr: SocketAddr, now: Instant) -> Swim {
+        Swim {
+            own: Alive {
+                incarnation: 1,
+                node: data_encoding::HEXLOWER.encode(&rand::random::<[u8; 6]>()),
+                addr: wire::ip_bytes(addr.ip()),
+                port: addr.port(),
+                meta: None,
+                vsn: Some(VERSIONS.to_vec().into()),
+            },
+            members: BTreeMap::new(),
+            networks: BTreeMap::new(),
+            lamport_time: 1,
+            broadcasts: HashMap::new(),
+            seq_no: 0,
+            probe: None,
+            relays: HashMap::new(),
+            next_probe: now,
+            next_reap: now,
+            packets: Vec::new(),
+        }
+    }
+
+    /// Returns the addresses of the other members that are not dead.
+    pub fn peers(&self) -> impl Iterator<Item = SocketAddr> {
+        self.live().map(|member| member.addr)
+    }
+
+    /// Takes the unencrypted packets queued since the last call.
+    pub fn take_packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
+        std::mem::take(&mut self.packets)
+    }
+
+    /// Returns the full state for a push/pull exchange.
+    pub fn state(&self) -> PushPull {
+        let members = self
+            .members
+            .values()
+            .map(|member| (member.alive.clone(), member.health));
+        let entries = self
+            .networks
+            .iter()
+            .map(|((node, network), entry)| NetworkEntry {
+                network_id: network.clone(),
+                lamport_time: entry.lamport_time,
+                node_name: node.clone(),
+                leaving: entry.left_at.is_some(),
+            });
+        PushPull {
+            members: members.chain([(self.own.clone(), Health::Alive)]).collect(),
+            networks: NetworkState {
+                lamport_time: self.lamport_time,
+                entries: entries.collect(),
+                node_name: self.own.node.clone(),
+            },
+        }
+    }
+
+    /// Merges another member's full state.
+    pub fn merge(&mut self, state: PushPull, now: Instant) {
+        for (alive, health) in state.members {
+            if health == Health::Alive {
+                self.on_alive(alive, now);
+            } else {
+                // The sender may have been partitioned, so its dead members get time to refute.
+                self.report(alive.node, alive.incarnation, Health::Suspect, now);
+            }
+        }
+        self.lamport_time = self.lamport_time.max(state.networks.lamport_time);
+        for entry in state.networks.entries {
+            let event = Event {
+                kind: if entry.leaving {
+                    wire::EVENT_LEAVE
+                } else {
+                    wire::EVENT_JOIN
+                },
+                lamport_time: entry.lamport_time,
+                node_name: entry.node_name,
+                network_id: entry.network_id,
+            };
+            self.on_event(event, now);
+        }
+    }
+
+    /// Handles a request that arrived over TCP and returns the response.
+    pub fn respond(&mut self, request: Message, now: Instant) -> Option<Message> {
+        match request {
+            Message::Ping(ping) => self.ack(&ping),
+            Message::PushPull(state) => {
+                self.merge(state, now);
+                Some(Message::PushPull(self.state()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a message that arrived over UDP.
+    pub fn receive(&mut self, from: SocketAddr, message: Message, now: Instant) {
+        let source =
+            |ping: &Ping| wire::socket_addr(&ping.source_addr, ping.source_port).unwrap_or(from);
+        match message {
+            Message::Ping(ping) => {
+                if let Some(ack) = self.ack(&ping) {
+                    self.send(source(&ping), &ack);
+                }
+            }
+            Message::IndirectPing(ping) => self.relay(source(&ping), ping, now),
+            Message::Ack(ack) => {
+                self.probe.take_if(|probe| probe.ping.seq_no == ack.seq_no);
+                if let Some(Relay {
+                    requester, seq_no, ..
+                }) = self.relays.remove(&ack.seq_no)
+                {
+                    self.send(requester, &Message::Ack(Ack { seq_no }));
+                }
+            }
+            Message::Alive(alive) => self.on_alive(alive, now),
+            Message::Suspect(failure) => self.on_failure(failure, Health::Suspect, now),
+            Message::Dead(failure) => self.on_failure(failure, Health::Dead, now),
+            Message::Event(event) => self.on_event(event, now),
+            Message::Nack(_) | Message::PushPull(_) => {}
+        }
+    }
+
+    /// Advances probes and timeouts and gossips pending broadcasts.
+    pub fn tick(&mut self, now: Instant) {
+        for (_, relay) in self.relays.extract_if(|_, relay| relay.deadline <= now) {
+            if relay.nack {
+                let nack = Message::Nack(Ack {
+                    seq_no: relay.seq_no,
+                });
+                self.packets.push((relay.requester, nack.encode()));
+            }
+        }
+        if let Some(probe) = &mut self.probe
+            && probe.indirect_at.take_if(|at| *at <= now).is_some()
+        {
+            let request = Message::IndirectPing(probe.ping.clone());
+            for helper in self.sample() {
+                self.send(helper, &request);
+            }
+        } else if self.next_probe <= now {
+            self.next_probe = now + PROBE_INTERVAL;
+            self.expire_suspects(now);
+            self.start_probe(now);
+        }
+        if self.next_reap <= now {
+            self.next_reap = now + DEAD_RETENTION;
+            self.reap(now);
+        }
+        if !self.broadcasts.is_empty() {
+            for peer in self.sample() {
+                self.gossip_to(peer);
+            }
+        }
+    }
+
+    fn live(&self) -> impl Iterator<Item = &Member> {
+        self.members
+            .values()
+            .filter(|member| member.health != Health::Dead)
+    }
+
+    fn sample(&self) -> Vec<SocketAddr> {
+        self.peers().choose_multiple(&mut rand::rng(), FANOUT)
+    }
+
+    /// Returns the number of decimal digits of the member count.
+    fn scale(&self) -> u32 {
+        (self.members.len() + 1).ilog10() + 1
+    }
+
+    fn send(&mut self, to: SocketAddr, message: &Message) {
+        self.packets.push((to, message.encode()));
+    }
+
+    /// Acknowledges a ping, unless it is meant for an earlier process at this address.
+    fn ack(&self, ping: &Ping) -> Option<Message> {
+        let ack = Message::Ack(Ack {
+            seq_no: ping.seq_no,
+        });
+        (ping.node.is_empty() || ping.node == self.own.node).then_some(ack)
+    }
+
+    fn ping(&mut self, node: String, addr: SocketAddr) -> Ping {
+        self.seq_no = self.seq_no.wrapping_add(1);
+        let ping = Ping {
+            seq_no: self.seq_no,
+            node,
+            target: wire::ip_bytes(addr.ip()),
+            port: addr.port(),
+            ..Default::default()
+        };
+        self.send(addr, &Message::Ping(ping.clone()));
+        ping
+    }
+
+    fn relay(&mut self, requester: SocketAddr, request: Ping, now: Instant) {
+        if let Some(target) = wire::socket_addr(&request.target, request.port)
+            && self.relays.len() < RELAYS_MAX
+        {
+            let ping = self.ping(request.node, target);
+            let relay = Relay {
+                requester,
+                seq_no: request.seq_no,
+                nack: request.nack,
+                deadline: now + PROBE_TIMEOUT,
+            };
+            self.relays.insert(ping.seq_no, relay);
+        }
+    }
+
+    fn start_probe(&mut self, now: Instant) {
+        if let Some(failed) = self.probe.take() {
+            self.report(failed.ping.node, failed.incarnation, Health::Suspect, now);
+        }
+        let Some(member) = self.live().choose(&mut rand::rng()) else {
+            return;
+        };
+        self.probe = Some(Probe {
+            incarnation: member.alive.incarnation,
+            ping: self.ping(member.alive.node.clone(), member.addr),
+            indirect_at: Some(now + PROBE_TIMEOUT),
+        });
+    }
+
+    fn expire_suspects(&mut self, now: Instant) {
+        let timeout = SUSPICION_TIMEOUT * self.scale();
+        let expired: Vec<Alive> = self
+            .live()
+            .filter(|member| member.health == Health::Suspect && member.changed_at + timeout <= now)
+            .map(|member| member.alive.clone())
+            .collect();
+        for alive in expired {
+            self.report(alive.node, alive.incarnation, Health::Dead, now);
+        }
+    }
+
+    fn reap(&mut self, now: Instant) {
+        self.members.retain(|_, member| {
+            member.health != Health::Dead || now < member.changed_at + DEAD_RETENTION
+        });
+        self.networks.retain(|(node, _), entry| {
+            self.members.contains_key(node)
+                && entry.left_at.is_none_or(|at| now < at + LEAVE_RETENTION)
+        });
+    }
+
+    fn on_alive(&mut self, alive: Alive, now: Instant) {
+        if alive.node == self.own.node {
+            if alive.incarnation > self.own.incarnation {
+                self.refute(alive.incarnation);
+            }
+            return;
+        }
+        let event_time = match self.members.get(&alive.node) {
+            Some(known) if known.alive.incarnation < alive.incarnation => known.event_time,
+            None if self.members.len() < MEMBERS_MAX => 0,
+            _ => return,
+        };
+        let message = Message::Alive(alive.clone());
+        if let Some(addr) = wire::socket_addr(&alive.addr, alive.port)
+            && alive.node.len() <= NAME_BYTES_MAX
+            && message.encode().len() <= PACKET_BYTES_MAX
+        {
+            self.broadcast(Topic::Health(alive.node.clone()), &message);
+            let member = Member {
+                alive,
+                addr,
+                health: Health::Alive,
+                changed_at: now,
+                event_time,
+            };
+            self.members.insert(member.alive.node.clone(), member);
+        }
+    }
+
+    fn report(&mut self, node: String, incarnation: u32, health: Health, now: Instant) {
+        let from = self.own.node.clone();
+        self.on_failure(
+            Failure {
+                incarnation,
+                node,
+                from,
+            },
+            health,
+            now,
+        );
+    }
+
+    fn on_failure(&mut self, failure: Failure, health: Health, now: Instant) {
+        if failure.node == self.own.node {
+            return self.refute(failure.incarnation);
+        }
+        let Some(member) = self.members.get_mut(&failure.node) else {
+            return;
+        };
+        if failure.incarnation < member.alive.incarnation || health <= member.health {
+            return;
+        }
+        member.alive.incarnation = failure.incarnation;
+        member.health = health;
+        member.changed_at = now;
+        let (addr, topic) = (member.addr, Topic::Health(failure.node.clone()));
+        let message = if health == Health::Dead {
+            Message::Dead(failure)
+        } else {
+            Message::Suspect(failure)
+        };
+        // Tell the member directly, so that it can refute at once.
+        self.send(addr, &message);
+        self.broadcast(topic, &message);
+    }
+
+    fn refute(&mut self, incarnation: u32) {
+        self.own.incarnation = self.own.incarnation.max(incarnation.saturating_add(1));
+        self.broadcast(
+            Topic::Health(self.own.node.clone()),
+            &Message::Alive(self.own.clone()),
+        );
+    }
+
+    /// Records an event and relays it if it is new.
+    fn on_event(&mut self, event: Event, now: Instant) {
+        let Some(member) = self.members.get_mut(&event.node_name) else {
+            return;
+        };
+        let lamport_time = event.lamport_time;
+        self.lamport_time = self.lamport_time.max(lamport_time);
+        let key = (event.node_name.clone(), event.network_id.clone());
+        if event.network_id.is_empty() {
+            if lamport_time <= member.event_time {
+                return;
+            }
+            member.event_time = lamport_time;
+        } else {
+            let left_at = (event.kind == wire::EVENT_LEAVE).then_some(now);
+            let is_new = match self.networks.get(&key) {
+                Some(known) => known.lamport_time < lamport_time,
+                // Members would otherwise pass a reaped departure back and forth indefinitely.
+                None => left_at.is_none() && self.networks.len() < NETWORK_ENTRIES_MAX,
+            };
+            if !is_new || event.network_id.len() > NAME_BYTES_MAX {
+                return;
+            }
+            self.networks.insert(
+                key.clone(),
+                Participation {
+                    lamport_time,
+                    left_at,
+                },
+            );
+        }
+        self.broadcast(Topic::Event(key.0, key.1), &Message::Event(event));
+    }
+
+    /// Queues a broadcast. One that is dropped here still spreads by push/pull.
+    fn broadcast(&mut self, topic: Topic, message: &Message) {
+        let message = message.encode();
+        self.broadcasts.remove(&topic);
+        if self.broadcasts.len() < BROADCASTS_MAX && message.len() + 2 <= PACKET_BYTES_MAX {
+            self.broadcasts.insert(
+                topic,
+                Broadcast {
+                    message,
+                    transmits: 0,
+                },
+            );
+        }
+    }
+
+    /// Sends one packet of broadcasts. Health comes first: events of unknown members are ignored.
+    fn gossip_to(&mut self, peer: SocketAddr) {
+        let limit = RETRANSMITS * self.scale();
+        let mut queue: Vec<_> = self.broadcasts.iter_mut().collect();
+        queue.sort_by_key(|(topic, broadcast)| {
+            (matches!(topic, Topic::Event(..)), broadcast.transmits)
+        });
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        for (_, broadcast) in queue {
+            bytes += 2 + broadcast.message.len();
+            if bytes > PACKET_BYTES_MAX {
+                break;
+            }
+            broadcast.transmits += 1;
+            parts.push(broadcast.message.clone());
+        }
+        self.broadcasts
+            .retain(|_, broadcast| broadcast.transmits < limit);
+        if !parts.is_empty() {
+            self.packets.push((peer, wire::compound(&parts)));
+        }
+    }
+}

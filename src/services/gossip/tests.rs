@@ -1,0 +1,273 @@
+use std::collections::BTreeMap;
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::time::Instant;
+
+use super::swim::{Swim, TICK};
+use super::wire::{self, Ack, Event, Message, Ping, WireError};
+use super::*;
+use crate::services::keys::network::{ensure_network_keys, rotate};
+use crate::services::testutil::scaled;
+
+fn addr(host: u8) -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, host], PORT))
+}
+
+/// Returns the keyrings of a cluster after zero, one and two rotations.
+fn keyrings() -> [Keyring; 3] {
+    let mut cluster = Cluster::default();
+    ensure_network_keys(&mut cluster);
+    std::array::from_fn(|_| {
+        let keyring = Keyring::new(&cluster.network_bootstrap_keys);
+        rotate(&mut cluster);
+        keyring
+    })
+}
+
+fn checksummed(message: &[u8]) -> Vec<u8> {
+    [&[12][..], &crc32fast::hash(message).to_be_bytes(), message].concat()
+}
+
+/// Members on a simulated network, which all joined through host 1.
+struct Sim {
+    members: BTreeMap<SocketAddr, Swim>,
+    now: Instant,
+}
+
+impl Sim {
+    fn new(hosts: u8) -> Sim {
+        let now = Instant::now();
+        let members = (1..=hosts)
+            .map(|host| (addr(host), Swim::new(addr(host), now)))
+            .collect();
+        let mut sim = Sim { members, now };
+        for _ in 0..2 {
+            (2..=hosts).for_each(|host| sim.push_pull(host, 1));
+        }
+        sim
+    }
+
+    fn host(&mut self, host: u8) -> &mut Swim {
+        self.members.get_mut(&addr(host)).unwrap()
+    }
+
+    fn push_pull(&mut self, from: u8, to: u8) {
+        for (from, to) in [(from, to), (to, from)] {
+            let (state, now) = (self.host(from).state(), self.now);
+            self.host(to).merge(state, now);
+        }
+    }
+
+    /// Runs for some seconds, dropping packets on the links for which `cut` holds either way.
+    fn run(&mut self, seconds: u64, cut: impl Fn(SocketAddr, SocketAddr) -> bool) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            self.now += TICK;
+            self.members
+                .values_mut()
+                .for_each(|member| member.tick(self.now));
+            let mut senders: Vec<_> = self.members.keys().copied().collect();
+            while let Some(from) = senders.pop() {
+                for (to, packet) in self.members.get_mut(&from).unwrap().take_packets() {
+                    if cut(from, to) || cut(to, from) {
+                        continue;
+                    }
+                    for message in wire::decode(&packet).unwrap() {
+                        self.members
+                            .get_mut(&to)
+                            .unwrap()
+                            .receive(from, message, self.now);
+                    }
+                    senders.push(to);
+                }
+            }
+        }
+    }
+
+    fn peer_counts(&self) -> Vec<usize> {
+        self.members
+            .values()
+            .map(|member| member.peers().count())
+            .collect()
+    }
+
+    /// Delivers a network event of host 2 to host 1.
+    fn announce(&mut self, kind: i32, lamport_time: u64) {
+        let (node_name, now) = (self.host(2).state().networks.node_name, self.now);
+        let event = Event {
+            kind,
+            lamport_time,
+            node_name,
+            network_id: "net".into(),
+        };
+        self.host(1).receive(addr(2), Message::Event(event), now);
+    }
+}
+
+#[test]
+fn broken_link_is_bridged_by_indirect_probes() {
+    let mut sim = Sim::new(4);
+    sim.run(120, |a, b| (a, b) == (addr(2), addr(3)));
+    assert_eq!(sim.peer_counts(), [3; 4]);
+    assert!(
+        sim.host(1)
+            .state()
+            .members
+            .iter()
+            .all(|(alive, _)| alive.incarnation == 1)
+    );
+}
+
+#[test]
+fn suspect_member_refutes() {
+    let mut sim = Sim::new(2);
+    sim.run(3, |_, _| true);
+    sim.push_pull(1, 2);
+    sim.run(60, |_, _| false);
+    assert_eq!(sim.peer_counts(), [1, 1]);
+    assert!(
+        sim.host(1)
+            .state()
+            .members
+            .iter()
+            .all(|(alive, _)| alive.incarnation > 1)
+    );
+}
+
+#[test]
+fn dead_member_is_forgotten_and_can_rejoin() {
+    let mut sim = Sim::new(4);
+    sim.announce(wire::EVENT_JOIN, 5);
+    sim.run(180, |from, _| from == addr(2));
+    assert_eq!(sim.peer_counts(), [2, 0, 2, 2]);
+    let state = sim.host(3).state();
+    assert_eq!((state.members.len(), state.networks.entries.len()), (3, 0));
+    sim.push_pull(2, 1);
+    sim.run(2, |_, _| false);
+    assert_eq!(sim.peer_counts(), [3; 4]);
+}
+
+#[test]
+fn latest_network_event_is_relayed() {
+    let mut sim = Sim::new(3);
+    for (kind, time, leaving) in [
+        (wire::EVENT_JOIN, 5, false),
+        (wire::EVENT_LEAVE, 7, true),
+        (wire::EVENT_JOIN, 6, true),
+    ] {
+        sim.announce(kind, time);
+        sim.run(2, |_, _| false);
+        assert_eq!(sim.host(3).state().networks.entries[0].leaving, leaving);
+    }
+}
+
+#[test]
+fn ping_with_raw_address_is_acknowledged_to_its_source() {
+    let packet =
+        b"\0\x84\xa5SeqNo\x07\xaaSourceAddr\xa4\xc0\0\x02\x09\xaaSourcePort\xcd\x1f\x0a\xa3New\xc0";
+    let now = Instant::now();
+    let mut member = Swim::new(addr(1), now);
+    member.receive(addr(2), wire::decode(packet).unwrap().remove(0), now);
+    member.receive(
+        addr(2),
+        Message::Ping(Ping {
+            node: "other".into(),
+            ..Default::default()
+        }),
+        now,
+    );
+    assert_eq!(
+        member.take_packets(),
+        [(addr(9), Message::Ack(Ack { seq_no: 7 }).encode())]
+    );
+}
+
+#[test]
+fn wrappers_are_removed() {
+    let state = Message::PushPull(Sim::new(80).host(1).state());
+    let plain = state.encode();
+    let compressed = wire::compress(&plain).unwrap();
+    let bundled = wire::compound(&[checksummed(&compressed)]);
+    for packet in [checksummed(&plain), plain, compressed, bundled] {
+        assert_eq!(wire::decode(&packet), Ok(vec![state.clone()]));
+    }
+}
+
+#[test]
+fn members_may_be_one_rotation_apart() {
+    let keyrings = keyrings();
+    for (sent, sender) in keyrings.iter().enumerate() {
+        let packet = sender.seal(&[], b"hello".to_vec()).unwrap();
+        for (received, receiver) in keyrings.iter().enumerate() {
+            assert_eq!(
+                receiver.open(&[], &packet).is_ok(),
+                sent.abs_diff(received) <= 1
+            );
+        }
+    }
+}
+
+#[test]
+fn legacy_padding_is_accepted_and_plaintext_is_not() {
+    let [keys, ..] = keyrings();
+    let mut packet = keys
+        .seal(&[], b"thirteen byte\x03\x03\x03".to_vec())
+        .unwrap();
+    packet[0] = 0;
+    assert_eq!(keys.open(&[], &packet).unwrap(), b"thirteen byte");
+    let ping = Message::Ping(Ping::default()).encode();
+    assert_eq!(keys.open(&[], &ping), Err(WireError::Unauthenticated));
+}
+
+#[test]
+fn oversized_input_is_rejected() {
+    assert_eq!(
+        wire::frame_length([10, 1, 0, 0, 0]),
+        Err(WireError::Oversized)
+    );
+    let ack = Message::Ack(Ack { seq_no: 1 }).encode();
+    let nested = (0..100).fold(ack.clone(), |inner, _| checksummed(&inner));
+    assert_eq!(wire::decode(&nested), Err(WireError::Oversized));
+    let inflating = wire::compress(&[ack, vec![0; 100_000]].concat()).unwrap();
+    assert_eq!(
+        wire::decode(&wire::compound(&vec![inflating; 255])),
+        Err(WireError::Oversized)
+    );
+    let deep_value = [&b"\0\x81\xa1X"[..], &[0x91; 60_000]].concat();
+    assert_eq!(wire::decode(&deep_value), Err(WireError::Malformed));
+}
+
+#[test]
+fn mutated_packets_never_panic() {
+    let mut sim = Sim::new(3);
+    sim.announce(wire::EVENT_JOIN, 5);
+    let now = sim.now;
+    let member = sim.host(1);
+    let state = Message::PushPull(member.state()).encode();
+    let mut corpus = vec![wire::compress(&state).unwrap(), state];
+    (0..10).for_each(|tick| member.tick(now + TICK * tick));
+    corpus.extend(member.take_packets().into_iter().map(|(_, packet)| packet));
+    let mut rng = StdRng::seed_from_u64(0);
+    for mut packet in corpus.iter().cycle().take(scaled(1_000_000)).cloned() {
+        for _ in 0..rng.random_range(1..4) {
+            let at = rng.random_range(0..packet.len());
+            packet[at] = rng.random();
+        }
+        packet.truncate(rng.random_range(0..4 * packet.len()));
+        for message in wire::decode(&packet).unwrap_or_default() {
+            match message {
+                Message::PushPull(state) => member.merge(state, now),
+                message => member.receive(addr(2), message, now),
+            }
+        }
+        member.take_packets();
+    }
+    member.tick(now + Duration::from_secs(60));
+    assert!(
+        member
+            .take_packets()
+            .iter()
+            .all(|(_, packet)| packet.len() < 1400)
+    );
+}
