@@ -278,6 +278,8 @@ fn start(
         heartbeat_ticks: 1,
         election_ticks: 10,
         accept_log_loss: false,
+        allow_engine_managers: false,
+        gossip: false,
         backups: Default::default(),
         force_new_cluster: false,
         discard_uncommitted: false,

@@ -97,6 +97,10 @@ pub struct ManagerConfig {
     pub backups: BackupOptions,
     /// A new cluster locks its managers.
     pub autolock: bool,
+    /// Allows joining a raft group of Docker Engine managers.
+    pub allow_engine_managers: bool,
+    /// Enables the gossip rendezvous.
+    pub gossip: bool,
     /// Has the certificate of this node renewed.
     pub renew: RenewNow,
     /// The node stops: nobody waits any longer to be let into a group.
@@ -273,6 +277,14 @@ impl Manager {
             incoming,
         )
         .told_of(&told);
+        if config.gossip {
+            let rendezvous = wiring::rendezvous(&config, &member, &store);
+            tokio::spawn(
+                stop_serving
+                    .clone()
+                    .run_until_cancelled_owned(rendezvous.run()),
+            );
+        }
         let authorizer = Arc::new(Authorizer::new(
             config.security.clone(),
             wiring::removed_nodes(&store),
@@ -304,7 +316,7 @@ impl Manager {
         let serving = vec![
             serve(
                 Listener::Control(control),
-                parts.control_routes(&control_health),
+                parts.control_routes(&control_health, &stop_serving),
                 "the control socket",
             ),
             serve(
@@ -526,6 +538,7 @@ async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerError> {
         }
         StartMode::Join(managers) if stored.is_none() || knows_nobody => {
             let newcomer = Joiner {
+                allow_engine_managers: config.allow_engine_managers,
                 security: &config.security,
                 remote: &config.remote,
                 advertise: config.advertise,

@@ -32,6 +32,8 @@ use crate::services::control::{
 };
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
+use crate::services::gossip::Rendezvous;
+use crate::services::keys::network::KeyManager;
 use crate::services::keys::rekey::Rekey;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
@@ -47,6 +49,7 @@ use crate::services::scheduler::Scheduler;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::Group;
+use crate::services::watch::WatchService;
 use crate::storage::inspect::state_hash::Fingerprints;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
@@ -59,6 +62,8 @@ pub struct Parts {
     consistency: ConsistencyCheck,
     control: ControlService,
     dispatcher: Dispatcher,
+    logs: LogServices,
+    store: Store,
     raft: RaftRpc,
     node_id: String,
     member: Handle,
@@ -122,6 +127,8 @@ impl Parts {
             .with_allocator(allocator.clone()),
             allocator,
             dispatcher: Dispatcher::new(Settings::default(), managers),
+            logs: LogServices::default(),
+            store: store.clone(),
             raft: RaftRpc::new(
                 member.clone(),
                 Arc::new(SecureDialBack(config.security.clone())),
@@ -150,6 +157,7 @@ impl Parts {
     /// comes last: it must not answer before everything else has restored its state.
     pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         vec![
+            Arc::new(KeyManager),
             Arc::new(self.ca.clone()),
             self.root_rotation.clone(),
             Arc::new(self.allocator.clone()),
@@ -163,6 +171,7 @@ impl Parts {
             Arc::new(GlobalOrchestrator::default()),
             self.roles.clone(),
             Arc::new(self.consistency.clone()),
+            Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
         ]
     }
@@ -184,7 +193,7 @@ impl Parts {
             }
         };
         let peer = PeerService::new(about, Some(self.raft.clone()), stop.clone());
-        self.shared_routes(health)
+        self.shared_routes(health, stop)
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())
@@ -192,11 +201,12 @@ impl Parts {
     }
 
     /// What people and the local agent may call.
-    pub fn control_routes(&self, health: &HealthService) -> Routes {
-        self.shared_routes(health).add_service(self.admin.server())
+    pub fn control_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
+        self.shared_routes(health, stop)
+            .add_service(self.admin.server())
     }
 
-    fn shared_routes(&self, health: &HealthService) -> Routes {
+    fn shared_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         Routes::new(self.control.clone().into_server())
             .add_service(self.control.join_tokens_server())
             .add_service(self.control.nodes_server())
@@ -205,19 +215,34 @@ impl Parts {
             .add_service(self.ca.node_ca_server())
             .add_service(self.root_key.server())
             .add_service(self.explainer.server())
+            .add_service(WatchService::new(self.store.clone(), stop.clone()).server())
             .add_service(
                 DispatcherServer::new(self.dispatcher.clone())
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(usize::MAX),
             )
             .add_service(
-                LogBrokerServer::new(LogServices).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                LogBrokerServer::new(self.logs.clone())
+                    .max_decoding_message_size(MESSAGE_BYTES_MAX),
             )
-            .add_service(LogsServer::new(LogServices).max_decoding_message_size(MESSAGE_BYTES_MAX))
+            .add_service(
+                LogsServer::new(self.logs.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            )
             .add_service(
                 ResourceAllocatorServer::new(self.control.clone())
                     .max_decoding_message_size(MESSAGE_BYTES_MAX),
             )
+    }
+}
+
+/// Returns the gossip rendezvous, which listens on the same IP address as the remote API.
+pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store) -> Rendezvous {
+    Rendezvous {
+        store: store.clone(),
+        cluster_id: config.security.current().cluster_id().to_owned(),
+        managers: managers(config, member),
+        listen: config.remote.local_addr().unwrap_or(config.advertise).ip(),
+        advertise: config.advertise.ip(),
     }
 }
 

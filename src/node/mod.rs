@@ -74,6 +74,10 @@ pub struct NodeConfig {
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
     pub accept_log_loss: bool,
+    /// Allows joining a raft group of Docker Engine managers.
+    pub allow_engine_managers: bool,
+    /// Enables the gossip rendezvous.
+    pub gossip: bool,
     /// Backups that a manager makes by itself.
     pub backups: BackupOptions,
     /// Make a cluster with this node as its only manager: the others are lost for good.

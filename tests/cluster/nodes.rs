@@ -94,6 +94,8 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
             heartbeat_ticks: 1,
             election_ticks: 10,
             accept_log_loss: false,
+            allow_engine_managers: false,
+            gossip: false,
             backups: Default::default(),
             force_new_cluster: false,
             discard_uncommitted: false,

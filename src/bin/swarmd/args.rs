@@ -110,6 +110,15 @@ pub enum ExecutorName {
     Sim,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum GossipMode {
+    /// Listen unless an Engine of this cluster runs on this host
+    #[default]
+    Auto,
+    /// Never listen
+    Off,
+}
+
 #[derive(Args)]
 pub struct NodeFlags {
     /// How much to log: to standard error
@@ -211,6 +220,12 @@ pub struct NodeFlags {
     /// once, even if it is left in place
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
     pub rejoin: bool,
+    /// Join as a manager even if the cluster's managers are Docker Engines (for migrations)
+    #[arg(long)]
+    pub allow_engine_managers: bool,
+    /// Whether this manager introduces Engines to each other on port 7946, as overlays require
+    #[arg(long, value_enum, default_value_t)]
+    pub gossip: GossipMode,
 }
 
 const NETWORK_HEADING: &str = "Networks (new cluster only)";

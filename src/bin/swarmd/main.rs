@@ -221,6 +221,8 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         heartbeat_ticks: flags.heartbeat_tick,
         election_ticks: flags.election_tick,
         accept_log_loss: flags.accept_log_loss,
+        allow_engine_managers: flags.allow_engine_managers,
+        gossip: flags.gossip == args::GossipMode::Auto && flags.pair_engine.is_none(),
         backups: BackupOptions::default(),
         force_new_cluster: flags.force_new_cluster,
         discard_uncommitted: flags.discard_uncommitted,

@@ -37,7 +37,7 @@ use crate::identity::enroll::join::ask_kek;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
-use crate::raft::transport::handshake::Capabilities;
+use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
 use crate::raft::{Handle, RaftError};
 use crate::services::server::health::{HealthService, RAFT};
@@ -87,6 +87,11 @@ pub enum JoinGroupError {
          through: start it with --join-addr and the address of a manager of its cluster"
     )]
     NoManager,
+    #[error(
+        "cannot join as a manager: {0} is a Docker Engine, and mixed raft groups are meant for \
+         migrations only; pass --allow-engine-managers to proceed"
+    )]
+    EngineManager(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("manager {address} did not let this node into the raft group: {status}", status = .status.message())]
@@ -118,7 +123,7 @@ impl JoinGroupError {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
             }
-            JoinGroupError::Stopped => true,
+            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) => true,
             _ => false,
         }
     }
@@ -132,6 +137,8 @@ pub struct Joiner<'a> {
     pub advertise: SocketAddr,
     /// What it tells the leader, who asks at that address: its raft ID, 0 without raft data, most of all.
     pub about: Capabilities,
+    /// Allows joining through a Docker Engine.
+    pub allow_engine_managers: bool,
     /// Ends the attempt, which may take minutes while nobody leads.
     pub stop: &'a CancellationToken,
 }
@@ -148,6 +155,7 @@ pub async fn join(
         remote,
         advertise,
         about,
+        allow_engine_managers,
         stop: stopping,
     } = newcomer;
     if managers.is_empty() {
@@ -162,7 +170,7 @@ pub async fn join(
         stand_in_routes(about, stop.clone()),
         stop.clone(),
     ));
-    let asking = ask_all(security, advertise, managers, rounds);
+    let asking = ask_all(security, advertise, managers, rounds, allow_engine_managers);
     let result = stopping.run_until_cancelled(asking).await;
     server::end(stand_in, &stop, STAND_IN_END_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
@@ -218,7 +226,7 @@ pub async fn keep_address(
                             let moved = member.update_member(moved).await;
                             moved.map_err(JoinGroupError::Change)
                         }
-                        false => ask_all(&security, advertise, &others, ROUNDS_MAX)
+                        false => ask_all(&security, advertise, &others, ROUNDS_MAX, true)
                             .await
                             .map(drop),
                     }
@@ -244,6 +252,7 @@ async fn ask_all(
     advertise: SocketAddr,
     managers: &[String],
     rounds: usize,
+    allow_engine_managers: bool,
 ) -> Result<JoinResponse, JoinGroupError> {
     let mut last = JoinGroupError::NoManager;
     for round in 0..rounds {
@@ -251,7 +260,7 @@ async fn ask_all(
             tokio::time::sleep(ROUND_PAUSE).await;
         }
         for address in managers {
-            match ask(security, advertise, address).await {
+            match ask(security, advertise, address, allow_engine_managers).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.is_final() => return Err(error),
                 Err(error) => {
@@ -268,8 +277,20 @@ async fn ask(
     security: &SecurityConfig,
     advertise: SocketAddr,
     address: &str,
+    allow_engine_managers: bool,
 ) -> Result<JoinResponse, JoinGroupError> {
     let channel = connect_manager(security, address).await?;
+    let refused = |status| JoinGroupError::Refused {
+        address: address.to_owned(),
+        status: Box::new(status),
+    };
+    if !allow_engine_managers {
+        let asked = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel.clone())).await;
+        let asked = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
+        asked
+            .map_err(refused)?
+            .ok_or_else(|| JoinGroupError::EngineManager(address.to_owned()))?;
+    }
     let mut request = Request::new(JoinRequest {
         addr: advertise.to_string(),
     });
@@ -278,10 +299,7 @@ async fn ask(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .join(request)
         .await
-        .map_err(|status| JoinGroupError::Refused {
-            address: address.to_owned(),
-            status: Box::new(status),
-        })?
+        .map_err(refused)?
         .into_inner();
     match answer.raft_id {
         0 => Err(JoinGroupError::NoRaftId(address.to_owned())),
@@ -472,6 +490,7 @@ mod tests {
         let managers = [silent.local_addr().unwrap().to_string()];
         let stop = CancellationToken::new();
         let newcomer = Joiner {
+            allow_engine_managers: false,
             security: &node.security,
             remote: &remote,
             advertise: remote.local_addr().unwrap(),

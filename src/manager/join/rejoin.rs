@@ -82,6 +82,7 @@ pub(crate) async fn rejoin(
     };
     let node_id = config.security.current().node_id().to_owned();
     let newcomer = Joiner {
+        allow_engine_managers: config.allow_engine_managers,
         security: &config.security,
         remote: &config.remote,
         advertise: config.advertise,

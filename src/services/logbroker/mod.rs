@@ -1,77 +1,102 @@
-//! The log broker, which carries the output of tasks from the nodes to whoever asks for it.
+//! The log broker, which relays task output from nodes to clients.
 //!
-//! It is not built yet, and says so: every call that passes authorization answers `UNIMPLEMENTED`,
-//! on every manager. That code is part of the contract. An engine whose `ListenSubscriptions` fails
-//! with any other code, or ends, gives up its whole session and registers anew, for ever; on `UNIMPLEMENTED` it works on without a log broker.
+//! ```text
+//! client ── SubscribeLogs ──▶ leader ── ListenSubscriptions ──▶ nodes with matching tasks
+//!        ◀── 1 MiB buffer ───        ◀────── PublishLogs ──────
+//! ```
+//!
+//! Nothing is stored. A full buffer slows the publishers through HTTP/2 flow control, and a client
+//! that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, a stream always
+//! ends: it delivers the available logs, then `UNKNOWN` with the missing nodes, if any. All streams
+//! end with `UNAVAILABLE` when leadership changes; [`LogReader`] then subscribes again.
 
-use std::pin::Pin;
+mod broker;
+mod reader;
+mod subscription;
+#[cfg(test)]
+mod tests;
 
-use futures::Stream;
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::broker::{Broker, not_running};
+pub use self::reader::LogReader;
 use crate::api::types::log_broker_server::LogBroker;
 use crate::api::types::logs_server::Logs;
 use crate::api::types::{
     ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscribeLogsMessage,
     SubscribeLogsRequest, SubscriptionMessage,
 };
+use crate::identity::Caller;
+use crate::services::leader::{LeaderService, Ready, Term};
 
-/// What a caller is told. The agent's side only looks at the code.
-const NOT_AVAILABLE: &str =
-    "task logs are not available yet: read them on the node that runs the task";
+/// The `LogBroker` gRPC service for nodes and the `Logs` service for clients. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct LogServices {
+    broker: Arc<ArcSwapOption<Broker>>,
+}
 
-type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+impl LogServices {
+    fn broker(&self) -> Result<Arc<Broker>, Status> {
+        self.broker.load_full().ok_or_else(not_running)
+    }
+}
 
-/// Serves `LogBroker` to nodes and `Logs` to people. Cheap to clone, without any state.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct LogServices;
+impl LeaderService for LogServices {
+    fn name(&self) -> &'static str {
+        "log-broker"
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let broker = self.broker.clone();
+        Box::pin(async move {
+            broker.store(Some(Broker::new(term.store, term.cancel.clone())));
+            ready.loaded();
+            term.cancel.cancelled().await;
+            broker.store(None);
+            Ok(())
+        })
+    }
+}
 
 #[tonic::async_trait]
 impl LogBroker for LogServices {
-    type ListenSubscriptionsStream = Messages<SubscriptionMessage>;
+    type ListenSubscriptionsStream = BoxStream<'static, Result<SubscriptionMessage, Status>>;
 
     async fn listen_subscriptions(
         &self,
-        _request: Request<ListenSubscriptionsRequest>,
+        request: Request<ListenSubscriptionsRequest>,
     ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
-        Err(Status::unimplemented(NOT_AVAILABLE))
+        let node_id = Caller::of(&request)?.node_id;
+        self.broker()?.listen(node_id).map(Response::new)
     }
 
     async fn publish_logs(
         &self,
-        _request: Request<Streaming<PublishLogsMessage>>,
+        request: Request<Streaming<PublishLogsMessage>>,
     ) -> Result<Response<PublishLogsResponse>, Status> {
-        Err(Status::unimplemented(NOT_AVAILABLE))
+        let node_id = Caller::of(&request)?.node_id;
+        self.broker()?
+            .publish(&node_id, request.into_inner())
+            .await?;
+        Ok(Response::new(PublishLogsResponse {}))
     }
 }
 
 #[tonic::async_trait]
 impl Logs for LogServices {
-    type SubscribeLogsStream = Messages<SubscribeLogsMessage>;
+    type SubscribeLogsStream = BoxStream<'static, Result<SubscribeLogsMessage, Status>>;
 
     async fn subscribe_logs(
         &self,
-        _request: Request<SubscribeLogsRequest>,
+        request: Request<SubscribeLogsRequest>,
     ) -> Result<Response<Self::SubscribeLogsStream>, Status> {
-        Err(Status::unimplemented(NOT_AVAILABLE))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::Code;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn listeners_and_readers_are_told_unimplemented() {
-        let listen = LogServices
-            .listen_subscriptions(Request::new(ListenSubscriptionsRequest {}))
-            .await;
-        assert_eq!(listen.err().unwrap().code(), Code::Unimplemented);
-        let subscribe = LogServices
-            .subscribe_logs(Request::new(SubscribeLogsRequest::default()))
-            .await;
-        assert_eq!(subscribe.err().unwrap().code(), Code::Unimplemented);
+        self.broker()?
+            .subscribe(request.into_inner())
+            .map(Response::new)
     }
 }

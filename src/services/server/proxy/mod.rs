@@ -67,6 +67,9 @@ pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 pub struct Proxy {
     leader: LeaderLookup,
     link: LeaderLink,
+    /// Log streams stall when their client does. On a shared connection they would exhaust the
+    /// HTTP/2 window and block heartbeats.
+    log_link: LeaderLink,
     /// KiB of requests that are kept for repeating.
     kept: Arc<Quota>,
     /// The same for strangers, who may begin what they never end.
@@ -81,6 +84,7 @@ impl Proxy {
     /// A proxy that dials the leader with these credentials.
     pub fn new(leader: LeaderLookup, security: Arc<SecurityConfig>) -> Arc<Proxy> {
         Arc::new(Proxy {
+            log_link: LeaderLink::new(security.clone(), leader.clone()),
             link: LeaderLink::new(security, leader.clone()),
             leader,
             kept: Quota::new(body::KEPT_KIB_MAX),
@@ -95,6 +99,13 @@ impl Proxy {
     /// they for nothing.
     pub fn end_streams(&self) {
         self.streams.cancel();
+    }
+
+    fn link_for(&self, method: &MethodAuth) -> &LeaderLink {
+        match rpc_name(method.path) {
+            "PublishLogs" | "SubscribeLogs" => &self.log_link,
+            _ => &self.link,
+        }
     }
 
     fn relay(
@@ -281,7 +292,11 @@ impl Proxy {
         let Route::Leader(peer) = route else {
             return Err(Status::internal("a stream has no leader to go to"));
         };
-        match self.link.send(&peer, call.outgoing(incoming)).await {
+        match self
+            .link_for(call.method)
+            .send(&peer, call.outgoing(incoming))
+            .await
+        {
             Sent::Answered(response, cut) => Ok(self.relay(call.method, response, cut, places)),
             Sent::NotDelivered(reason) | Sent::Unknown(reason) => Err(Status::unavailable(reason)),
         }
@@ -307,7 +322,7 @@ impl Proxy {
             };
             let request = call.outgoing(body::whole(message.clone()));
             let mut changes = self.leader.changes();
-            let reason = match self.link.send(&peer, request).await {
+            let reason = match self.link_for(call.method).send(&peer, request).await {
                 Sent::Answered(response, cut) if !is_not_the_leader(&response) => {
                     return Ok(self.relay(call.method, response, cut, places));
                 }

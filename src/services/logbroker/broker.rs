@@ -1,0 +1,444 @@
+//! The subscriptions and listening nodes of one leadership term.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, interval_at};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::subscription::Subscription;
+use crate::api::ids;
+use crate::api::types::{
+    LogSelector, PublishLogsMessage, SubscribeLogsMessage, SubscribeLogsRequest,
+    SubscriptionMessage, Task, TaskState,
+};
+use crate::services::leader::reconcile;
+use crate::storage::{Action, By, Interest, ReadTx, RecvError, Store, StoreError, Table};
+
+/// Concurrent subscriptions, each with its own buffer.
+const SUBSCRIPTIONS_MAX: usize = 1024;
+/// Concurrent listener streams per node. An agent has one, and two while it reconnects.
+const LISTENERS_MAX: usize = 8;
+/// Time for agents to find a new leader before they are reported as not available.
+const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+/// Interval between checks for nodes that will not deliver their logs.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Silence after which a subscription without `follow` stops waiting for nodes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Reasons listed in the final status, which has to fit into an HTTP/2 trailer.
+const REASONS_MAX: usize = 20;
+
+const INCOMPLETE: &str =
+    "warning: incomplete log stream. some logs could not be retrieved for the following reasons";
+const DISCONNECTED: &str = "disconnected unexpectedly";
+
+/// Returns the status of calls outside a leadership term.
+pub fn not_running() -> Status {
+    Status::unavailable("broker is not running")
+}
+
+/// The log broker of one term.
+pub struct Broker {
+    store: Store,
+    cancel: CancellationToken,
+    started_at: Instant,
+    subscriptions: Mutex<HashMap<String, Arc<Subscription>>>,
+    /// By node ID. Locked before `subscriptions`.
+    listeners: Mutex<HashMap<String, Listeners>>,
+}
+
+/// The open listener streams of one node.
+#[derive(Default)]
+struct Listeners {
+    count: usize,
+    wake: watch::Sender<()>,
+}
+
+impl Broker {
+    /// Creates a broker whose streams end when `cancel` is cancelled.
+    pub fn new(store: Store, cancel: CancellationToken) -> Arc<Broker> {
+        Arc::new(Broker {
+            store,
+            cancel,
+            started_at: Instant::now(),
+            subscriptions: Mutex::default(),
+            listeners: Mutex::default(),
+        })
+    }
+
+    /// Starts a subscription and returns the client's stream.
+    pub fn subscribe(
+        self: Arc<Self>,
+        request: SubscribeLogsRequest,
+    ) -> Result<BoxStream<'static, Result<SubscribeLogsMessage, Status>>, Status> {
+        let selector = request
+            .selector
+            .ok_or_else(|| Status::invalid_argument("log selector must be provided"))?;
+        if selector == LogSelector::default() {
+            return Err(Status::invalid_argument("log selector must not be empty"));
+        }
+        let id = ids::new_id();
+        let (subscription, stream) = Subscription::new(SubscriptionMessage {
+            id: id.clone(),
+            selector: Some(selector.clone()),
+            // Engines crash on absent options.
+            options: Some(request.options.unwrap_or_default()),
+            close: false,
+        });
+        let mut subscriptions = self.subscriptions.lock();
+        if subscriptions.len() >= SUBSCRIPTIONS_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "cannot subscribe to logs: {SUBSCRIPTIONS_MAX} subscriptions are already open"
+            )));
+        }
+        subscriptions.insert(id, subscription.clone());
+        drop(subscriptions);
+        tokio::spawn(self.supervise(subscription, selector));
+        Ok(stream)
+    }
+
+    async fn supervise(self: Arc<Self>, subscription: Arc<Subscription>, selector: LogSelector) {
+        let follows = subscription.follows();
+        let result = tokio::select! {
+            biased;
+            () = self.cancel.cancelled() => Err(not_running()),
+            () = subscription.abandoned() => Ok(()),
+            () = subscription.ended.cancelled() => Ok(()),
+            result = self.follow(&subscription, &selector), if follows => result,
+            result = self.collect(&subscription, &selector), if !follows => result,
+        };
+        subscription.end(result);
+        self.subscriptions.lock().remove(&subscription.message.id);
+        for node_id in subscription.nodes() {
+            self.wake(&node_id);
+        }
+    }
+
+    /// Adds nodes to the subscription as matching tasks are scheduled.
+    async fn follow(
+        &self,
+        subscription: &Subscription,
+        selector: &LogSelector,
+    ) -> Result<(), Status> {
+        let mut interests: Vec<_> = selector
+            .service_ids
+            .iter()
+            .cloned()
+            .map(Interest::TaskService)
+            .collect();
+        interests.extend(
+            selector
+                .task_ids
+                .iter()
+                .map(|id| Interest::Object(Table::Task, id.clone())),
+        );
+        loop {
+            let mut events = self.store.watch(&interests);
+            self.select(subscription, selector).await?;
+            loop {
+                let batch = match events.recv().await {
+                    Ok(batch) => batch,
+                    Err(RecvError::Lagged(_)) => break,
+                    Err(RecvError::Closed) => return Err(not_running()),
+                };
+                for change in batch.changes {
+                    if let Some(task) = change.get::<Task>()
+                        && change.action != Action::Remove
+                    {
+                        self.add_node(subscription, &task.node_id);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until every selected node has delivered its logs or failed.
+    async fn collect(
+        &self,
+        subscription: &Subscription,
+        selector: &LogSelector,
+    ) -> Result<(), Status> {
+        let unscheduled = self.select(subscription, selector).await?;
+        let first_check = (Instant::now() + CHECK_INTERVAL).max(self.started_at + RECONNECT_GRACE);
+        let mut checks = interval_at(first_check, CHECK_INTERVAL);
+        let mut reasons = loop {
+            if let Some(failures) = subscription.failures() {
+                break failures;
+            }
+            tokio::select! {
+                () = subscription.progressed.notified() => {}
+                _ = checks.tick() => self.fail_silent_nodes(subscription),
+            }
+        };
+        reasons.extend(
+            unscheduled
+                .iter()
+                .map(|id| format!("task {id} has not been scheduled")),
+        );
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        if reasons.len() > REASONS_MAX {
+            let omitted = reasons.split_off(REASONS_MAX).len();
+            reasons.push(format!("and {omitted} more"));
+        }
+        Err(Status::unknown(format!(
+            "{INCOMPLETE}: {}",
+            reasons.join(", ")
+        )))
+    }
+
+    fn fail_silent_nodes(&self, subscription: &Subscription) {
+        for node_id in subscription.nodes() {
+            if !self.listeners.lock().contains_key(&node_id) {
+                subscription.finish_node(&node_id, Err("is not available"));
+            } else if subscription.idle_time() >= IDLE_TIMEOUT {
+                subscription.finish_node(&node_id, Err("did not respond"));
+            }
+        }
+    }
+
+    /// Adds the nodes that match now. Returns the IDs of selected tasks that have no node yet.
+    async fn select(
+        &self,
+        subscription: &Subscription,
+        selector: &LogSelector,
+    ) -> Result<BTreeSet<String>, Status> {
+        let (selector, follow) = (selector.clone(), subscription.follows());
+        let selection = reconcile::read(&self.store, move |view| {
+            Selection::read(view, selector, follow)
+        })
+        .await
+        .map_err(|error| Status::internal(format!("cannot select tasks: {error}")))?;
+        for node_id in &selection.nodes {
+            self.add_node(subscription, node_id);
+        }
+        Ok(selection.unscheduled)
+    }
+
+    fn add_node(&self, subscription: &Subscription, node_id: &str) {
+        if !node_id.is_empty() && subscription.add_node(node_id) {
+            self.wake(node_id);
+        }
+    }
+
+    fn wake(&self, node_id: &str) {
+        if let Some(listeners) = self.listeners.lock().get(node_id) {
+            listeners.wake.send_replace(());
+        }
+    }
+
+    /// Returns the stream that opens and closes subscriptions on a node.
+    pub fn listen(
+        self: Arc<Self>,
+        node_id: String,
+    ) -> Result<BoxStream<'static, Result<SubscriptionMessage, Status>>, Status> {
+        let mut nodes = self.listeners.lock();
+        let listeners = nodes.entry(node_id.clone()).or_default();
+        if listeners.count >= LISTENERS_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "node {node_id} already has {LISTENERS_MAX} log listeners"
+            )));
+        }
+        listeners.count += 1;
+        let wake = listeners.wake.subscribe();
+        drop(nodes);
+        let listener = Listener {
+            broker: self,
+            node_id,
+            wake,
+            sent: BTreeSet::new(),
+        };
+        let messages = stream::try_unfold(listener, |mut listener| async move {
+            Ok(Some((listener.next().await?, listener)))
+        });
+        Ok(messages.boxed())
+    }
+
+    /// Forwards a node's batches to the subscription that the first of them names.
+    pub async fn publish(
+        &self,
+        node_id: &str,
+        mut batches: impl Stream<Item = Result<PublishLogsMessage, Status>> + Unpin,
+    ) -> Result<(), Status> {
+        let first = self.cancel.run_until_cancelled(batches.try_next()).await;
+        let Some(first) = first.ok_or_else(not_running)?? else {
+            return Ok(());
+        };
+        if first.subscription_id.is_empty() {
+            return Err(Status::invalid_argument("missing subscription ID"));
+        }
+        let subscription = self
+            .subscriptions
+            .lock()
+            .get(&first.subscription_id)
+            .cloned();
+        let subscription = subscription
+            .filter(|subscription| subscription.is_open(node_id))
+            .ok_or_else(|| Status::not_found("unknown subscription ID"))?;
+        let publisher = Publisher {
+            subscription: &subscription,
+            node_id,
+        };
+        let forwarding = publisher.forward(stream::iter([Ok(first)]).chain(batches));
+        subscription
+            .ended
+            .run_until_cancelled(forwarding)
+            .await
+            .unwrap_or(Ok(()))
+    }
+}
+
+/// The nodes and unscheduled tasks that a selector matches.
+struct Selection {
+    nodes: BTreeSet<String>,
+    unscheduled: BTreeSet<String>,
+}
+
+impl Selection {
+    fn read(view: &ReadTx, selector: LogSelector, follow: bool) -> Result<Selection, StoreError> {
+        let mut nodes = BTreeSet::from_iter(selector.node_ids);
+        let mut unscheduled = BTreeSet::new();
+        for id in selector.task_ids {
+            let Some(task) = view.get::<Task>(&id)? else {
+                continue;
+            };
+            if !task.node_id.is_empty() {
+                nodes.insert(task.node_id.clone());
+            } else if task.desired_state <= TaskState::Complete as i32 {
+                unscheduled.insert(id);
+            }
+        }
+        for id in selector.service_ids {
+            for (_, task) in view.task_digests(By::ServiceId(id))? {
+                if follow || task.state >= TaskState::Running as i32 {
+                    nodes.insert(task.node_id);
+                }
+            }
+        }
+        Ok(Selection { nodes, unscheduled })
+    }
+}
+
+/// A node's listener stream. It sends the difference between the open subscriptions and those
+/// already sent, so a slow node needs no queue.
+struct Listener {
+    broker: Arc<Broker>,
+    node_id: String,
+    wake: watch::Receiver<()>,
+    sent: BTreeSet<String>,
+}
+
+impl Listener {
+    async fn next(&mut self) -> Result<SubscriptionMessage, Status> {
+        loop {
+            if let Some(message) = self.difference() {
+                return Ok(message);
+            }
+            let woken = self
+                .broker
+                .cancel
+                .run_until_cancelled(self.wake.changed())
+                .await;
+            woken.and_then(Result::ok).ok_or_else(not_running)?;
+        }
+    }
+
+    fn difference(&mut self) -> Option<SubscriptionMessage> {
+        let subscriptions = self.broker.subscriptions.lock();
+        if let Some(id) = self
+            .sent
+            .iter()
+            .find(|id| !subscriptions.contains_key(*id))
+            .cloned()
+        {
+            self.sent.remove(&id);
+            return Some(SubscriptionMessage {
+                id,
+                close: true,
+                ..Default::default()
+            });
+        }
+        let (id, subscription) = subscriptions.iter().find(|(id, subscription)| {
+            !self.sent.contains(*id) && subscription.is_open(&self.node_id)
+        })?;
+        self.sent.insert(id.clone());
+        Some(subscription.message.clone())
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        let mut nodes = self.broker.listeners.lock();
+        let Some(listeners) = nodes.get_mut(&self.node_id) else {
+            return;
+        };
+        listeners.count -= 1;
+        if listeners.count == 0 {
+            nodes.remove(&self.node_id);
+            for subscription in self.broker.subscriptions.lock().values() {
+                subscription.finish_node(&self.node_id, Err(DISCONNECTED));
+            }
+        }
+    }
+}
+
+/// A node's publishing stream. Dropping it before its end marks the node as failed.
+struct Publisher<'a> {
+    subscription: &'a Subscription,
+    node_id: &'a str,
+}
+
+impl Publisher<'_> {
+    async fn forward(
+        &self,
+        mut batches: impl Stream<Item = Result<PublishLogsMessage, Status>> + Unpin,
+    ) -> Result<(), Status> {
+        while let Some(batch) = batches.try_next().await? {
+            self.validate(&batch)?;
+            if !batch.messages.is_empty() {
+                self.subscription.publish(batch.messages).await;
+            }
+            // Only `close` proves that the logs are complete: a cancelled call also ends the stream.
+            if batch.close {
+                self.subscription.finish_node(self.node_id, Ok(()));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn validate(&self, batch: &PublishLogsMessage) -> Result<(), Status> {
+        if batch.subscription_id != self.subscription.message.id {
+            return Err(Status::invalid_argument(
+                "different subscription IDs in the same session",
+            ));
+        }
+        for message in &batch.messages {
+            let received = message
+                .context
+                .as_ref()
+                .map_or("", |context| &context.node_id);
+            if received != self.node_id {
+                return Err(Status::permission_denied(format!(
+                    "invalid NodeID: expected={};received={received}",
+                    self.node_id
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Publisher<'_> {
+    fn drop(&mut self) {
+        self.subscription
+            .finish_node(self.node_id, Err(DISCONNECTED));
+    }
+}

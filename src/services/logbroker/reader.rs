@@ -1,0 +1,124 @@
+//! A log client that survives leader changes.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::api::time;
+use crate::api::types::logs_client::LogsClient;
+use crate::api::types::{
+    LogMessage, LogSelector, LogSubscriptionOptions, SubscribeLogsMessage, SubscribeLogsRequest,
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time without a subscription after which the reader fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timestamp of the latest line in nanoseconds, by task ID and stream.
+type Positions = HashMap<(String, i32), i128>;
+
+/// A log subscription that is reopened when the leader changes. Lines that were delivered before
+/// the change are recognised by their timestamps and skipped.
+pub struct LogReader {
+    client: LogsClient<Channel>,
+    selector: LogSelector,
+    options: LogSubscriptionOptions,
+    stream: Option<Streaming<SubscribeLogsMessage>>,
+    started_ns: i128,
+    /// Whether a stream has been cut. An election may then be in progress.
+    interrupted: bool,
+    delivered: Positions,
+    /// The value of `delivered` when the current stream was opened.
+    resumed_at: Positions,
+}
+
+impl LogReader {
+    /// Creates a reader on a manager's control socket. It subscribes on the first read.
+    pub fn new(
+        channel: Channel,
+        selector: LogSelector,
+        options: LogSubscriptionOptions,
+    ) -> LogReader {
+        LogReader {
+            client: LogsClient::new(channel),
+            selector,
+            options,
+            stream: None,
+            interrupted: false,
+            started_ns: time::timestamp_nanos(&time::now()),
+            delivered: Positions::new(),
+            resumed_at: Positions::new(),
+        }
+    }
+
+    /// Returns the next batch of lines, or `None` at the end of the logs.
+    pub async fn next(&mut self) -> Result<Option<Vec<LogMessage>>, Status> {
+        loop {
+            let Some(stream) = &mut self.stream else {
+                self.stream = Some(self.subscribe().await?);
+                continue;
+            };
+            match stream.message().await {
+                Ok(Some(SubscribeLogsMessage { mut messages })) => {
+                    messages.retain(|message| self.advance(message));
+                    if !messages.is_empty() {
+                        return Ok(Some(messages));
+                    }
+                }
+                Ok(None) => return Ok(None),
+                Err(status) if status.code() == Code::Unavailable => {
+                    self.rewind();
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+    }
+
+    async fn subscribe(&mut self) -> Result<Streaming<SubscribeLogsMessage>, Status> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let request = SubscribeLogsRequest {
+                selector: Some(self.selector.clone()),
+                options: Some(self.options.clone()),
+            };
+            match self.client.subscribe_logs(request).await {
+                Err(status)
+                    if (self.interrupted || status.code() == Code::Unavailable)
+                        && Instant::now() < deadline => {}
+                result => return Ok(result?.into_inner()),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Records a line. Returns false if an earlier stream delivered it.
+    fn advance(&mut self, message: &LogMessage) -> bool {
+        let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
+            return true;
+        };
+        let key = (context.task_id.clone(), message.stream);
+        let nanos = time::timestamp_nanos(timestamp);
+        let is_new = self.resumed_at.get(&key).is_none_or(|seen| nanos > *seen);
+        if is_new {
+            self.delivered.insert(key, nanos);
+        }
+        is_new
+    }
+
+    /// Prepares the next subscription. A tail would skip lines written in between, so it is replaced
+    /// by the time at which the reader started.
+    fn rewind(&mut self) {
+        self.stream = None;
+        self.interrupted = true;
+        self.resumed_at.clone_from(&self.delivered);
+        if self.options.follow && self.options.tail < 0 {
+            let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);
+            self.options.since = Some(time::timestamp_from_nanos(since.max(self.started_ns)));
+            self.options.tail = 0;
+        }
+    }
+}

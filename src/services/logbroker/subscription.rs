@@ -1,0 +1,177 @@
+//! One client's subscription: the progress of each node and the buffer towards the client.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::api::types::{LogMessage, SubscribeLogsMessage, SubscriptionMessage};
+
+/// Bytes buffered per subscription. Publishers wait while the buffer is full.
+pub const BUFFER_BYTES: usize = 1 << 20;
+/// Time after which a client that does not read from a full buffer is disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A batch with its share of the buffer, or the end of the stream.
+enum Item {
+    Batch(SubscribeLogsMessage, OwnedSemaphorePermit),
+    End(Result<(), Status>),
+}
+
+/// The progress of one node.
+#[derive(PartialEq)]
+enum Progress {
+    Open,
+    Done,
+    Failed(String),
+}
+
+/// The state shared by a subscription's supervisor and its publishers.
+pub struct Subscription {
+    /// The request as it is sent to nodes.
+    pub message: SubscriptionMessage,
+    /// Cancelled once the subscription has ended.
+    pub ended: CancellationToken,
+    /// Notified when a node finishes.
+    pub progressed: Notify,
+    nodes: Mutex<BTreeMap<String, Progress>>,
+    /// Bounded by `buffer`, so that the final status always fits.
+    queue: mpsc::UnboundedSender<Item>,
+    buffer: Arc<Semaphore>,
+    /// Time at which the client last read a batch.
+    read_at: Arc<Mutex<Instant>>,
+}
+
+impl Subscription {
+    /// Returns a subscription without nodes, and the client's stream.
+    pub fn new(
+        message: SubscriptionMessage,
+    ) -> (
+        Arc<Subscription>,
+        BoxStream<'static, Result<SubscribeLogsMessage, Status>>,
+    ) {
+        let (queue, items) = mpsc::unbounded_channel();
+        let read_at = Arc::new(Mutex::new(Instant::now()));
+        let subscription = Subscription {
+            message,
+            ended: CancellationToken::new(),
+            progressed: Notify::new(),
+            nodes: Mutex::default(),
+            queue,
+            buffer: Arc::new(Semaphore::new(BUFFER_BYTES)),
+            read_at: read_at.clone(),
+        };
+        let stream = UnboundedReceiverStream::new(items).scan(read_at, |read_at, item| {
+            *read_at.lock() = Instant::now();
+            std::future::ready(match item {
+                Item::Batch(batch, _permit) => Some(Ok(batch)),
+                Item::End(result) => result.err().map(Err),
+            })
+        });
+        (Arc::new(subscription), stream.boxed())
+    }
+
+    pub fn follows(&self) -> bool {
+        self.message
+            .options
+            .as_ref()
+            .is_some_and(|options| options.follow)
+    }
+
+    /// Adds a node. Returns false if it was already selected.
+    pub fn add_node(&self, node_id: &str) -> bool {
+        let mut nodes = self.nodes.lock();
+        !nodes.contains_key(node_id) && nodes.insert(node_id.to_owned(), Progress::Open).is_none()
+    }
+
+    /// Returns all selected nodes.
+    pub fn nodes(&self) -> Vec<String> {
+        self.nodes.lock().keys().cloned().collect()
+    }
+
+    /// Reports whether logs are still expected from a node.
+    pub fn is_open(&self, node_id: &str) -> bool {
+        self.nodes.lock().get(node_id) == Some(&Progress::Open)
+    }
+
+    /// Records a node's outcome. Under `follow` the node stays open, because it may reconnect.
+    pub fn finish_node(&self, node_id: &str, outcome: Result<(), &str>) {
+        if !self.follows()
+            && let Some(progress @ Progress::Open) = self.nodes.lock().get_mut(node_id)
+        {
+            *progress = match outcome {
+                Ok(()) => Progress::Done,
+                Err(reason) => Progress::Failed(format!("node {node_id} {reason}")),
+            };
+            self.progressed.notify_one();
+        }
+    }
+
+    /// Returns the failures of all nodes, or `None` while a node is open.
+    pub fn failures(&self) -> Option<Vec<String>> {
+        let mut failures = Vec::new();
+        for progress in self.nodes.lock().values() {
+            match progress {
+                Progress::Open => return None,
+                Progress::Done => {}
+                Progress::Failed(reason) => failures.push(reason.clone()),
+            }
+        }
+        Some(failures)
+    }
+
+    /// Returns the time since the client last read a batch.
+    pub fn idle_time(&self) -> Duration {
+        self.read_at.lock().elapsed()
+    }
+
+    /// Queues a batch once the buffer has room. Ends the subscription if the client has stalled.
+    pub async fn publish(&self, messages: Vec<LogMessage>) {
+        let batch = SubscribeLogsMessage { messages };
+        let bytes = size_of::<Item>()
+            + batch.messages.capacity() * size_of::<LogMessage>()
+            + batch.encoded_len();
+        let permit = self
+            .buffer
+            .clone()
+            .acquire_many_owned(bytes.min(BUFFER_BYTES) as u32);
+        tokio::pin!(permit);
+        loop {
+            match tokio::time::timeout(STALL_TIMEOUT, &mut permit).await {
+                Ok(Ok(permit)) => {
+                    // The supervisor notices a client that has left.
+                    let _ = self.queue.send(Item::Batch(batch, permit));
+                    return;
+                }
+                Ok(Err(_closed)) => return,
+                Err(_) if self.idle_time() < STALL_TIMEOUT => {}
+                Err(_) => {
+                    return self.end(Err(Status::resource_exhausted(format!(
+                        "log stream closed: the client read nothing for {STALL_TIMEOUT:?}"
+                    ))));
+                }
+            }
+        }
+    }
+
+    /// Waits until the client has dropped its stream.
+    pub async fn abandoned(&self) {
+        self.queue.closed().await;
+    }
+
+    /// Ends the client's stream after the queued batches. The first result wins.
+    pub fn end(&self, result: Result<(), Status>) {
+        let _ = self.queue.send(Item::End(result));
+        self.buffer.close();
+        self.ended.cancel();
+    }
+}

@@ -1,0 +1,290 @@
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::subscription::BUFFER_BYTES;
+use super::*;
+use crate::api::types::{
+    LogContext, LogMessage, LogSelector, LogSubscriptionOptions, Task, TaskState, TaskStatus,
+};
+use crate::storage::testutil::TestStore;
+
+type Client = BoxStream<'static, Result<SubscribeLogsMessage, Status>>;
+type Listener = BoxStream<'static, Result<SubscriptionMessage, Status>>;
+
+struct Fixture {
+    store: TestStore,
+    broker: Arc<Broker>,
+    term: CancellationToken,
+}
+
+impl Fixture {
+    /// Creates a broker and one running task of the service `web` on each node.
+    async fn new(nodes: &[&str]) -> Fixture {
+        let (store, term) = (TestStore::new(), CancellationToken::new());
+        let fixture = Fixture {
+            broker: Broker::new(store.store(), term.clone()),
+            store,
+            term,
+        };
+        for node in nodes {
+            fixture.task(node, node, TaskState::Running).await;
+        }
+        fixture
+    }
+
+    async fn task(&self, id: &str, node: &str, state: TaskState) {
+        let task = Task {
+            id: id.into(),
+            service_id: "web".into(),
+            node_id: node.into(),
+            status: Some(TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        self.store
+            .store()
+            .update(|tx| tx.create(task))
+            .await
+            .unwrap();
+    }
+
+    fn listen(&self, node: &str) -> Listener {
+        self.broker.clone().listen(node.into()).unwrap()
+    }
+
+    fn subscribe(&self, selector: LogSelector, follow: bool) -> Client {
+        let options = follow.then(|| LogSubscriptionOptions {
+            follow,
+            ..Default::default()
+        });
+        self.broker
+            .clone()
+            .subscribe(SubscribeLogsRequest {
+                selector: Some(selector),
+                options,
+            })
+            .unwrap()
+    }
+
+    /// Publishes the batches and a closing message.
+    async fn publish(
+        &self,
+        node: &str,
+        mut batches: Vec<PublishLogsMessage>,
+    ) -> Result<(), Status> {
+        batches.push(PublishLogsMessage {
+            subscription_id: batches[0].subscription_id.clone(),
+            messages: Vec::new(),
+            close: true,
+        });
+        self.broker
+            .publish(node, stream::iter(batches).map(Ok))
+            .await
+    }
+}
+
+fn web() -> LogSelector {
+    LogSelector {
+        service_ids: vec!["web".into()],
+        ..Default::default()
+    }
+}
+
+fn line(id: &str, node: &str, text: &str) -> PublishLogsMessage {
+    let context = Some(LogContext {
+        node_id: node.into(),
+        ..Default::default()
+    });
+    let messages = vec![LogMessage {
+        context,
+        data: text.into(),
+        ..Default::default()
+    }];
+    PublishLogsMessage {
+        subscription_id: id.into(),
+        messages,
+        close: false,
+    }
+}
+
+async fn next(listener: &mut Listener) -> SubscriptionMessage {
+    listener.next().await.unwrap().unwrap()
+}
+
+/// Reads a stream to its end: the lines, then the code and last clause of an error.
+async fn read(client: Client) -> Vec<String> {
+    let text = |item: Result<SubscribeLogsMessage, Status>| match item {
+        Ok(batch) => String::from_utf8_lossy(&batch.messages[0].data).into_owned(),
+        Err(status) => format!(
+            "{:?}: {}",
+            status.code(),
+            status.message().rsplit(": ").next().unwrap()
+        ),
+    };
+    client.map(text).collect().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
+    let nodes = ["n1", "n2", "n3", "n4", "n5"];
+    let fixture = Fixture::new(&nodes).await;
+    let mut listeners = nodes.map(|node| fixture.listen(node));
+    let clients: Vec<_> = (0..20).map(|_| fixture.subscribe(web(), false)).collect();
+    for (node, listener) in nodes.iter().zip(&mut listeners) {
+        for request in listener
+            .take(20)
+            .map(Result::unwrap)
+            .collect::<Vec<_>>()
+            .await
+        {
+            assert!(request.options.is_some());
+            let lines = (0..20).map(|n| line(&request.id, node, &format!("{node} {n}")));
+            fixture.publish(node, lines.collect()).await.unwrap();
+        }
+    }
+    let expected: Vec<_> = nodes
+        .iter()
+        .flat_map(|node| (0..20).map(move |n| format!("{node} {n}")))
+        .collect();
+    for client in clients {
+        assert_eq!(read(client).await, expected);
+        assert!(next(&mut listeners[0]).await.close);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn partial_logs_end_with_every_reason() {
+    let fixture = Fixture::new(&["n1", "n3", "n4"]).await;
+    fixture.task("t", "", TaskState::Pending).await;
+    let [mut healthy, mut crashing, _silent] = ["n1", "n3", "n4"].map(|node| fixture.listen(node));
+    let client = fixture.subscribe(
+        LogSelector {
+            node_ids: vec!["n2".into()],
+            task_ids: vec!["t".into()],
+            ..web()
+        },
+        false,
+    );
+    let id = next(&mut healthy).await.id;
+    fixture
+        .publish("n1", vec![line(&id, "n1", "hello")])
+        .await
+        .unwrap();
+    next(&mut crashing).await;
+    drop(crashing);
+    let warning = "Unknown: node n2 is not available, node n3 disconnected unexpectedly, \
+                   node n4 did not respond, task t has not been scheduled";
+    assert_eq!(read(client).await, ["hello", warning]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_without_started_tasks_has_no_logs() {
+    let fixture = Fixture::new(&[]).await;
+    fixture.task("t", "n1", TaskState::Preparing).await;
+    assert!(read(fixture.subscribe(web(), false)).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_publisher_ends_the_stream() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let (mut listener, client) = (fixture.listen("n1"), fixture.subscribe(web(), false));
+    let batches =
+        stream::iter([Ok(line(&next(&mut listener).await.id, "n1", "a"))]).chain(stream::pending());
+    assert!(
+        fixture
+            .broker
+            .publish("n1", batches)
+            .now_or_never()
+            .is_none()
+    );
+    assert_eq!(
+        read(client).await,
+        ["a", "Unknown: node n1 disconnected unexpectedly"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_may_reconnect_after_a_leader_change() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let client = fixture.subscribe(web(), false);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let (old, mut new) = (fixture.listen("n1"), fixture.listen("n1"));
+    drop(old);
+    let id = next(&mut new).await.id;
+    fixture
+        .publish("n1", vec![line(&id, "n1", "a")])
+        .await
+        .unwrap();
+    assert_eq!(read(client).await, ["a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_reaches_new_nodes_until_the_client_leaves() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let (mut listener, client) = (fixture.listen("n2"), fixture.subscribe(web(), true));
+    let request = next(&mut fixture.listen("n1")).await;
+    assert!(listener.next().now_or_never().is_none());
+    fixture.task("t", "n2", TaskState::Assigned).await;
+    assert_eq!(next(&mut listener).await, request);
+    assert_eq!(next(&mut fixture.listen("n1")).await, request);
+    drop(client);
+    assert!(next(&mut listener).await.close);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_batches_are_rejected() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let (mut listener, client) = (fixture.listen("n1"), fixture.subscribe(web(), true));
+    let id = next(&mut listener).await.id;
+    for (node, batches, code) in [
+        ("n1", vec![line("", "n1", "x")], Code::InvalidArgument),
+        ("n1", vec![line("other", "n1", "x")], Code::NotFound),
+        ("n2", vec![line(&id, "n2", "x")], Code::NotFound),
+        ("n1", vec![line(&id, "n2", "x")], Code::PermissionDenied),
+        (
+            "n1",
+            vec![line(&id, "n1", "valid"), line("other", "n1", "x")],
+            Code::InvalidArgument,
+        ),
+    ] {
+        assert_eq!(
+            fixture.publish(node, batches).await.unwrap_err().code(),
+            code
+        );
+    }
+    fixture.term.cancel();
+    assert_eq!(
+        read(client).await,
+        ["valid", "Unavailable: broker is not running"]
+    );
+    assert!(listener.any(|item| std::future::ready(item.is_err())).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_client_is_served_and_stalled_client_is_disconnected() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let (mut listener, mut client) = (fixture.listen("n1"), fixture.subscribe(web(), true));
+    let batch = line(
+        &next(&mut listener).await.id,
+        "n1",
+        &"x".repeat(BUFFER_BYTES / 4),
+    );
+    let reading = async {
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            client.next().await.unwrap().unwrap();
+        }
+    };
+    let (published, ()) = tokio::join!(fixture.publish("n1", vec![batch; 40]), reading);
+    published.unwrap();
+    assert!(next(&mut listener).await.close);
+    assert_eq!(
+        read(client).await[3..],
+        ["ResourceExhausted: the client read nothing for 10s"]
+    );
+}
