@@ -51,4 +51,5 @@ mod rotations;
 mod secrecy;
 mod stack;
 #[cfg(feature = "failpoints")]
+mod streams;
 mod upgrade;

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod data;
+mod events;
 mod explain;
 mod network;
 mod node;
@@ -104,6 +105,9 @@ enum Command {
     /// Configs
     #[command(subcommand)]
     Config(data::ConfigCommand),
+    /// Print changes to the cluster as they are committed
+    #[command(after_help = "Example:\n  swarmctl events --filter type=service")]
+    Events(events::Args),
     /// Give a locked manager its unlock key
     #[command(
         after_help = "Examples:\n  swarmctl unlock\n  swarmctl unlock --unlock-key-file /run/secrets/swarm.key"
@@ -124,6 +128,7 @@ enum Command {
 
 /// What every command works with.
 pub struct Context {
+    pub channel: Channel,
     pub control: ControlClient<Channel>,
     pub admin: AdminClient<Channel>,
     pub ca: CaClient<Channel>,
@@ -162,6 +167,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
     let channel = connect::control_socket(&cli.socket).await?;
     let mut context = Context {
+        channel: channel.clone(),
         control: ControlClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX),
         ca: CaClient::new(channel.clone()),
         root_key: RootKeyClient::new(channel.clone()),
@@ -182,6 +188,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Network(command) => network::run(&mut context, command).await,
         Command::Secret(command) => data::run_secret(&mut context, command).await,
         Command::Config(command) => data::run_config(&mut context, command).await,
+        Command::Events(args) => events::run(&mut context, args).await,
         Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
         Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
         Command::Backup(command) => cluster::backup::run(&mut context, command).await,

@@ -2,6 +2,7 @@
 
 mod counts;
 pub(super) mod flags;
+mod logs;
 mod rebalance;
 mod rollout;
 mod updates;
@@ -75,6 +76,9 @@ pub enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
+    /// Print the output of a service or task
+    #[command(after_help = "Example:\n  swarmctl service logs --follow --tail 20 web")]
+    Logs(logs::Args),
     /// List services
     Ls {
         /// Only IDs
@@ -187,6 +191,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         } => update(context, &service, &spec, force, &waiting).await,
         Command::Rollback { service, waiting } => rollback(context, &service, &waiting).await,
         Command::Scale { targets, waiting } => scale(context, &targets, &waiting).await,
+        Command::Logs(args) => logs::run(context, args).await,
         Command::Ls { quiet } => list(context, quiet).await,
         Command::Ps {
             services,

@@ -1,0 +1,151 @@
+//! `swarmctl service logs` and `swarmctl events`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use crate::harness::members::{id_of, status, wait_whole};
+use crate::harness::scaled;
+use crate::harness::swarmd::Swarmd;
+
+/// Starts a cluster whose nodes run process tasks. Nodes after the first have the given roles.
+fn cluster(roles: &[&str]) -> Vec<Swarmd> {
+    let mut nodes = vec![Swarmd::start(&[])];
+    for role in roles {
+        nodes.push(Swarmd::start(&[
+            "--join-addr",
+            &nodes[0].remote(),
+            "--join-token",
+            &nodes[0].token(role),
+        ]));
+    }
+    nodes
+}
+
+fn run_everywhere(manager: &Swarmd, script: &str) {
+    manager.ctl(&[
+        "service",
+        "create",
+        "--name=web",
+        "--image=host",
+        "--mode=global",
+        "--wait",
+        "--command=sh",
+        "--args=-c",
+        "--args",
+        script,
+    ]);
+}
+
+fn leader(managers: &[Swarmd]) -> usize {
+    crate::harness::wait_for("a leader", crate::harness::SOON, || {
+        managers
+            .iter()
+            .position(|node| status(node)["isLeader"] == true)
+            .ok_or_else(String::new)
+    })
+}
+
+#[test]
+fn logs_are_filtered_and_name_missing_nodes() {
+    let mut nodes = cluster(&["worker"]);
+    run_everywhere(&nodes[0], "seq 3; exec sleep 100000");
+    let followed = nodes[0].ctl_lines(&["service", "logs", "--follow", "web"]);
+    (0..6).for_each(|_| assert!(followed.next().starts_with("web.")));
+    for (flag, expected) in [
+        ("--tail=2", "2\n3\n"),
+        ("--tail=0", ""),
+        ("--since=1h", "1\n2\n3\n"),
+        ("--since=2999-01-01T00:00:00Z", ""),
+    ] {
+        assert_eq!(
+            nodes[0].ctl(&["service", "logs", "--raw", flag, "web"]),
+            expected.repeat(2)
+        );
+    }
+
+    nodes[1].kill();
+    let output = nodes[0].ctl_output(&["service", "logs", "--raw", "web"]);
+    assert_eq!(output.stdout, b"1\n2\n3\n");
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        warning.contains("incomplete log stream") && !warning.contains(&id_of(&nodes[0])),
+        "{warning}"
+    );
+}
+
+#[test]
+fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
+    let mut managers = cluster(&["manager", "manager"]);
+    run_everywhere(
+        &managers[0],
+        "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
+    );
+    for _ in 0..scaled(10) {
+        wait_whole(&managers);
+        let leader = leader(&managers);
+        let lines = managers[(leader + 1) % 3].ctl_lines(&[
+            "--format=json",
+            "service",
+            "logs",
+            "-f",
+            "web",
+        ]);
+        let mut counters: BTreeMap<String, u64> = BTreeMap::new();
+        let mut await_all_nodes = || {
+            let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
+            while nodes.len() < 3 {
+                assert!(
+                    now.elapsed().unwrap() < crate::harness::SOON,
+                    "only {nodes:?}"
+                );
+                let line: Value = serde_json::from_str(&lines.next()).unwrap();
+                let counter = counters.entry(line["task_id"].to_string()).or_default();
+                *counter += 1;
+                assert_eq!(line["data"], format!("{counter}\n"));
+                if humantime::parse_rfc3339(line["time"].as_str().unwrap()).unwrap() > now {
+                    nodes.insert(line["node_id"].to_string());
+                }
+            }
+        };
+        await_all_nodes();
+        managers[leader].kill();
+        managers[leader].restart();
+        await_all_nodes();
+    }
+}
+
+#[test]
+fn events_survive_leader_changes_and_resume_on_any_manager() {
+    let mut managers = cluster(&["manager", "manager"]);
+    let file = managers[0].dir.path().join("secret");
+    std::fs::write(&file, "value").unwrap();
+    let mut version = "0".to_owned();
+    for round in 0..1 + scaled(5) {
+        wait_whole(&managers);
+        let leader = leader(&managers);
+        let create = |manager: &Swarmd, name: &str| {
+            manager.ctl(&["secret", "create", "--file", file.to_str().unwrap(), name]);
+        };
+        let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
+        create(&managers[leader], &names[0]);
+        let events = managers[(leader + 1) % 3].ctl_lines(&[
+            "--format=json",
+            "events",
+            "-f",
+            "type=secret",
+            "--resume-from",
+            &version,
+        ]);
+        let mut expect = |name: &str| {
+            let event: Value = serde_json::from_str(&events.next()).unwrap();
+            assert_eq!([&event["action"], &event["name"]], ["create", name]);
+            version = event["version"].to_string();
+        };
+        expect(&names[0]);
+        managers[leader].kill();
+        managers[leader].restart();
+        create(&managers[leader], &names[1]);
+        expect(&names[1]);
+    }
+}
