@@ -1,0 +1,46 @@
+# Helpers that unpack Debian packages into a cache without installing them. Sourced by bash scripts.
+
+cache=${SWARM_COMPAT_CACHE:-$HOME/.cache/swarm/compat}
+mkdir -p "$cache"
+
+# unpack DIR APT-ARGUMENT...: downloads packages and unpacks them. DIR appears only when complete.
+unpack() (
+    dir=$1
+    shift
+    rm -rf "$dir.partial"
+    mkdir -p "$dir.partial"
+    cd "$dir.partial"
+    apt-get -qq -o APT::Sandbox::User=root download "$@"
+    for package in *.deb; do
+        dpkg-deb -x "$package" .
+        rm "$package"
+    done
+    mv "$dir.partial" "$dir"
+)
+
+# Puts the Docker Engine of a newer Debian release first on PATH and sets engine_dir.
+# Its runc is left out, because it needs a newer glibc than Debian 12 has.
+use_newer_engine() {
+    local suite=${SWARM_COMPAT_SUITE:-trixie}
+    local root=$cache/engine-$suite apt=$cache/apt-$suite
+    if [ ! -d "$root" ]; then
+        echo "downloading the Docker Engine of Debian $suite"
+        local mirror keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+        apt-get -qq update
+        mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+        mkdir -p "$apt/lists/partial" "$apt/none"
+        echo "deb [signed-by=$keyring target=Packages] $mirror $suite main" >"$apt/list"
+        local options=(
+            -o "Dir::Etc::SourceList=$apt/list" -o "Dir::Etc::SourceParts=$apt/none"
+            -o "Dir::State::Lists=$apt/lists" -o Dir::State::status=/dev/null
+            -o "Dir::Cache=$apt" -o APT::Sandbox::User=root
+        )
+        apt-get -qq "${options[@]}" update
+        unpack "$root" "${options[@]}" docker.io containerd docker-cli
+        rm -rf "$apt"
+    fi
+    engine_dir=$root/usr/bin
+    ln -sf "$root"/usr/sbin/* "$engine_dir"
+    PATH=$engine_dir:$PATH
+    dockerd --version
+}

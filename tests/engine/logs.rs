@@ -1,0 +1,37 @@
+//! Service logs of containers.
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::Lan;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{engine_available, scaled};
+
+#[test]
+fn container_logs_reach_the_client() {
+    if !engine_available("container_logs_reach_the_client") {
+        return;
+    }
+    let host = Lan::new().host();
+    let (manager, engine) = (Swarmd::start_on(&host, &[]), Engine::start_on(&host));
+    engine.join(&manager);
+    let script = "--args=seq 1000; exec sleep 100000";
+    manager.ctl(&[
+        "service",
+        "create",
+        "--name=web",
+        "--image",
+        IMAGE,
+        "--command=sh",
+        "--args=-c",
+        script,
+        "--stop-grace-period=1ms",
+    ]);
+    let lines = manager.ctl_lines(&["service", "logs", "--follow", "--raw", "web"]);
+    (1..=1000).for_each(|n| assert_eq!(lines.next(), n.to_string()));
+    manager.ctl(&["service", "scale", "web=1", "--wait"]);
+    for _ in 0..scaled(200) {
+        assert_eq!(
+            manager.ctl(&["service", "logs", "--tail=2", "--raw", "web"]),
+            "999\n1000\n"
+        );
+    }
+}

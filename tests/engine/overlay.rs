@@ -1,0 +1,199 @@
+//! Overlay networks between Engines on separate hosts.
+//!
+//! Load balancing and encryption need IPVS and ESP; `scripts/compat/routing-mesh` covers them.
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::{Host, Lan};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, engine_available, stdout, wait_for};
+
+/// Starts and joins an Engine on each host, and creates the attachable overlay `app`.
+fn start_engines(manager: &Swarmd, hosts: &[Host; 2]) -> [Engine; 2] {
+    let engines = hosts.each_ref().map(Engine::start_on);
+    for engine in &engines {
+        engine.join(manager);
+    }
+    manager.ctl(&[
+        "network",
+        "create",
+        "--attachable",
+        "--subnet=10.9.0.0/24",
+        "app",
+    ]);
+    engines
+}
+
+/// Runs a web server on `host` that responds with its name and has the alias `NAME-alias`.
+fn serve(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: &str) {
+    let flags = format!(
+        "service create --wait --name={name} --image={IMAGE} --stop-grace-period=1ms \
+         --network=name=app,alias={name}-alias --endpoint-mode={endpoint_mode} \
+         --constraint=node.hostname=={} --command=sh --args=-c",
+        host.name
+    );
+    let script = format!("--args=echo {name} >/index.html; exec httpd -f -h /");
+    manager.ctl(
+        &flags
+            .split(' ')
+            .chain([script.as_str()])
+            .collect::<Vec<_>>(),
+    );
+}
+
+/// Starts the plain container `client` on the overlay, with a fixed address.
+fn start_client(engine: &Engine) {
+    engine.docker(&[
+        "run",
+        "-d",
+        "--name=client",
+        "--network=app",
+        "--ip=10.9.0.200",
+        IMAGE,
+        "sleep",
+        "100000",
+    ]);
+}
+
+fn exec(engine: &Engine, script: &str) -> Result<String, String> {
+    stdout(engine.docker_output(&["exec", "client", "sh", "-c", script]))
+}
+
+/// Waits until a name resolves in the client container, and returns its address.
+fn resolve(engine: &Engine, name: &str) -> String {
+    let script = format!("nslookup -type=a {name}. | grep -o '10\\.9\\.0\\.[0-9]*'");
+    wait_for(&format!("{name} resolves"), SOON, || exec(engine, &script))
+}
+
+fn get(engine: &Engine, address: &str) -> Result<String, String> {
+    exec(engine, &format!("timeout 10 wget -qO- http://{address}/"))
+}
+
+fn assert_serves(engine: &Engine, name: &str, body: &str) {
+    let address = resolve(engine, name);
+    assert_eq!(
+        wait_for(&format!("{name} responds"), SOON, || get(engine, &address)),
+        body
+    );
+}
+
+#[test]
+fn rendezvous_connects_engines() {
+    if !engine_available("rendezvous_connects_engines") {
+        return;
+    }
+    let lan = Lan::new();
+    let (own, hosts) = (lan.host(), [lan.host(), lan.host()]);
+    let mut manager = Swarmd::start_on(&own, &["--listen-metrics=127.0.0.1:9323", "--gossip=off"]);
+    let [near, _far] = start_engines(&manager, &hosts);
+    start_client(&near);
+    serve(&manager, "web", &hosts[1], "vip");
+    assert_eq!(
+        near.docker(&["network", "inspect", "--format={{len .Peers}}", "app"]),
+        "1"
+    );
+
+    manager.kill();
+    manager.extra.pop();
+    manager.restart();
+    assert_serves(&near, "tasks.web", "web");
+    let vip = resolve(&near, "web");
+    assert_ne!(vip, resolve(&near, "tasks.web"));
+    assert_eq!(vip, resolve(&near, "web-alias"));
+    serve(&manager, "db", &hosts[1], "dnsrr");
+    assert_serves(&near, "db", "db");
+    assert_eq!(resolve(&near, "client"), "10.9.0.200");
+
+    assert!(hosts[0].get(&format!("http://{}:7946/", own.ip)).is_err());
+    let metrics = own.get("http://127.0.0.1:9323/metrics").unwrap();
+    let dropped: Vec<_> = metrics
+        .lines()
+        .filter(|line| line.starts_with("swarm_gossip_dropped"))
+        .collect();
+    assert_eq!(
+        dropped,
+        [r#"swarm_gossip_dropped_total{reason="unauthenticated"} 1"#]
+    );
+}
+
+#[test]
+fn engine_on_the_managers_host_gets_the_gossip_port() {
+    if !engine_available("engine_on_the_managers_host_gets_the_gossip_port") {
+        return;
+    }
+    let lan = Lan::new();
+    let own = lan.host();
+    let mut manager = Swarmd::start_on(&own, &[]);
+    let [remote, local] = [&lan.host(), &own].map(Engine::start_on);
+    remote.join(&manager);
+    manager.wait_line("gossip rendezvous started");
+    local.join(&manager);
+    wait_for("the Engine listens for gossip", SOON, || {
+        let owner = stdout(
+            own.command("ss")
+                .args(["-Hlnpu", "sport = 7946"])
+                .output()
+                .unwrap(),
+        )?;
+        owner.contains("dockerd").then_some(()).ok_or(owner)
+    });
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn traffic_survives_leader_kill_and_key_rotations() {
+    use crate::harness::members::wait_whole;
+
+    if !engine_available("traffic_survives_leader_kill_and_key_rotations") {
+        return;
+    }
+    let lan = Lan::new();
+    let mut managers: Vec<Swarmd> = Vec::new();
+    for _ in 0..3 {
+        let mut node = Swarmd::prepare_on(&lan.host(), &[]);
+        node.with_clock();
+        if let Some(first) = managers.first() {
+            node.extra.push(format!("--join-addr={}", first.remote()));
+            node.extra
+                .push(format!("--join-token={}", first.token("manager")));
+        }
+        node.restart();
+        managers.push(node);
+    }
+    wait_whole(&managers);
+    let hosts = [lan.host(), lan.host()];
+    let [near, far] = start_engines(&managers[0], &hosts);
+    start_client(&near);
+    serve(&managers[0], "web", &hosts[1], "vip");
+    assert_serves(&near, "tasks.web", "web");
+    let addresses = || ["tasks.web", "web"].map(|name| resolve(&near, name));
+    let (before, containers) = (addresses(), far.running());
+
+    // Advances all clocks and sends requests until the keys are rotated. Returns the leader.
+    let rotate = |managers: &mut [Swarmd], hours: i64| {
+        managers
+            .iter()
+            .for_each(|node| node.set_clock(hours * 3600));
+        wait_for("a key rotation", SOON, || {
+            assert_eq!(get(&near, &before[0]).unwrap(), "web");
+            let rotated = |node: &mut Swarmd| {
+                node.drain()
+                    .iter()
+                    .any(|line| line.contains("rotated network keys"))
+            };
+            managers
+                .iter_mut()
+                .position(rotated)
+                .ok_or_else(String::new)
+        })
+    };
+    let leader = rotate(&mut managers, 13);
+    serve(&managers[0], "first", &hosts[1], "dnsrr");
+    assert_serves(&near, "first", "first");
+    managers.remove(leader).kill();
+    // After the second rotation, gossip is encrypted with a key that did not exist at the start.
+    rotate(&mut managers, 26);
+    serve(&managers[0], "second", &hosts[1], "dnsrr");
+    assert_serves(&near, "second", "second");
+    assert_eq!(addresses(), before);
+    assert!(far.running().contains(&containers[0]));
+}
