@@ -192,7 +192,7 @@ fn survey(
     let mut moving = running.saturating_sub(task::replicas(&service));
     for id in waiting.iter().take(MOVES_MAX) {
         let task = ground.view.get::<Task>(id)?;
-        moving += u64::from(task.is_some_and(|task| rebalance::is_under_way(&task)));
+        moving += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
     }
     let example = match tasks.values().flatten().next() {
         Some(id) => ground.view.get::<Task>(id)?,

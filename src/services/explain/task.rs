@@ -243,7 +243,7 @@ fn explain_silence(node: Option<&Node>, told: &mut TaskExplanation) {
 }
 
 fn explain_stop(task: &Task, node: Option<&Node>, told: &mut TaskExplanation) {
-    told.summary = if task::is_in_no_hands(task) {
+    told.summary = if task::is_inactive(task) {
         "nobody wants it any more, and no node has it; it is forgotten in a while".to_owned()
     } else if node.is_some_and(is_heard) {
         format!("it is to end; node {} is stopping it", told.node_name)

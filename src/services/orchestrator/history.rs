@@ -1,20 +1,19 @@
-//! How often the tasks of a slot were restarted, and whether they may be once more.
+//! Restart counts per slot, which enforce `max_attempts` of the restart policy.
 //!
-//! Kept in memory only; a new leader rebuilds it from the tasks that the reaper retained for the purpose. Bounded: one entry per slot whose service limits its restarts, with at
-//! most [`RESTARTS_MAX`] moments each.
+//! The history is kept in memory; a new leader rebuilds it from the tasks that the reaper retains.
+//! It has one entry per slot with limited restarts, each with at most [`RESTARTS_MAX`] timestamps.
 
 use std::collections::{HashMap, VecDeque};
 
 use prost_types::Timestamp;
 
-use super::enforcer::has_rejected;
+use super::enforcer::was_evicted;
 use super::task::{self, SlotKey};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
 
-/// Moments remembered per slot. A policy that allows more restarts than this within its window is as
-/// good as unlimited.
+/// Timestamps kept per slot. A policy that allows more within its window is effectively unlimited.
 const RESTARTS_MAX: usize = 10_000;
 
 /// Restarts by slot.
@@ -32,49 +31,48 @@ struct Entry {
     created_ns: VecDeque<i128>,
 }
 
-/// What a new leader reads off one task whose restarts are limited, to rebuild its slot's history.
+/// The fields of a task that are needed to rebuild its slot's history.
 #[derive(Debug, Clone, Copy)]
-pub struct Trace {
+pub struct RestartRecord {
     pub created: Timestamp,
     pub spec_version: Version,
-    /// Whether the task's policy counts moments, not only restarts.
+    /// The restart policy has a window.
     pub windowed: bool,
-    /// It did not end by itself: whoever came next was no restart.
+    /// The manager stopped the task, so its successor does not count as a restart.
     pub moved: bool,
 }
 
-impl Trace {
-    /// The trace of a task, if its restarts are limited at all and it belongs to a spec version.
-    pub fn of(task: &Task) -> Option<Trace> {
+impl RestartRecord {
+    /// Returns `None` if the task has unlimited restarts or no spec version.
+    pub fn of(task: &Task) -> Option<RestartRecord> {
         if task::restart_attempts_max(task.spec.as_ref()) == 0 {
             return None;
         }
         let created = task.meta.as_ref().and_then(|meta| meta.created_at);
-        Some(Trace {
+        Some(RestartRecord {
             created: created.unwrap_or_default(),
             spec_version: task.spec_version?,
             windowed: window_ns(task).is_some(),
-            moved: !has_ended_by_itself(task),
+            moved: !has_exited(task),
         })
     }
 }
 
-/// Whether a task has ended by itself. One that its node was taken from, or that was told to stop, has used up no
-/// attempt.
-pub fn has_ended_by_itself(task: &Task) -> bool {
+/// Returns true if the task exited or failed, as opposed to being stopped, evicted or orphaned.
+/// Only such tasks consume a restart attempt.
+pub fn has_exited(task: &Task) -> bool {
     let ended = matches!(
         task::observed(task),
         task::COMPLETE | task::FAILED | task::REJECTED
     );
-    ended && !has_rejected(task)
+    ended && !was_evicted(task)
 }
 
 impl RestartHistory {
-    /// Whether the policy of a task that has ended, or has to end, allows a replacement. Restarts that have
-    /// left the policy's window are forgotten for good. No policy keeps a task from moving whose node no longer
-    /// suited it, and no number of attempts one whose node is lost or drained.
+    /// Returns true if the restart policy allows replacing the task. Evicted tasks are always
+    /// replaced, and `max_attempts` does not apply to tasks on lost or drained nodes.
     pub fn should_restart(&mut self, task: &Task, key: &SlotKey, is_job: bool) -> bool {
-        if has_rejected(task) {
+        if was_evicted(task) {
             return true;
         }
         let complete = task::observed(task) == task::COMPLETE;
@@ -83,7 +81,7 @@ impl RestartHistory {
             RestartCondition::OnFailure => !complete,
             RestartCondition::Any => !(is_job && complete),
         };
-        allowed && (!has_ended_by_itself(task) || self.has_attempts_left(task, key))
+        allowed && (!has_exited(task) || self.has_attempts_left(task, key))
     }
 
     fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
@@ -110,13 +108,13 @@ impl RestartHistory {
         {
             entry.created_ns.pop_front();
         }
-        // After a clock was set back they are not in order, and some are yet to come.
+        // If the clock was set back, timestamps may be unordered or in the future.
         let created = entry.created_ns.iter();
         let within = created.filter(|created| **created > since_ns && **created < reference_ns);
         (within.count() as u64) < attempts_max
     }
 
-    /// Notes that a replacement was created now.
+    /// Records a restart.
     pub fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if task::restart_attempts_max(replacement.spec.as_ref()) == 0 {
             return;
@@ -125,9 +123,8 @@ impl RestartHistory {
         self.count(key, replacement.spec_version, now, windowed);
     }
 
-    /// Rebuilds a slot's history from its tasks: of those of the newest spec version, every one but the
-    /// first is a restart.
-    pub fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<Trace>) {
+    /// Rebuilds a slot's history from its tasks of the newest spec version.
+    pub fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
         let Some(newest) = tasks.iter().map(|trace| trace.spec_version.index).max() else {
             return;
         };
@@ -171,7 +168,7 @@ impl RestartHistory {
     }
 }
 
-/// The span in which a policy counts restarts, in nanoseconds; `None` if it counts them all.
+/// Returns the restart policy's window in nanoseconds, or `None` if it is unbounded.
 pub fn window_ns(task: &Task) -> Option<i128> {
     let policy = task::restart_policy(task.spec.as_ref())?;
     let window = duration_nanos(policy.window.as_ref()?);
@@ -270,10 +267,8 @@ mod tests {
         assert!(history.should_restart(&task(2, 9, 9, any(1)), &key(), false));
     }
 
-    /// Restarts at the very beginning of the window do not count any more, those at the moment of the
-    /// failure not yet.
     #[test]
-    fn windows() {
+    fn window_excludes_both_ends() {
         let windowed = || policy(RestartCondition::Any, 1, 10);
         let mut history = RestartHistory::default();
         history.record(&task(1, 100, 0, windowed()), key(), at(100));
@@ -286,7 +281,6 @@ mod tests {
         assert_eq!(window_ns(&task(1, 0, 0, windowed())), Some(10 * SECOND));
     }
 
-    /// Restarts of the time when the clock was two hours ahead lie in no window any more.
     #[test]
     fn a_clock_that_is_set_back_uses_up_no_attempts() {
         let windowed = || policy(RestartCondition::Any, 2, 10);
@@ -302,7 +296,7 @@ mod tests {
 
     /// Three restarts in ten minutes; of five tasks one has an old spec and one lies outside of the window.
     #[test]
-    fn a_new_leader_counts_what_it_finds() {
+    fn history_is_rebuilt_from_tasks() {
         let windowed = || policy(RestartCondition::Any, 3, 600);
         let now = 10_000;
         let found = [
@@ -314,16 +308,15 @@ mod tests {
         ];
         let found = found.map(|(version, created_s)| task(version, created_s, 0, windowed()));
         let mut history = RestartHistory::default();
-        let traces = found.iter().filter_map(Trace::of).collect();
+        let traces = found.iter().filter_map(RestartRecord::of).collect();
         history.rebuild(&key(), traces);
         assert!(history.should_restart(&task(2, 0, now, windowed()), &key(), false));
         history.record(&task(2, now, 0, windowed()), key(), at(now));
         assert!(!history.should_restart(&task(2, 0, now + 1, windowed()), &key(), false));
     }
 
-    /// A task that had to leave its node is followed by another one, whatever its policy; that is no restart.
     #[test]
-    fn moving_away_is_no_restart() {
+    fn eviction_does_not_count_as_a_restart() {
         let once = || policy(RestartCondition::Any, 1, 0);
         let mut moved = task(1, 0, 0, once());
         let status = moved.status.get_or_insert_default();
@@ -331,7 +324,7 @@ mod tests {
         status.message = super::super::enforcer::MESSAGE.to_owned();
         let mut history = RestartHistory::default();
         let found = [moved.clone(), task(1, 10, 0, once())];
-        history.rebuild(&key(), found.iter().filter_map(Trace::of).collect());
+        history.rebuild(&key(), found.iter().filter_map(RestartRecord::of).collect());
         assert!(history.should_restart(&found[1], &key(), false));
         history.record(&task(1, 20, 0, once()), key(), at(20));
         assert!(!history.should_restart(&task(1, 20, 30, once()), &key(), false));

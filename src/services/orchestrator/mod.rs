@@ -1,26 +1,20 @@
-//! From services to tasks: how many there should be, which are replaced, which are forgotten.
+//! Orchestration: turning services into tasks.
 //!
-//! Orchestrators run only on the leader and steer agents in one way alone: they create tasks and raise
-//! the desired state of existing ones. Where a task runs is the scheduler's matter, what it is
-//! doing is the agents'.
+//! Orchestrators run on the leader. They only create tasks and raise desired states; the scheduler
+//! assigns nodes and agents report observed states. A task is never modified to run a new spec or
+//! moved to another node. Instead it is replaced by a new task in the same *slot*, which is a
+//! replica number or, for global services, a node.
 //!
-//! - [`task`]: what a task is; the one way to change one
-//! - [`history`]: how often the tasks of a slot were restarted, and whether they may be once more
-//! - [`delays`]: replacements that wait for a delay or for their predecessor to stop
-//! - [`restart`]: replacing one task
-//! - [`slots`]: which slots of a replicated service count, and which go first
-//! - [`rebalance`]: a task that runs gets a better node, on request
-//! - [`stop`]: why tasks are told to stop
-//! - [`repair`]: what a new leader puts right before anything else
-//! - [`mode`]: the machine that the orchestrators of all modes share, and [`pass`], what it does
-//! - [`replicated`]: replicated services
-//! - [`jobs`]: replicated jobs
-//! - [`global`]: services and jobs with one task on every node that suits
-//! - [`updater`]: replaces the tasks of services that have changed, a few at a time
-//! - [`enforcer`]: takes tasks off nodes that no longer offer what the tasks need
-//! - [`reaper`]: deletes tasks that nobody needs any more
+//! There is one [`mode::Orchestrator`] each for [`replicated`] services, replicated [`jobs`] and
+//! [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are
+//! replaced by [`restart`] when they terminate or lose their node, by the [`updater`] when the spec
+//! changes, and by [`rebalance`] on request. A replacement is created with desired state READY, and
+//! [`start`] decides when it may run.
 //!
-//! Everything here is level-triggered; see [`super::leader::reconcile`].
+//! The [`enforcer`] evicts tasks whose node no longer fits, and the [`reaper`] deletes old tasks.
+//!
+//! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
+//! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
 
 pub mod delays;
 pub mod enforcer;

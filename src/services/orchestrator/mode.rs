@@ -1,10 +1,8 @@
-//! The machine that the orchestrators of all modes share.
+//! The state machine shared by all service modes.
 //!
-//! Services whose tasks are looked after in the same way form a [`ServiceMode`]. For each family one
-//! [`Orchestrator`] hears of services, tasks and nodes, remembers which of them need attention, lets
-//! replacements wait their turn, and works all of that off one [`pass`] at a time. Updates of
-//! services that have changed travel along; see [`super::updater`]. What is particular to a family (how many tasks there should be, and what becomes of one that ended) is in its own
-//! room.
+//! An [`Orchestrator`] watches services, tasks and nodes, queues those that need work and processes
+//! them one [`pass`] at a time. Its [`ServiceMode`] decides how many tasks a service needs and how
+//! a task is replaced.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -19,7 +17,7 @@ use super::delays::{DelayedStart, DelayedStarts, Due};
 use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
 use super::task::{self, ASSIGNED, IdSource, TaskMaker};
-use super::updater::{UpdatePass, Updated, Updates};
+use super::updater::{UpdatePass, UpdateResults, Updates};
 use super::{pass, rebalance, repair};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::leader::bootstrap::{DEFAULT_CLUSTER, default_cluster};
@@ -29,31 +27,29 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 
-/// Services whose tasks are looked after in the same way. The value is what the family knows from one pass
-/// to the next; it is forgotten whenever the state is loaded anew.
+/// The mode-specific part of an orchestrator. The value holds state that is cached between passes
+/// and reset on reload.
 pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for logs.
     const NAME: &'static str;
-    /// This family also clears away the tasks of services that do not exist, and of all services that are removed:
-    /// their own family may not have been listening. One family does.
+    /// Also removes the tasks of deleted services of any mode. Exactly one mode sets this.
     const CLEARS_OWNERLESS: bool = false;
-    /// Its tasks stay on their nodes. Nodes matter also when they are well: there may be tasks to create on them.
+    /// Tasks are bound to their nodes, and a change to a healthy node may require new tasks.
     const FOLLOWS_NODES: bool = false;
-    /// Its tasks are moved to other nodes on request.
+    /// Supports [`rebalance`].
     const MOVES: bool = false;
 
-    /// Whether a service belongs to the family.
+    /// Returns true if the service has this mode.
     fn owns(service: &Service) -> bool;
 
-    /// Notes what the change of a task means beyond the task itself.
+    /// Queues mode-specific work for a task event.
     fn note_task(_pending: &mut Pending, _task: &Task, _action: Action) {}
 
     /// Forgets a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
 
-    /// Deals with a task that was meant to go on, and has ended or sits on a node where it has no
-    /// business. By default it is restarted.
-    fn mend(
+    /// Handles a runnable task that has terminated or must leave its node. Restarts it by default.
+    fn repair_task(
         tx: &mut Tx,
         task: &Task,
         service: &Service,
@@ -62,16 +58,16 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         restart(tx, task, service, context)
     }
 
-    /// Looks at nodes that have changed. By default their tasks are looked at one by one.
+    /// Handles changed nodes. By default, queues their misplaced tasks for repair.
     fn visit_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
         nodes: BTreeSet<String>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send {
-        pass::note_tasks_on(store, pass, nodes)
+        pass::queue_tasks_on(store, pass, nodes)
     }
 
-    /// Brings one service to what it asks for. `true` if there is more to do than one pass allows.
+    /// Reconciles one service. Returns true if another pass is needed.
     fn reconcile(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -79,17 +75,17 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 }
 
-/// The leader service that looks after a family.
+/// The leader service that runs the orchestrator of mode `F`.
 #[derive(Debug)]
-pub struct FamilyService<F>(PhantomData<fn() -> F>);
+pub struct OrchestratorService<F>(PhantomData<fn() -> F>);
 
-impl<F> Default for FamilyService<F> {
-    fn default() -> FamilyService<F> {
-        FamilyService(PhantomData)
+impl<F> Default for OrchestratorService<F> {
+    fn default() -> OrchestratorService<F> {
+        OrchestratorService(PhantomData)
     }
 }
 
-impl<F: ServiceMode> LeaderService for FamilyService<F> {
+impl<F: ServiceMode> LeaderService for OrchestratorService<F> {
     fn name(&self) -> &'static str {
         F::NAME
     }
@@ -99,56 +95,55 @@ impl<F: ServiceMode> LeaderService for FamilyService<F> {
     }
 }
 
-/// What an orchestrator knows between two passes.
+/// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
 pub struct Orchestrator<F> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
-    /// Every known node, and which tasks may stay there.
-    nodes: HashMap<String, Standing>,
+    nodes: HashMap<String, Retains>,
     delays: DelayedStarts,
-    /// Travels with the pass that is under way, as does what the family knows.
+    /// Moved into the running pass and back, like `mode`.
     history: RestartHistory,
-    family: F,
+    mode: F,
     updates: Updates,
     pending: Pending,
-    /// Since when something is pending.
+    /// The time at which `pending` became non-empty.
     pending_since: Option<Instant>,
 }
 
-/// Which tasks may stay on a node.
+/// The tasks that may stay on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum Retains {
     All,
-    /// Those that it has taken up.
-    Taken,
+    /// Only tasks that the agent has accepted.
+    Accepted,
     None,
 }
 
-impl Standing {
-    fn of(node: &Node) -> Standing {
+impl Retains {
+    fn of(node: &Node) -> Retains {
         if task::is_invalid_node(Some(node)) {
-            Standing::None
+            Retains::None
         } else if task::is_late(node) {
-            Standing::Taken
+            Retains::Accepted
         } else {
-            Standing::All
+            Retains::All
         }
     }
 }
 
-/// What needs attention. Bounded by the number of stored objects.
+/// Queued work, bounded by the number of stored objects.
 #[derive(Debug, Default)]
 pub struct Pending {
     pub services: BTreeSet<String>,
     pub removed_services: BTreeSet<String>,
     /// Tasks whose service was missing when the state was loaded.
     pub ownerless: BTreeSet<String>,
-    /// Tasks to mend, if they still need it.
+    /// Tasks that may need repair.
     pub tasks: BTreeSet<String>,
     /// Nodes that have changed.
     pub nodes: BTreeSet<String>,
-    /// Slots to be counted anew by service, for families that keep count.
+    /// Job slots to recount, by service ID.
     pub slots: BTreeMap<String, BTreeSet<u64>>,
 }
 
@@ -163,33 +158,33 @@ impl Pending {
     }
 }
 
-/// One pass over what is pending and due.
+/// The input and working state of one pass.
 pub struct Pass<F> {
     pub pending: Pending,
     pub starts: Vec<Due>,
     pub history: RestartHistory,
-    pub family: F,
-    /// Updates that have something to do.
+    pub mode: F,
+    /// Update steps that are due.
     pub updates: UpdatePass,
-    /// What was done for updates, and which services want one.
-    pub updated: Updated,
+    /// Results of update steps, and surveys of reconciled services.
+    pub updated: UpdateResults,
     pub maker: TaskMaker,
 }
 
-/// What a pass leaves behind.
-pub struct Passed<F> {
+/// The result of a pass.
+pub struct PassResult<F> {
     pub history: RestartHistory,
-    pub family: F,
-    pub updated: Updated,
-    /// Replacements that were created and now wait.
+    pub mode: F,
+    pub updated: UpdateResults,
+    /// Tasks whose start is delayed or blocked.
     pub waiting: Vec<DelayedStart>,
-    /// Services that want another look.
+    /// Services that need another pass.
     pub unfinished: Vec<String>,
 }
 
 impl<F: ServiceMode> Reconciler for Orchestrator<F> {
     type Work = Pass<F>;
-    type Outcome = Passed<F>;
+    type Outcome = PassResult<F>;
 
     fn name(&self) -> &'static str {
         F::NAME
@@ -205,13 +200,13 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
         self.nodes = nodes
-            .map(|node| (node.id.clone(), Standing::of(&node)))
+            .map(|node| (node.id.clone(), Retains::of(&node)))
             .collect();
         let findings = repair::check_tasks(view, now, F::owns, F::CLEARS_OWNERLESS, |task| {
-            self.needs_mending(task) || (F::MOVES && rebalance::is_decided(task))
+            self.needs_repair(task) || (F::MOVES && rebalance::is_decided(task))
         })?;
         self.history = findings.history;
-        self.family = F::default();
+        self.mode = F::default();
         self.resume_waits(view, findings.waiting, now)?;
         self.updates.reload(view, now)?;
         self.pending = Pending {
@@ -253,8 +248,8 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         let starts = self.delays.take_due(now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
-        // Whoever fails before its own start is replaced after it, or a task that is rejected at
-        // once would be replaced in a tight loop.
+        // A task that fails before its start is replaced only after its delay. Otherwise a task
+        // that is rejected immediately would be replaced in a tight loop.
         pending.tasks.retain(|id| !self.delays.restart_after(id));
         let updates_due = self
             .updates
@@ -267,9 +262,9 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
             pending,
             starts,
             history: std::mem::take(&mut self.history),
-            family: std::mem::take(&mut self.family),
+            mode: std::mem::take(&mut self.mode),
             updates: self.updates.plan(now),
-            updated: Updated::default(),
+            updated: UpdateResults::default(),
             maker: TaskMaker {
                 cluster: self.cluster.clone(),
                 ids: self.ids,
@@ -278,13 +273,16 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         })
     }
 
-    fn perform(store: Store, work: Pass<F>) -> BoxFuture<'static, Result<Passed<F>, StoreError>> {
+    fn perform(
+        store: Store,
+        work: Pass<F>,
+    ) -> BoxFuture<'static, Result<PassResult<F>, StoreError>> {
         pass::run(store, work).boxed()
     }
 
-    fn settle(&mut self, passed: Passed<F>, now: Now) {
+    fn settle(&mut self, passed: PassResult<F>, now: Now) {
         self.history = passed.history;
-        self.family = passed.family;
+        self.mode = passed.mode;
         for start in passed.waiting {
             self.delays.arm(start, now.instant);
         }
@@ -295,7 +293,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
 }
 
 impl<F: ServiceMode> Orchestrator<F> {
-    /// An orchestrator that knows nothing yet.
+    /// Creates an orchestrator that takes task IDs from `ids`.
     pub fn new(ids: IdSource) -> Orchestrator<F> {
         Orchestrator {
             ids,
@@ -337,32 +335,32 @@ impl<F: ServiceMode> Orchestrator<F> {
         if task::is_terminal(task) {
             self.delays.old_stopped(&task.id);
         }
-        if self.needs_mending(task) {
+        if self.needs_repair(task) {
             self.pending.tasks.insert(task.id.clone());
         }
         if F::MOVES && rebalance::is_decided(task) {
             self.pending.tasks.insert(task.id.clone());
-            // The old task may have been replaced meanwhile, which is one too many.
+            // If the old task was restarted meanwhile, the slot has a surplus task.
             self.pending.services.insert(task.service_id.clone());
         }
     }
 
     fn observe_node(&mut self, node: &Node, old: Option<&Node>, action: Action) {
         let gone = action == Action::Remove;
-        let standing = Standing::of(node);
+        let retains = Retains::of(node);
         if gone {
             self.nodes.remove(&node.id);
         } else {
-            self.nodes.insert(node.id.clone(), standing);
+            self.nodes.insert(node.id.clone(), retains);
         }
         if gone || task::is_down(node) {
             self.delays.node_lost(&node.id);
         }
-        let changed = old.is_none_or(|old| task::takes_other_tasks(old, node));
-        let lost = match standing {
-            Standing::None => true,
-            Standing::Taken => !F::FOLLOWS_NODES && changed,
-            Standing::All => false,
+        let changed = old.is_none_or(|old| task::eligibility_changed(old, node));
+        let lost = match retains {
+            Retains::None => true,
+            Retains::Accepted => !F::FOLLOWS_NODES && changed,
+            Retains::All => false,
         };
         if gone || lost || (F::FOLLOWS_NODES && changed) {
             self.pending.nodes.insert(node.id.clone());
@@ -375,16 +373,16 @@ impl<F: ServiceMode> Orchestrator<F> {
         }
     }
 
-    /// Whether a task that is meant to go on does not, or has no business where it is.
-    fn needs_mending(&self, task: &Task) -> bool {
-        let standing = self.nodes.get(&task.node_id).copied();
-        let misplaced = match standing.unwrap_or(Standing::None) {
+    /// Returns true if a runnable task has terminated or must leave its node.
+    fn needs_repair(&self, task: &Task) -> bool {
+        let retains = self.nodes.get(&task.node_id).copied();
+        let misplaced = match retains.unwrap_or(Retains::None) {
             _ if task.node_id.is_empty() => false,
-            Standing::None => true,
-            Standing::Taken => !F::FOLLOWS_NODES && task::observed(task) == ASSIGNED,
-            Standing::All => false,
+            Retains::None => true,
+            Retains::Accepted => !F::FOLLOWS_NODES && task::observed(task) == ASSIGNED,
+            Retains::All => false,
         };
-        task::needs_mending(task, misplaced)
+        task::needs_repair(task, misplaced)
     }
 
     /// Takes over the waits that the view shows, and ends those that events would have ended.

@@ -1,17 +1,15 @@
-//! One pass of an orchestrator: what all families write, and in which order.
+//! One pass of an orchestrator.
 //!
-//! First the tasks of removed services and the starts that are due, then updates under way, then tasks that
-//! have ended or have to move, then whole services, so that a service is counted only after its failed tasks
-//! have been replaced.
-//! Every change is a transaction of its own within a batch; it reads its task and its service again and
-//! does nothing if the reason for it has gone.
+//! A pass handles removed services, due starts, update steps, task repairs and then whole services,
+//! so that replicas are counted after failed tasks have been replaced. Each change is its own
+//! transaction within a batch, and rereads the task and service it depends on.
 
 use std::collections::BTreeSet;
 
 use tracing::{debug, info};
 
 use super::delays::{DelayedStart, OldTask};
-use super::mode::{Pass, Passed, ServiceMode};
+use super::mode::{Pass, PassResult, ServiceMode};
 use super::rebalance;
 use super::restart::RestartContext;
 use super::stop::StopReason;
@@ -20,14 +18,16 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{items, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
-/// Tasks that one pass creates for one service. The rest is left to the next pass, so that a service with
-/// a very large number of tasks does not keep the restarts of all others waiting.
+/// Maximum number of tasks created per service and pass, so that a large service does not delay the
+/// restarts of others.
 pub const CREATIONS_MAX: u64 = 10_000;
 
-/// Does everything that is pending. Returns right after its last look at the store, so that nothing the
-/// machine hears falls between that look and the waits it arms.
-pub async fn run<F: ServiceMode>(store: Store, mut pass: Pass<F>) -> Result<Passed<F>, StoreError> {
-    release_tasks(&store, &mut pass).await?;
+/// Runs one pass.
+pub async fn run<F: ServiceMode>(
+    store: Store,
+    mut pass: Pass<F>,
+) -> Result<PassResult<F>, StoreError> {
+    remove_ownerless_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
     pass.updated = updates.run(&store, &pass.maker).await?;
     let mut waiting = std::mem::take(&mut pass.updated.starts);
@@ -35,7 +35,7 @@ pub async fn run<F: ServiceMode>(store: Store, mut pass: Pass<F>) -> Result<Pass
     if !nodes.is_empty() {
         F::visit_nodes(&store, &mut pass, nodes).await?;
     }
-    waiting.extend(mend_tasks(&store, &mut pass).await?);
+    waiting.extend(repair_tasks(&store, &mut pass).await?);
     let mut unfinished = Vec::new();
     for service_id in std::mem::take(&mut pass.pending.services) {
         if F::reconcile(&store, &mut pass, &service_id).await? {
@@ -43,9 +43,9 @@ pub async fn run<F: ServiceMode>(store: Store, mut pass: Pass<F>) -> Result<Pass
         }
     }
     drop_finished_waits(&store, &mut waiting)?;
-    Ok(Passed {
+    Ok(PassResult {
         history: pass.history,
-        family: pass.family,
+        mode: pass.mode,
         updated: pass.updated,
         waiting,
         unfinished,
@@ -67,8 +67,8 @@ pub fn has_let_go(view: &ReadTx, old: &OldTask) -> Result<bool, StoreError> {
     Ok(node.is_none_or(|node| task::is_down(&node)))
 }
 
-/// Has every task of these nodes that is meant to go on looked at.
-pub async fn note_tasks_on<F: ServiceMode>(
+/// Queues the tasks on `nodes` that need repair.
+pub async fn queue_tasks_on<F: ServiceMode>(
     store: &Store,
     pass: &mut Pass<F>,
     nodes: BTreeSet<String>,
@@ -79,19 +79,19 @@ pub async fn note_tasks_on<F: ServiceMode>(
             Ok((node, view.find::<Task>(By::NodeId(node_id))?))
         });
         let (node, tasks) = found.await?;
-        let to_mend = tasks.iter().filter(|task| {
+        let to_repair = tasks.iter().filter(|task| {
             let misplaced = task::must_leave(task, node.as_deref());
-            task::needs_mending(task, misplaced)
+            task::needs_repair(task, misplaced)
         });
         pass.pending
             .tasks
-            .extend(to_mend.map(|task| task.id.clone()));
+            .extend(to_repair.map(|task| task.id.clone()));
     }
     Ok(())
 }
 
-/// Tasks of services that are gone, and replacements whose time has come.
-async fn release_tasks<F: ServiceMode>(
+/// Removes the tasks of deleted services.
+async fn remove_ownerless_tasks<F: ServiceMode>(
     store: &Store,
     pass: &mut Pass<F>,
 ) -> Result<(), StoreError> {
@@ -107,7 +107,7 @@ async fn release_tasks<F: ServiceMode>(
         )
         .await?;
         pass.history.forget(service_id);
-        pass.family.forget(service_id);
+        pass.mode.forget(service_id);
     }
     let ownerless: Vec<&String> = pass.pending.ownerless.iter().collect();
     let what = "clear a task without a service";
@@ -132,8 +132,8 @@ fn ids_of(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
     Ok(ids)
 }
 
-/// A task whose service does not exist is deleted, unless an agent has been told to stop it and has not
-/// said that it did: then it holds on to what it uses until the reaper may have it.
+/// Deletes a task whose service does not exist. A task that is still stopping keeps its resources
+/// and is left to the reaper.
 fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(());
@@ -141,7 +141,7 @@ fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     if tx.get::<Service>(&task.service_id)?.is_some() {
         return Ok(());
     }
-    if task::is_runnable(&task) || task::is_in_no_hands(&task) {
+    if task::is_runnable(&task) || task::is_inactive(&task) {
         info!(
             task = id,
             service = task.service_id,
@@ -153,8 +153,8 @@ fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     }
 }
 
-/// Deals with the tasks that have ended or sit on a node where they have no business.
-async fn mend_tasks<F: ServiceMode>(
+/// Repairs tasks that have terminated or must leave their node.
+async fn repair_tasks<F: ServiceMode>(
     store: &Store,
     pass: &mut Pass<F>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
@@ -165,14 +165,14 @@ async fn mend_tasks<F: ServiceMode>(
     let mut batch = store.batch();
     let ids: Vec<&String> = pass.pending.tasks.iter().collect();
     let started = items(&mut batch, "replace a task", &ids, |tx, id| {
-        mend_if_needed::<F>(tx, id, &mut context)
+        repair_if_needed::<F>(tx, id, &mut context)
     });
     let started = started.await?;
     batch.commit().await?;
     Ok(started.into_iter().flatten().flatten().collect())
 }
 
-fn mend_if_needed<F: ServiceMode>(
+fn repair_if_needed<F: ServiceMode>(
     tx: &mut Tx,
     id: &str,
     context: &mut RestartContext<'_>,
@@ -188,7 +188,7 @@ fn mend_if_needed<F: ServiceMode>(
         id if F::FOLLOWS_NODES => task::is_invalid_node(tx.get::<Node>(id)?.as_deref()),
         id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
     };
-    if !task::needs_mending(&task, misplaced) {
+    if !task::needs_repair(&task, misplaced) {
         return Ok(None);
     }
     let service = tx.get::<Service>(&task.service_id)?;
@@ -199,15 +199,15 @@ fn mend_if_needed<F: ServiceMode>(
         task = id,
         service = service.id,
         slot = task.slot,
-        "a task has ended or has to move"
+        "replacing task"
     );
-    if task::is_outlived(&task, &service) {
+    if task::is_stale_iteration(&task, &service) {
         return task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
-    F::mend(tx, &task, &service, context)
+    F::repair_task(tx, &task, &service, context)
 }
 
-/// A slot that is to get a task. In the log it goes by its service.
+/// A slot that needs a task. Identified by its service ID in logs.
 pub struct Vacant<'a> {
     pub service_id: &'a str,
     pub slot: u64,
@@ -219,8 +219,8 @@ impl AsRef<str> for Vacant<'_> {
     }
 }
 
-/// Creates a task in a slot, unless one is there by now: a write whose outcome was unknown may have happened
-/// after all. Nothing happens either if the service is gone, or a job that has begun another iteration.
+/// Creates a task in a slot. Does nothing if the slot is occupied (a write with an unknown outcome
+/// may have committed), the service is gone, or the job has started another iteration.
 pub fn create_in_slot(
     tx: &mut Tx,
     planned: &Service,
@@ -236,7 +236,8 @@ pub fn create_in_slot(
         service_id: service.id.clone(),
         slot,
     })?;
-    let is_there = |task: &Task| task::is_runnable(task) && !task::is_outlived(task, &service);
+    let is_there =
+        |task: &Task| task::is_runnable(task) && !task::is_stale_iteration(task, &service);
     if !in_slot.iter().any(|task| is_there(task)) {
         tx.create(maker.make(&service, slot, ""))?;
     }

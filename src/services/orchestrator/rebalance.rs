@@ -1,9 +1,8 @@
-//! Moving a task that runs to a better node, because somebody asked for it.
+//! Moving a running task to another node on request.
 //!
-//! A task never changes its node: another one is created in its slot, and takes over. Usually it runs first, and then
-//! the old one is told to stop; a service that wants no two tasks in a slot has the old one stopped first. The new task
-//! bears the name of the old one, so any leader can go on from what is stored. A move that fails is given up: the old
-//! task stays.
+//! A move creates a second task in the slot and stops the old one, either first or once the new one
+//! runs. Labels on the new task name the old one, so any leader can finish the move. If the new
+//! task fails, the move is abandoned and the old task stays.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +14,11 @@ use super::updater::{is_busy, is_dirty};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};
 
-/// Labels with the task that a new one takes over from, and its node.
+/// Labels of the new task with the IDs of the old task and its node.
 const TASK_LABEL: &str = "swarmmanager.moved-task";
 const NODE_LABEL: &str = "swarmmanager.moved-node";
 
-/// Begins to move a task. `false`: it does not run any more as its service wants it, or is being replaced.
+/// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced.
 pub fn begin(
     tx: &mut Tx,
     task_id: &str,
@@ -72,8 +71,8 @@ fn predecessor(task: &Task) -> Option<OldTask> {
     })
 }
 
-/// Whether a task is to take over from another one and does not run yet.
-pub fn is_under_way(task: &Task) -> bool {
+/// Returns true if the task is the target of a move and is not running yet.
+pub fn is_in_progress(task: &Task) -> bool {
     task::is_runnable(task) && task::observed(task) < RUNNING && predecessor(task).is_some()
 }
 
@@ -87,7 +86,7 @@ pub fn wait_of(task: &Task) -> Option<DelayedStart> {
     })
 }
 
-/// Whether a move may have come to its end with this task: it runs, has ended, or found no node.
+/// Returns true if the task is the target of a move and is running, terminated or unschedulable.
 pub fn is_decided(task: &Task) -> bool {
     let refused = |status: &crate::api::types::TaskStatus| !status.err.is_empty();
     let state = task::observed(task);
@@ -95,7 +94,7 @@ pub fn is_decided(task: &Task) -> bool {
     task::is_runnable(task) && (state >= RUNNING || stuck) && predecessor(task).is_some()
 }
 
-/// Ends a move, one way or the other, if the old task is still there. `false`: the new one is a task like any other.
+/// Completes or abandons the move to `new`. Returns `false` if the old task is already gone.
 pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old) = predecessor(new) else {
         return Ok(false);
@@ -109,21 +108,21 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     if task::observed(new) == RUNNING && !misplaced {
         task::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
-        let why = match new.node_id.as_str() {
+        let reason = match new.node_id.as_str() {
             "" => StopReason::Surplus,
             _ => StopReason::of_loss(tx, new)?,
         };
-        let state = if task::is_in_no_hands(new) {
+        let state = if task::is_inactive(new) {
             REMOVE
         } else {
             SHUTDOWN
         };
-        task::raise_desired(tx, &new.id, state, &why)?;
+        task::raise_desired(tx, &new.id, state, &reason)?;
     }
     Ok(true)
 }
 
-/// The tasks that count in a slot: while one takes over from another, only the old one.
+/// Drops the target of a move in progress from a slot's tasks.
 pub fn without_successor(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     let takes_over = |new: &Arc<Task>| {
         let old = predecessor(new);

@@ -1,14 +1,13 @@
-//! What a new leader puts right before anything else.
+//! The scan for unfinished work at the start of a term.
 //!
-//! The previous leader may have died between any two of its transactions: replacements may wait for a
-//! start that nobody remembers, tasks may have ended unseen, services may have gone without their tasks.
-//! This file reads one view and says what is to be done; it writes nothing.
+//! The previous leader may have failed between any two transactions, leaving replacements that were
+//! never started, terminated tasks that were never replaced, or tasks of deleted services.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::delays::{DelayedStart, OldTask};
-use super::history::{RestartHistory, Trace};
+use super::history::{RestartHistory, RestartRecord};
 use super::task::{self, COMPLETE, READY, SlotKey};
 use super::updater::slot::{Vacancy, tasks_of, vacancy};
 use crate::api::time::{between, to_std};
@@ -16,22 +15,22 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// What is wrong with the tasks of one family of services.
+/// The unfinished work for one service mode.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// Services of the family, all of them to be reconciled.
+    /// All services of the mode.
     pub services: BTreeSet<String>,
-    /// Tasks whose service does not exist, if they were asked for.
+    /// Tasks whose service does not exist.
     pub ownerless: BTreeSet<String>,
-    /// Tasks that the family's rule wants looked at.
+    /// Tasks that need repair.
     pub to_fix: BTreeSet<String>,
     /// Replacements that wait for their start.
     pub waiting: Vec<DelayedStart>,
     pub history: RestartHistory,
 }
 
-/// Looks at the tasks of a family. `is_related` says which services belong to it, `needs_fix` is its rule.
-/// Only with `ownerless` the tasks of all others are looked at too.
+/// Scans the tasks of the services that satisfy `is_related`. With `ownerless`, also finds tasks
+/// without a service.
 pub fn check_tasks(
     view: &ReadTx,
     now: Now,
@@ -51,7 +50,7 @@ pub fn check_tasks(
     };
 
     let mut waiting = Vec::new();
-    let mut traces: HashMap<SlotKey, Vec<Trace>> = HashMap::new();
+    let mut traces: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
     let mut examine = |findings: &mut Findings, task: &Task| {
         let Some(service) = services.get(&task.service_id) else {
             if !task.service_id.is_empty() {
@@ -62,7 +61,7 @@ pub fn check_tasks(
         if !findings.services.contains(&service.id) {
             return;
         }
-        if let Some(trace) = Trace::of(task) {
+        if let Some(trace) = RestartRecord::of(task) {
             let key = SlotKey::of(task, service);
             traces.entry(key).or_default().push(trace);
         }
@@ -98,7 +97,7 @@ fn wait_for_predecessor(
     start: &mut DelayedStart,
 ) -> Result<(), StoreError> {
     for task in tasks_of(key, |by| view.find::<Task>(by))? {
-        if task::is_runnable(&task) || task::is_in_no_hands(&task) {
+        if task::is_runnable(&task) || task::is_inactive(&task) {
             continue;
         }
         let node = view.get::<Node>(&task.node_id)?;
@@ -114,12 +113,11 @@ fn wait_for_predecessor(
     Ok(())
 }
 
-/// The rest of a wait that another leader began: what is left of the delay.
+/// Returns the remainder of a restart delay that began under another leader.
 fn resumed(task: &Task, now: Now) -> DelayedStart {
     let delay = task::own_delay(task);
     let left = task::status_time(task).map_or(Duration::ZERO, |since| {
-        // A negative span (the clocks of two managers differ) counts as nothing passed: nobody waits
-        // longer than from the beginning.
+        // Clock skew can make the elapsed time negative; count it as zero.
         let passed = to_std(&between(&since, &now.wall)).unwrap_or_default();
         delay.saturating_sub(passed)
     });

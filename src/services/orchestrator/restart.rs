@@ -1,14 +1,11 @@
-//! Replacing one task: the old one is told to stop, a new one is prepared in its slot and waits its turn.
-//!
-//! Runs inside a store transaction and reads everything it depends on again. What
-//! has to happen after the commit, the start of the replacement, is returned and not yet armed.
+//! Replacement of a task that has terminated or must leave its node.
 
 use std::time::Duration;
 
 use tracing::warn;
 
 use super::delays::{DelayedStart, OldTask};
-use super::history::{RestartHistory, has_ended_by_itself};
+use super::history::{RestartHistory, has_exited};
 use super::stop::StopReason;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, SHUTDOWN, SlotKey, TaskMaker};
 use super::updater::slot::still_running;
@@ -17,23 +14,23 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
-/// Label of a service whose tasks wait longer and longer when they fail again and again: for this long at most, such as
-/// `5m`.
+/// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
 pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
-/// A policy without a delay has it grow from here.
-const DELAY_GROWS_FROM: Duration = Duration::from_millis(500);
+/// Base of the backoff for a policy without a delay.
+const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
-/// What restarts need besides the store.
+/// The inputs of a restart that are not in the store.
 pub struct RestartContext<'a> {
     pub history: &'a mut RestartHistory,
     pub maker: &'a TaskMaker,
 }
 
-/// Replaces a task of this service that has ended or has to end. The write order is: the old task, then the
-/// new one. `None` if the policy forbids a replacement; the old task is then only told to stop.
+/// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
+/// after the commit, or `None` if the restart policy forbids a replacement or the slot already has
+/// one.
 ///
-/// The caller has made sure that the task is not waiting for its own start.
+/// The task's own restart delay must have elapsed.
 pub fn restart(
     tx: &mut Tx,
     task: &Task,
@@ -43,46 +40,46 @@ pub fn restart(
     if task.desired_state > COMPLETE {
         return Ok(None);
     }
-    let why = StopReason::of_loss(tx, task)?;
-    task::raise_desired(tx, &task.id, SHUTDOWN, &why)?;
+    let reason = StopReason::of_loss(tx, task)?;
+    task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = if task.node_id.is_empty() {
         None
     } else {
         tx.get::<Node>(&task.node_id)?
     };
-    // What has never been in an agent's hands is not restarted but placed anew.
-    let untaken = task::is_untaken(task, node.as_deref());
+    // A task that no agent accepted is rescheduled regardless of the policy.
+    let unaccepted = task::is_unaccepted(task, node.as_deref());
     let key = SlotKey::of(task, service);
     let history = &mut context.history;
-    if !untaken && !history.should_restart(task, &key, task::is_job(service)) {
+    if !unaccepted && !history.should_restart(task, &key, task::is_job(service)) {
         return Ok(None);
     }
     let Some(mut replacement) = replacement(task, service, context.maker) else {
         return Ok(None);
     };
-    let growing = growing_delay(task, service);
-    if let Some(delay) = growing {
+    let backoff = next_backoff(task, service);
+    if let Some(delay) = backoff {
         let labels = &mut replacement.annotations.get_or_insert_default().labels;
         let delay = humantime::format_duration(delay).to_string();
         labels.insert(DELAY_LABEL.to_owned(), delay);
     }
     let replacement = tx.create(replacement)?;
 
-    let delay = growing.unwrap_or_else(|| task::restart_delay(task));
+    let delay = backoff.unwrap_or_else(|| task::restart_delay(task));
     let mut start = delayed_start(task, node.as_deref(), replacement.id.clone(), delay);
     if task.desired_state == READY {
         // It was waiting itself: whoever takes its place waits for the one that runs.
         start.old = still_running(tx, &key)?;
     }
-    if has_ended_by_itself(task) {
+    if has_exited(task) {
         let key = SlotKey::of(&replacement, service);
         context.history.record(&replacement, key, context.maker.now);
     }
     Ok(Some(start))
 }
 
-/// The new task: of the service as it is now, in the same slot or on the same node.
+/// Builds a task from the current spec for the same slot or node.
 fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task> {
     let (slot, node_id) = match task::mode(service) {
         Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)) => (task.slot, ""),
@@ -91,7 +88,7 @@ fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task
             warn!(
                 service = service.id,
                 task = task.id,
-                "the service has no known mode; its task is not replaced"
+                "cannot replace task: unknown service mode"
             );
             return None;
         }
@@ -101,16 +98,16 @@ fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task
     Some(new)
 }
 
-/// How long the successor of a task that has failed waits, if its service lets that grow: twice as long as this one did,
-/// unless this one has run for the longest wait.
-fn growing_delay(task: &Task, service: &Service) -> Option<Duration> {
+/// Returns the backoff after a failure, if the service enables it. The delay doubles, and resets
+/// once a task has run for the maximum delay.
+fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let annotations = service.spec.as_ref()?.annotations.as_ref();
     let longest = time::labelled(annotations, DELAY_MAX_LABEL)?;
-    if !has_ended_by_itself(task) || task::observed(task) == COMPLETE {
+    if !has_exited(task) || task::observed(task) == COMPLETE {
         return None;
     }
     let usual = task::restart_delay(task);
-    let Some(last) = task::grown_delay(task) else {
+    let Some(last) = task::backoff(task) else {
         return Some(usual);
     };
     let created = task.meta.as_ref()?.created_at?;
@@ -118,7 +115,7 @@ fn growing_delay(task: &Task, service: &Service) -> Option<Duration> {
     if lived.unwrap_or_default().saturating_sub(last) >= longest {
         return Some(usual);
     }
-    let twice = last.max(DELAY_GROWS_FROM).saturating_mul(2);
+    let twice = last.max(BACKOFF_BASE).saturating_mul(2);
     Some(twice.min(longest).max(usual))
 }
 
@@ -130,13 +127,13 @@ fn delayed_start(
     new_id: String,
     delay: Duration,
 ) -> DelayedStart {
-    let untaken = task::is_untaken(task, node);
-    let delay = if untaken || node.is_some_and(task::is_drained) {
+    let unaccepted = task::is_unaccepted(task, node);
+    let delay = if unaccepted || node.is_some_and(task::is_drained) {
         Duration::ZERO
     } else {
         delay
     };
-    let waits = !untaken && !node.is_some_and(task::is_down) && !task::is_terminal(task);
+    let waits = !unaccepted && !node.is_some_and(task::is_down) && !task::is_terminal(task);
     DelayedStart {
         task_id: new_id,
         delay,

@@ -1,6 +1,4 @@
-//! Which slots of a replicated service count as occupied, and which go first when there are too many.
-//!
-//! Pure functions over the tasks of one service.
+//! Slot occupancy and scale-down order for replicated services.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,16 +9,14 @@ use crate::api::types::Task;
 /// The tasks of a service by slot, in two groups.
 #[derive(Debug, Default)]
 pub struct Slots {
-    /// Slots that count as a replica, with the tasks that make them count: those that are meant to run, or
-    /// else the last one, if it has ended for good.
+    /// Slots that count as a replica, with their [`occupants`].
     pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
-    /// Slots with nothing but history, which may be forgotten.
+    /// Slots that hold only history.
     pub dead: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
-/// Sorts the tasks of a service into slots. `may_restart` says whether the policy of a task allows a
-/// replacement; `refill` tells to count no slot as occupied by a task that has ended (a rollback wants
-/// every slot filled).
+/// Groups tasks by slot. A stopped task occupies its slot unless it `may_restart` or `refill` is
+/// set, as it is during a rollback.
 pub fn group(
     tasks: Vec<Arc<Task>>,
     refill: bool,
@@ -32,7 +28,7 @@ pub fn group(
     }
     let mut slots = Slots::default();
     for (slot, tasks) in by_slot {
-        match holders(tasks, |last| !refill && !may_restart(last)) {
+        match occupants(tasks, |last| !refill && !may_restart(last)) {
             Ok(tasks) => slots.occupied.insert(slot, tasks),
             Err(history) => slots.dead.insert(slot, history),
         };
@@ -40,9 +36,9 @@ pub fn group(
     slots
 }
 
-/// The tasks that make a slot count as occupied: those that are meant to run, or else the last one, if it has
-/// ended but `holds` the slot. `Err` gives back the history of a slot that is free.
-pub fn holders(
+/// Returns the tasks that occupy a slot: the runnable ones, or else the last one if it `holds` the
+/// slot. For a free slot, returns its history as `Err`.
+pub fn occupants(
     tasks: Vec<Arc<Task>>,
     holds: impl FnOnce(&Task) -> bool,
 ) -> Result<Vec<Arc<Task>>, Vec<Arc<Task>>> {
@@ -51,21 +47,19 @@ pub fn holders(
     if !live.is_empty() {
         return Ok(live);
     }
-    // A task on its way out of the store no longer holds its slot: its end would leave the service
-    // one short, and nobody would notice.
+    // A task marked for removal does not count: its deletion would leave the service short.
     let last = history
         .iter()
         .filter(|task| task.desired_state < REMOVE)
-        .max_by_key(|task| task::turn(task));
+        .max_by_key(|task| task::sequence(task));
     match last.cloned() {
         Some(last) if holds(&last) => Ok(vec![last]),
         _ => Err(history),
     }
 }
 
-/// The order in which slots are kept when a service shrinks, best first: running ones before others, and
-/// on each node the first before the second before the third, so that the fullest nodes give up most.
-/// Slots without a node, or with several tasks, go first of all.
+/// Orders slots by priority to keep when scaling down. Running slots come first, and the fullest
+/// nodes lose the most. Slots without a node or with several tasks come last.
 pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let mut order: Vec<(u64, &[Arc<Task>])> = occupied
         .iter()
@@ -91,7 +85,7 @@ pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     ranked.into_iter().map(|(_, slot)| slot).collect()
 }
 
-/// Numbers for new slots, ascending from 1, leaving out those that are occupied.
+/// Returns the unoccupied slot numbers, ascending from 1.
 pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
     let taken: BTreeSet<u64> = occupied.keys().copied().collect();
     (1u64..).filter(move |slot| !taken.contains(slot))
@@ -139,7 +133,8 @@ mod tests {
         let slots = group(tasks(), false, |_| true);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
         assert_eq!(ids(&slots.dead), [(2, vec!["b1"]), (3, vec!["c1"])]);
-        // A task that ended for good holds its slot, unless it is to be removed or a rollback refills.
+        // A task that may not restart occupies its slot, unless it is being removed or a rollback
+        // refills.
         let slots = group(tasks(), false, |_| false);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
         assert_eq!(ids(&slots.dead), [(3, vec!["c1"])]);
@@ -147,9 +142,8 @@ mod tests {
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
     }
 
-    // 06-A5 06-A8
     #[test]
-    fn the_fullest_nodes_give_up_first() {
+    fn scale_down_starts_with_the_fullest_nodes() {
         let all = [
             task("task1", 1, "node1", STARTING, RUNNING),
             task("task2", 2, "node2", RUNNING, RUNNING),

@@ -1,21 +1,20 @@
-//! Why the manager tells tasks to stop, for programs and for people.
+//! The reasons for stopping a task.
 //!
-//! Whoever raises a task's desired state beyond running says why. A word and a clause are kept as labels of the
-//! task itself, so they are seen wherever the task is: when it is inspected, and in the events of a watch. The
-//! first reason stays: a task that was stopped for an update is not told that its service was removed afterwards.
+//! The reason is stored in the task's labels, so it appears in `inspect` and in watch events. Only
+//! the first reason is kept.
 
-use super::enforcer::has_rejected;
+use super::enforcer::was_evicted;
 use super::task::{self, ORPHANED};
 use crate::api::time;
 use crate::api::types::{Node, Task};
 use crate::storage::{StoreError, Tx};
 
-/// Label with the word, such as `update`.
+/// Label with the reason code, such as `update`.
 pub const REASON_LABEL: &str = "swarmmanager.stop-reason";
-/// Label with the clause, to be read behind "because".
+/// Label with a clause that completes "stopped because".
 pub const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
 
-/// Why a task is told to stop.
+/// The reason why the manager stops a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReason {
     Update,
@@ -26,25 +25,25 @@ pub enum StopReason {
     NextIteration,
     /// Another task has its slot.
     Surplus,
-    /// Another node is to have it.
+    /// The task is moving to another node.
     Rebalance,
     /// The task ended by itself, or could not be run.
     Ended,
-    /// With the node, since when it is down, and what is known of it.
+    /// Holds a description of the node and its outage.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
-    /// The node misses its heartbeats, and has not taken the task up.
+    /// The node misses heartbeats and has not accepted the task.
     NodeSilent(String),
     /// The node no longer offers what the task needs.
     Constraint(String),
 }
 
 impl StopReason {
-    /// Why a task that is meant to go on does not, or has no business on its node.
+    /// Returns the reason for a runnable task that has terminated or must leave its node.
     pub fn of_loss(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
         let id = task.node_id.clone();
-        if has_rejected(task) {
+        if was_evicted(task) {
             return Ok(StopReason::Constraint(id));
         }
         if task::is_terminal(task) && task::observed(task) != ORPHANED {
@@ -64,7 +63,7 @@ impl StopReason {
         })
     }
 
-    /// The word.
+    /// Returns the value of [`REASON_LABEL`].
     pub fn reason(&self) -> &'static str {
         match self {
             StopReason::Update => "update",
@@ -83,28 +82,28 @@ impl StopReason {
         }
     }
 
-    /// The clause.
+    /// Returns the value of [`DETAIL_LABEL`].
     fn detail(&self) -> String {
         match self {
             StopReason::Update => "its service was updated".to_owned(),
-            StopReason::Rollback => "its service went back to its previous spec".to_owned(),
-            StopReason::Scale => "its service wants fewer replicas".to_owned(),
+            StopReason::Rollback => "its service was rolled back".to_owned(),
+            StopReason::Scale => "its service was scaled down".to_owned(),
             StopReason::ServiceRemoved => "its service was removed".to_owned(),
-            StopReason::NextIteration => "its job began anew".to_owned(),
+            StopReason::NextIteration => "its job was restarted".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),
-            StopReason::Rebalance => "another node was to have it".to_owned(),
-            StopReason::Ended => "it ended by itself".to_owned(),
+            StopReason::Rebalance => "it was moved to another node".to_owned(),
+            StopReason::Ended => "it terminated".to_owned(),
             StopReason::NodeDown(node) => format!("node {node}"),
             StopReason::NodeDrained(node) => format!("node {node} is drained"),
             StopReason::NodeRemoved(node) => format!("node {node} was removed"),
             StopReason::NodeSilent(node) => {
-                format!("node {node} is silent and has not taken it up")
+                format!("node {node} missed heartbeats before accepting it")
             }
-            StopReason::Constraint(node) => format!("node {node} no longer offers what it needs"),
+            StopReason::Constraint(node) => format!("node {node} no longer meets its requirements"),
         }
     }
 
-    /// Notes the reason in a task, unless it has one.
+    /// Records the reason in the task's labels, unless it already has one.
     pub fn note(&self, task: &mut Task) {
         let annotations = task.annotations.get_or_insert_default();
         if annotations.labels.contains_key(REASON_LABEL) {
@@ -119,7 +118,7 @@ impl StopReason {
     }
 }
 
-/// The word and the clause that a task was given.
+/// Returns the recorded reason code and detail.
 pub fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;
     Some((labels.get(REASON_LABEL)?, labels.get(DETAIL_LABEL)?))

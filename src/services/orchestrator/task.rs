@@ -1,8 +1,8 @@
-//! What a task is: states, slots, ages, creation, and the one way to change a stored task.
+//! Task predicates, creation and state changes.
 //!
-//! States are compared as numbers, so that a state which a newer agent reports keeps its place in the
-//! order. A task's identity (service, slot, spec, version, iteration) never changes
-//! after creation; its node is set once; its desired and its observed state only rise.
+//! States are compared as integers, so that unknown states from newer agents keep their order. A
+//! task's service, slot, spec and iteration never change, its node is set once, and its desired and
+//! observed states only increase.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,83 +34,80 @@ pub const REJECTED: i32 = TaskState::Rejected as i32;
 pub const REMOVE: i32 = TaskState::Remove as i32;
 pub const ORPHANED: i32 = TaskState::Orphaned as i32;
 
-/// The state that the agent (or, before there is one, the manager) last reported.
+/// Returns the last reported state.
 pub fn observed(task: &Task) -> i32 {
     task.status.as_ref().map_or(NEW, |status| status.state)
 }
 
-/// Whether the task has ended, one way or another.
+/// Returns true if the observed state is past RUNNING.
 pub fn is_terminal(task: &Task) -> bool {
     observed(task) > RUNNING
 }
 
-/// Whether the manager wants the task to run, or, if it belongs to a job, to run to completion.
+/// Returns true if the task has not been told to stop.
 pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
 }
 
-/// Whether the task has ended otherwise than it should have.
+/// Returns true if the task failed or was rejected.
 pub fn has_failed(task: &Task) -> bool {
     matches!(observed(task), FAILED | REJECTED)
 }
 
-/// Whether a task of a job has done what it was there for.
+/// Returns true for a job task that has completed.
 pub fn is_done(task: &Task) -> bool {
     task.job_iteration.is_some() && observed(task) == COMPLETE
 }
 
-/// Whether a task that is meant to go on does not, or is `misplaced`: on a node where it has no business.
-pub fn needs_mending(task: &Task, misplaced: bool) -> bool {
+/// Returns true if a runnable task has terminated, or is `misplaced` and must leave its node.
+pub fn needs_repair(task: &Task, misplaced: bool) -> bool {
     is_runnable(task) && !is_done(task) && (is_terminal(task) || misplaced)
 }
 
-/// Whether the task is in nobody's hands: it has ended, or never had a node that could know of it. Such a
-/// task may be deleted without an agent noticing.
-pub fn is_in_no_hands(task: &Task) -> bool {
+/// Returns true if no agent runs the task: it has terminated or was never assigned.
+pub fn is_inactive(task: &Task) -> bool {
     is_terminal(task) || observed(task) < ASSIGNED
 }
 
-/// Whether the task has got a place on its node. One that was made for a node waits for room there as long as others
-/// wait for a node.
+/// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
 pub fn is_placed(task: &Task) -> bool {
     !task.node_id.is_empty() && observed(task) >= ASSIGNED
 }
 
-/// The task's place in the order of ages: the manager's time of its last status, else the agent's.
-/// Tasks without any come first.
+/// Returns [`status_time`] as a sort key.
 pub fn age(task: &Task) -> Option<(i64, i32)> {
     status_time(task).map(|time| (time.seconds, time.nanos))
 }
 
-/// When the manager took note of the task's last status, else when the agent noted it.
+/// Returns the time of the last status by the manager's clock, or else by the agent's.
 pub fn status_time(task: &Task) -> Option<Timestamp> {
     let status = task.status.as_ref()?;
     status.applied_at.or(status.timestamp)
 }
 
-/// The task's place in the order of creation; unknown comes first.
+/// Returns the creation time as a sort key.
 pub fn creation(task: &Task) -> Option<(i64, i32)> {
     let created = task.meta.as_ref()?.created_at?;
     Some((created.seconds, created.nanos))
 }
 
-/// The task's turn among those of its slot. Only tasks that were created together are told apart by their ages: the
-/// end of an earlier one may be heard of last, when its node is back.
-pub fn turn(task: &Task) -> [Option<(i64, i32)>; 2] {
+/// Returns the sort key of a task within its slot. Status time only breaks ties, because an older
+/// task may report last when its node reconnects.
+pub fn sequence(task: &Task) -> [Option<(i64, i32)>; 2] {
     [creation(task), age(task)]
 }
 
-/// The service's mode.
+/// Returns the service's mode.
 pub fn mode(service: &Service) -> Option<&Mode> {
     service.spec.as_ref()?.mode.as_ref()
 }
 
-/// Whether the service runs a given number of replicas for ever.
+/// Returns true for a replicated service that is not a job.
 pub fn is_replicated(service: &Service) -> bool {
     matches!(mode(service), Some(Mode::Replicated(_)))
 }
 
-/// Whether the service's tasks run to completion.
+/// Returns true for a replicated or global job.
 pub fn is_job(service: &Service) -> bool {
     matches!(
         mode(service),
@@ -118,24 +115,24 @@ pub fn is_job(service: &Service) -> bool {
     )
 }
 
-/// Whether the service has a task on every node that suits.
-pub fn is_by_node(service: &Service) -> bool {
+/// Returns true for a global service or job.
+pub fn is_global(service: &Service) -> bool {
     matches!(mode(service), Some(Mode::Global(_) | Mode::GlobalJob(_)))
 }
 
-/// A job's current iteration; the first, if the service says nothing of it. None for other modes.
+/// Returns a job's current iteration, or `None` for other modes.
 pub fn iteration(service: &Service) -> Option<Version> {
     let status = service.job_status.as_ref();
     let iteration = status.and_then(|status| status.job_iteration);
     is_job(service).then(|| iteration.unwrap_or_default())
 }
 
-/// Whether a task belongs to another iteration of its job than the current one.
-pub fn is_outlived(task: &Task, service: &Service) -> bool {
+/// Returns true if the task does not belong to its job's current iteration.
+pub fn is_stale_iteration(task: &Task, service: &Service) -> bool {
     task.job_iteration != iteration(service)
 }
 
-/// Replicas that a replicated service wants; none for other modes.
+/// Returns the replica count of a replicated service, or 0 for other modes.
 pub fn replicas(service: &Service) -> u64 {
     match mode(service) {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
@@ -143,24 +140,23 @@ pub fn replicas(service: &Service) -> u64 {
     }
 }
 
-/// Whether tasks have no business on a node (any more): it is gone, down or drained. Paused, unknown and
-/// disconnected nodes keep what they run.
+/// Returns true if the node is removed, down or drained. Paused, unknown and disconnected nodes
+/// keep their tasks.
 pub fn is_invalid_node(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
 }
 
-/// Whether a task has to leave its node: it has no business there, or the node misses its heartbeats and has not
-/// taken the task up yet. What such a node runs already is left to it until it is down.
+/// Returns true if the task's node is invalid, or disconnected before accepting the task.
 pub fn must_leave(task: &Task, node: Option<&Node>) -> bool {
-    is_invalid_node(node) || is_untaken(task, node)
+    is_invalid_node(node) || is_unaccepted(task, node)
 }
 
-/// Whether a task waits for a node that misses its heartbeats.
-pub fn is_untaken(task: &Task, node: Option<&Node>) -> bool {
+/// Returns true if the task is assigned to a disconnected node that has not accepted it.
+pub fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
     observed(task) == ASSIGNED && node.is_some_and(is_late)
 }
 
-/// Whether a node has missed a heartbeat, and is not down yet.
+/// Returns true if the node has missed a heartbeat but is not down yet.
 pub fn is_late(node: &Node) -> bool {
     let status = node.status.as_ref();
     status.is_some_and(|status| status.state == node_status::State::Disconnected as i32)
@@ -178,15 +174,14 @@ pub fn is_drained(node: &Node) -> bool {
         .is_some_and(|spec| spec.availability == Availability::Drain as i32)
 }
 
-/// Whether a change of a node may change which tasks belong there: those it offers something to, and
-/// whether it answers.
-pub fn takes_other_tasks(old: &Node, new: &Node) -> bool {
+/// Returns true if a node's state or scheduling attributes changed.
+pub fn eligibility_changed(old: &Node, new: &Node) -> bool {
     let state = |node: &Node| node.status.as_ref().map(|status| status.state);
-    state(old) != state(new) || offers_other_things(old, new)
+    state(old) != state(new) || attributes_changed(old, new)
 }
 
-/// Whether anything has changed of a node that constraints and reservations look at.
-pub fn offers_other_things(old: &Node, new: &Node) -> bool {
+/// Returns true if a field changed that constraints or reservations depend on.
+pub fn attributes_changed(old: &Node, new: &Node) -> bool {
     fn address(node: &Node) -> Option<&str> {
         node.status.as_ref().map(|status| status.addr.as_str())
     }
@@ -196,20 +191,19 @@ pub fn offers_other_things(old: &Node, new: &Node) -> bool {
         || old.description != new.description
 }
 
-/// The restart policy of a task spec, if it has one.
+/// Returns the restart policy of a task spec.
 pub fn restart_policy(spec: Option<&TaskSpec>) -> Option<&RestartPolicy> {
     spec?.restart.as_ref()
 }
 
-/// On which ends of a task it is restarted. A policy that says nothing says "never"; no policy at all, or
-/// one with a condition from the future, says "always".
+/// Returns the restart condition. A missing policy or an unknown condition means `Any`.
 pub fn restart_condition(task: &Task) -> RestartCondition {
     restart_policy(task.spec.as_ref()).map_or(RestartCondition::Any, |policy| {
         RestartCondition::try_from(policy.condition).unwrap_or(RestartCondition::Any)
     })
 }
 
-/// How long a replacement of this task waits before it starts. Absent and negative mean the default.
+/// Returns the policy's restart delay, or the default if it is absent or negative.
 pub fn restart_delay(task: &Task) -> Duration {
     restart_policy(task.spec.as_ref())
         .and_then(|policy| policy.delay.as_ref())
@@ -217,26 +211,25 @@ pub fn restart_delay(task: &Task) -> Duration {
         .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
-/// Label of a replacement with the time that it waits, if that is not what the restart policy says.
+/// Task label with the backoff that overrides the policy's restart delay.
 pub const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
-/// How long this task, a replacement, waits before it starts.
+/// Returns the delay before this replacement task starts.
 pub fn own_delay(task: &Task) -> Duration {
-    grown_delay(task).unwrap_or_else(|| restart_delay(task))
+    backoff(task).unwrap_or_else(|| restart_delay(task))
 }
 
-/// The same if its label says so.
-pub fn grown_delay(task: &Task) -> Option<Duration> {
+/// Returns the value of [`DELAY_LABEL`].
+pub fn backoff(task: &Task) -> Option<Duration> {
     time::labelled(task.annotations.as_ref(), DELAY_LABEL)
 }
 
-/// Restarts that a policy allows per slot; 0 is "any number".
+/// Returns the maximum number of restarts per slot; 0 is unlimited.
 pub fn restart_attempts_max(spec: Option<&TaskSpec>) -> u64 {
     restart_policy(spec).map_or(0, |policy| policy.max_attempts)
 }
 
-/// A task's place in its service: a number (replicated), or a node (global). Key of everything that
-/// is remembered per slot.
+/// The identity of a slot: a replica number, or a node for global services.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotKey {
     pub service_id: String,
@@ -247,9 +240,9 @@ pub struct SlotKey {
 }
 
 impl SlotKey {
-    /// The slot of a task of this service.
+    /// Returns the slot of a task of `service`.
     pub fn of(task: &Task, service: &Service) -> SlotKey {
-        let by_node = is_by_node(service);
+        let by_node = is_global(service);
         SlotKey {
             service_id: task.service_id.clone(),
             slot: if by_node { 0 } else { task.slot },
@@ -262,7 +255,7 @@ impl SlotKey {
     }
 }
 
-/// Where the IDs of new tasks come from. Random ones, unless a test wants to know them beforehand.
+/// A generator of task IDs. Random by default; tests use a counter.
 #[derive(Debug, Clone, Copy)]
 pub struct IdSource(pub fn() -> String);
 
@@ -272,7 +265,7 @@ impl Default for IdSource {
     }
 }
 
-/// Makes new tasks.
+/// A factory for tasks.
 #[derive(Debug, Clone)]
 pub struct TaskMaker {
     /// Source of defaults.
@@ -282,9 +275,8 @@ pub struct TaskMaker {
 }
 
 impl TaskMaker {
-    /// A task of the service as it is now, for a slot, or for a node if `node_id` is not empty. It wants to
-    /// run, a job's to run to completion; callers that prepare a replacement lower that before they
-    /// store it.
+    /// Builds a task from the current spec, for `slot` or, if not empty, `node_id`. Its desired
+    /// state is RUNNING, or COMPLETE for a job.
     pub fn make(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
         let log_driver = spec
@@ -327,7 +319,7 @@ fn default_log_driver(cluster: Option<&Cluster>) -> Option<crate::api::types::Dr
     spec.task_defaults.as_ref()?.log_driver.clone()
 }
 
-/// What became of a change to a stored task.
+/// The outcome of [`edit`].
 #[derive(Debug)]
 pub enum Edited {
     Written,
@@ -339,8 +331,8 @@ pub enum Edited {
     Refused,
 }
 
-/// Changes a stored task: reads it again, lets the closure change it (`false`: leave it alone), and writes
-/// it unless that would take a state back. All writes to tasks by leader services go through here.
+/// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
+/// state. Leader services make all task updates through this function.
 pub fn edit(
     tx: &mut Tx,
     id: &str,
@@ -360,7 +352,7 @@ pub fn edit(
             desired_asked = task.desired_state,
             observed = observed(&stored),
             observed_asked = observed(&task),
-            "a task's state cannot go back; the change was left out"
+            "ignoring task update that would lower its state"
         );
         return Ok(Edited::Refused);
     }
@@ -368,24 +360,24 @@ pub fn edit(
     Ok(Edited::Written)
 }
 
-/// Tells a task to stop, and why: raises its desired state. A task that is there already, or beyond, is left alone.
+/// Raises a task's desired state to `desired` and records the reason.
 pub fn raise_desired(
     tx: &mut Tx,
     id: &str,
     desired: i32,
-    why: &StopReason,
+    reason: &StopReason,
 ) -> Result<Edited, StoreError> {
     edit(tx, id, |task| {
         let raises = task.desired_state < desired;
         if raises {
             task.desired_state = desired;
-            why.note(task);
+            reason.note(task);
         }
         raises
     })
 }
 
-/// Lets a prepared replacement run (a job's: run to completion).
+/// Raises a prepared task's desired state to RUNNING, or COMPLETE for a job.
 pub fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
     edit(tx, id, |task| {
         if task.desired_state >= RUNNING {
@@ -484,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_on_which_tasks_have_no_business() {
+    fn removed_down_and_drained_nodes_are_invalid() {
         let node = |state: node_status::State, availability: Availability| Node {
             status: Some(NodeStatus {
                 state: state as i32,

@@ -1,4 +1,4 @@
-//! Which tasks may not stay on a node as it is now.
+//! Selection of the tasks that no longer fit their node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,39 +11,39 @@ use crate::services::orchestrator::updater::is_busy;
 use crate::services::scheduler::requirements::reservations;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Looks at one node after the other, and remembers what it has read of services meanwhile.
+/// An evaluator of nodes that caches the parsed constraints of each service.
 #[derive(Debug, Default)]
-pub struct Judge {
-    /// Constraints of the services as they are now, and whether the tasks are left to an update; `None` for services
-    /// that do not exist.
+pub struct Evictor {
+    /// Constraints by service ID, and whether the service is being updated. `None` if the service
+    /// does not exist.
     services: HashMap<String, Option<(Vec<Constraint>, bool)>>,
 }
 
-impl Judge {
-    /// IDs of the tasks that have to go, oldest first. Older tasks keep their place when there is no longer
-    /// room for all; those that only wait for the node come last, since they hold nothing of it.
+impl Evictor {
+    /// Returns the IDs of the tasks to evict, oldest first. Older tasks keep their resources when
+    /// the node is overcommitted. Unassigned tasks hold no resources and are considered last.
     pub fn victims(&mut self, view: &ReadTx, node: &Node) -> Result<Vec<String>, StoreError> {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
         tasks.retain(|task| task.desired_state <= COMPLETE && task::observed(task) < COMPLETE);
-        let turn = |task: &Task| (task::observed(task) < ASSIGNED, task::creation(task));
-        tasks.sort_by(|a, b| (turn(a), &a.id).cmp(&(turn(b), &b.id)));
+        let priority = |task: &Task| (task::observed(task) < ASSIGNED, task::creation(task));
+        tasks.sort_by(|a, b| (priority(a), &a.id).cmp(&(priority(b), &b.id)));
 
         let description = node.description.as_ref();
-        let mut left = description
+        let mut available = description
             .and_then(|description| description.resources.clone())
             .unwrap_or_default();
         let mut victims = Vec::new();
         for task in tasks {
-            if !self.allows(view, &task, node)? || !take(&mut left, &task) {
+            if !self.allows(view, &task, node)? || !reserve(&mut available, &task) {
                 victims.push(task.id.clone());
             }
         }
         Ok(victims)
     }
 
-    /// Whether the node satisfies the constraints of the task's service as it is now; without a service,
-    /// the task's own. These are enough as well while the service is updated: new constraints are no reason to stop all
-    /// at once what the update replaces a few at a time.
+    /// Checks the node against the service's current constraints, or the task's if the service is
+    /// gone. During an update either set suffices, so that new constraints do not stop all tasks at
+    /// once.
     fn allows(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
         if !self.services.contains_key(&task.service_id) {
             let service = view.get::<Service>(&task.service_id)?;
@@ -64,24 +64,24 @@ fn of_service(service: &Service) -> Vec<Constraint> {
     constraint::of_spec(service.spec.as_ref().and_then(|spec| spec.task.as_ref()))
 }
 
-/// Takes what a task needs from what is left of the node. `false`, and nothing is taken, if there is not
-/// enough, or if a resource that the task was given is not there any more.
-fn take(left: &mut Resources, task: &Arc<Task>) -> bool {
+/// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it
+/// does not fit, or if an assigned generic resource no longer exists.
+fn reserve(available: &mut Resources, task: &Arc<Task>) -> bool {
     let (nano_cpus, memory_bytes) = reservations(task).map_or((0, 0), |reserved| {
         (reserved.nano_cpus, reserved.memory_bytes)
     });
-    if nano_cpus > left.nano_cpus || memory_bytes > left.memory_bytes {
+    if nano_cpus > available.nano_cpus || memory_bytes > available.memory_bytes {
         return false;
     }
-    let mut generic = left.generic.clone();
+    let mut generic = available.generic.clone();
     for assigned in &task.assigned_generic_resources {
         if !generic::has_resource(&generic, assigned) {
             return false;
         }
         generic::consume(&mut generic, std::slice::from_ref(assigned));
     }
-    left.nano_cpus -= nano_cpus;
-    left.memory_bytes -= memory_bytes;
-    left.generic = generic;
+    available.nano_cpus -= nano_cpus;
+    available.memory_bytes -= memory_bytes;
+    available.generic = generic;
     true
 }

@@ -1,9 +1,7 @@
-//! The constraint enforcer: takes tasks off nodes that no longer offer what the tasks need.
+//! The constraint enforcer, which evicts tasks from nodes that no longer meet their requirements.
 //!
-//! A scheduler's decision is good for the moment. When a node is relabelled, changes its role or loses
-//! memory afterwards, the tasks that may not stay there are marked REJECTED, as if their agent had refused
-//! them; what becomes of them is then decided by whoever looks after their service.
-//! Only nodes that take tasks are looked at, whether they answer or not. Desired states are never touched.
+//! When the labels, role or resources of an active node change, tasks that no longer fit are marked
+//! REJECTED, and their orchestrator replaces them. The enforcer never changes a desired state.
 
 mod eviction;
 #[cfg(test)]
@@ -25,21 +23,21 @@ use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use eviction::Judge;
+use eviction::Evictor;
 
 const NAME: &str = "constraint-enforcer";
 
-/// What rejected tasks are told. The texts are part of the interface.
+/// Status message of an evicted task. This text and `ERROR` match SwarmKit.
 pub const MESSAGE: &str = "task rejected by constraint enforcer";
 const ERROR: &str = "assigned node no longer meets constraints";
 
-/// Whether a task has ended because its node no longer suited it. That is no failure of the task.
-pub fn has_rejected(task: &Task) -> bool {
+/// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
+pub fn was_evicted(task: &Task) -> bool {
     let status = task.status.as_ref();
     status.is_some_and(|status| status.state == REJECTED && status.message == MESSAGE)
 }
 
-/// Nodes that are judged in one view, before others get a turn.
+/// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
 
 /// The leader service.
@@ -57,16 +55,16 @@ impl LeaderService for ConstraintEnforcer {
     }
 }
 
-/// What the enforcer knows between two passes: the nodes that have changed.
+/// The enforcer's state: nodes that changed since the last pass.
 #[derive(Debug, Default)]
 pub struct Enforcer {
-    /// ID of the node on which this manager runs; it signs the verdicts.
+    /// This manager's node ID, recorded in the status of evicted tasks.
     applied_by: String,
     nodes: BTreeSet<String>,
     due: Option<Instant>,
 }
 
-/// One pass.
+/// The input of one pass.
 pub struct Pass {
     nodes: Vec<String>,
     applied_by: String,
@@ -74,7 +72,7 @@ pub struct Pass {
 }
 
 impl Enforcer {
-    /// An enforcer that knows nothing yet.
+    /// Creates an enforcer that runs on the node `applied_by`.
     pub fn new(applied_by: &str) -> Enforcer {
         Enforcer {
             applied_by: applied_by.to_owned(),
@@ -108,7 +106,7 @@ impl Reconciler for Enforcer {
                 continue;
             };
             let old = change.old::<Node>();
-            let changed = old.is_none_or(|old| task::offers_other_things(old, node));
+            let changed = old.is_none_or(|old| task::attributes_changed(old, node));
             if change.action != Action::Remove && changed {
                 self.nodes.insert(node.id.clone());
                 self.due.get_or_insert(now.instant);
@@ -137,28 +135,28 @@ impl Reconciler for Enforcer {
 }
 
 async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
-    let mut judge = Judge::default();
+    let mut evictor = Evictor::default();
     for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
         let nodes = nodes.to_vec();
         let (returned, victims) = read(&store, move |view| {
             let mut victims = Vec::new();
             for node_id in nodes {
                 if let Some(node) = view.get::<Node>(&node_id)?
-                    && takes_tasks(&node)
+                    && is_active(&node)
                 {
-                    victims.extend(judge.victims(view, &node)?);
+                    victims.extend(evictor.victims(view, &node)?);
                 }
             }
-            Ok((judge, victims))
+            Ok((evictor, victims))
         })
         .await?;
-        judge = returned;
+        evictor = returned;
         if victims.is_empty() {
             continue;
         }
         info!(
             count = victims.len(),
-            "rejecting tasks whose nodes no longer offer what they need"
+            "evicting tasks whose nodes no longer meet their requirements"
         );
         each_in_batches(&store, victims, "reject a task", |tx, id| {
             reject(tx, id, &pass)
@@ -168,13 +166,12 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// A drained or paused node is left to others.
-fn takes_tasks(node: &Node) -> bool {
+fn is_active(node: &Node) -> bool {
     let availability = node.spec.as_ref().map(|spec| spec.availability);
     availability.unwrap_or_default() == Availability::Active as i32
 }
 
-/// Marks a task as rejected, unless it has ended, or has to, in the meantime.
+/// Marks a task as rejected, unless it has terminated or is already shutting down.
 fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
     task::edit(tx, id, |task: &mut Task| {
         if task.desired_state > COMPLETE || task::observed(task) >= COMPLETE {

@@ -1,8 +1,8 @@
-//! Which tasks a node may keep after it has changed. Stories are told in `services/testing/scripts/enforcing`.
+//! Eviction order. See also the golden script `services/tests/scripts/enforcing`.
 
 use std::sync::Arc;
 
-use super::eviction::Judge;
+use super::eviction::Evictor;
 use crate::api::generic;
 use crate::api::types::{
     GenericResource, Meta, Node, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
@@ -43,9 +43,8 @@ fn task(id: &str, created: i64, cpus: i64, given: Vec<GenericResource>) -> Task 
     }
 }
 
-/// The oldest tasks keep their place, and one that does not fit does not keep the rest from being looked at.
 #[tokio::test]
-async fn the_youngest_go_first_and_every_task_is_judged() {
+async fn newest_tasks_are_evicted_first_and_all_are_checked() {
     let gpu = |names: &[&str]| -> Vec<GenericResource> {
         names
             .iter()
@@ -83,15 +82,13 @@ async fn the_youngest_go_first_and_every_task_is_judged() {
     resources.nano_cpus = 4_000_000_000;
     resources.generic = gpu(&["a", "c"]);
     resources.generic.push(generic::discrete("disk", 3));
-    let victims = store.view(|view| Judge::default().victims(view, &Arc::new(node)));
+    let victims = store.view(|view| Evictor::default().victims(view, &Arc::new(node)));
     let expected = ["renamed", "large", "youngest", "reduced"];
     assert_eq!(victims.expect("read"), expected);
 }
 
-/// A task that the node cannot run, for want of a port or a platform say, takes the place of none that runs there,
-/// however long it has been waiting.
 #[tokio::test]
-async fn nobody_makes_room_for_a_task_that_waits() {
+async fn pending_task_does_not_evict_a_running_one() {
     let store = TestStore::new();
     let mut waiting = task("waiting", 1, 3, Vec::new());
     waiting.status.get_or_insert_default().state = PENDING;
@@ -107,6 +104,6 @@ async fn nobody_makes_room_for_a_task_that_waits() {
     let mut node: Node = objects::node("n1");
     let description = node.description.get_or_insert_default();
     description.resources.get_or_insert_default().nano_cpus = 4_000_000_000;
-    let victims = store.view(|view| Judge::default().victims(view, &node));
+    let victims = store.view(|view| Evictor::default().victims(view, &node));
     assert_eq!(victims.expect("read"), ["waiting"]);
 }

@@ -1,9 +1,8 @@
-//! Global services and global jobs: one task on every node that suits.
+//! Global services and global jobs, which run one task on every eligible node.
 //!
-//! Tasks exist only where they can run: on nodes that satisfy the service's constraints, take tasks and have
-//! an executor for the image. A node that changes gets or loses the tasks of all services; a service that
-//! changes is looked at on all nodes. What a task has ended or failed for is decided as for replicated
-//! services, but a replacement never leaves its node.
+//! A node is eligible if it is active, satisfies the constraints and has an executor for the image.
+//! A node change reconciles all services on that node; a service change reconciles it on all nodes.
+//! Restart policies apply as for replicated services, but a replacement stays on the same node.
 
 mod place;
 #[cfg(test)]
@@ -15,7 +14,7 @@ use std::sync::Arc;
 
 use super::delays::DelayedStart;
 use super::jobs::slot_of;
-use super::mode::{FamilyService, Orchestrator, Pass, ServiceMode};
+use super::mode::{Orchestrator, OrchestratorService, Pass, ServiceMode};
 use super::restart::{RestartContext, restart};
 use super::slots;
 use super::stop::StopReason;
@@ -24,15 +23,15 @@ use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
-use place::{Place, Wants, create_where_free};
+use place::{Eligibility, NodeRequirements, create_missing};
 
 /// The leader service.
-pub type GlobalOrchestrator = FamilyService<PerNode>;
+pub type GlobalOrchestrator = OrchestratorService<PerNode>;
 
-/// The machine behind it.
+/// The state machine of [`GlobalOrchestrator`].
 pub type Global = Orchestrator<PerNode>;
 
-/// The family of services with one task per node. What it needs to know is in the store.
+/// The mode of services with one task per node.
 #[derive(Debug, Default)]
 pub struct PerNode;
 
@@ -41,22 +40,22 @@ impl ServiceMode for PerNode {
     const FOLLOWS_NODES: bool = true;
 
     fn owns(service: &Service) -> bool {
-        task::is_by_node(service)
+        task::is_global(service)
     }
 
     /// A task is replaced on its own node or not at all.
-    fn mend(
+    fn repair_task(
         tx: &mut Tx,
         task: &Task,
         service: &Service,
         context: &mut RestartContext<'_>,
     ) -> Result<Option<DelayedStart>, StoreError> {
         let node = tx.get::<Node>(&task.node_id)?;
-        if node.is_some_and(|node| is_open(service, &node)) {
+        if node.is_some_and(|node| is_eligible(service, &node)) {
             return restart(tx, task, service, context);
         }
-        let why = StopReason::of_loss(tx, task)?;
-        task::raise_desired(tx, &task.id, SHUTDOWN, &why).map(|_| None)
+        let reason = StopReason::of_loss(tx, task)?;
+        task::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
     }
 
     async fn visit_nodes(
@@ -73,27 +72,27 @@ impl ServiceMode for PerNode {
         service_id: &str,
     ) -> Result<bool, StoreError> {
         let id = service_id.to_owned();
-        let Some(found) = read(store, move |view| Found::load(view, id)).await? else {
+        let Some(found) = read(store, move |view| ServiceState::load(view, id)).await? else {
             return Ok(false);
         };
         let service = Arc::clone(&found.service);
         let plan = found.plan(pass);
         if !task::is_job(&service) {
-            pass.updated.survey(store, &service, plan.held).await?;
+            pass.updated.survey(store, &service, plan.occupied).await?;
         }
-        let near = By::ServiceId(service.id.clone());
+        let scope = By::ServiceId(service.id.clone());
         let free = plan.free.into_iter();
-        let openings = free.map(|node_id| (Arc::clone(&service), node_id));
-        create_where_free(store, &pass.maker, near, openings.collect()).await?;
+        let missing = free.map(|node_id| (Arc::clone(&service), node_id));
+        create_missing(store, &pass.maker, scope, missing.collect()).await?;
         each_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
-            let why = StopReason::of_loss(tx, &task)?;
-            task::raise_desired(tx, id, SHUTDOWN, &why).map(|_| ())
+            let reason = StopReason::of_loss(tx, &task)?;
+            task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
-        each_in_batches(store, plan.outlived, "remove a task", |tx, id| {
+        each_in_batches(store, plan.stale, "remove a task", |tx, id| {
             task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
@@ -101,41 +100,41 @@ impl ServiceMode for PerNode {
     }
 }
 
-/// Whether a service has a task on this node, and a new one if that ends.
-pub fn is_open(service: &Service, node: &Node) -> bool {
-    Wants::of(service).place(node) == Place::Open
+/// Returns true if the service may create tasks on the node.
+pub fn is_eligible(service: &Service, node: &Node) -> bool {
+    NodeRequirements::of(service).place(node) == Eligibility::Eligible
 }
 
 /// A service, its tasks and all nodes.
-struct Found {
+struct ServiceState {
     service: Arc<Service>,
     tasks: Vec<Arc<Task>>,
     nodes: Vec<Arc<Node>>,
 }
 
-/// What one look at a service has shown.
+/// The changes that one service needs.
 #[derive(Default)]
 struct Plan {
-    /// Nodes that want a task.
+    /// Eligible nodes without a task.
     free: Vec<String>,
-    /// The tasks that hold the service's place on the others.
-    held: Vec<Vec<Arc<Task>>>,
-    /// Tasks that have no business where they are.
+    /// The tasks that occupy each of the other eligible nodes.
+    occupied: Vec<Vec<Arc<Task>>>,
+    /// Tasks on ineligible nodes.
     misplaced: Vec<String>,
     /// Tasks of other iterations of a job.
-    outlived: Vec<String>,
+    stale: Vec<String>,
 }
 
-impl Found {
-    /// `None` if the service is gone, or none of ours.
-    fn load(view: &ReadTx, service_id: String) -> Result<Option<Found>, StoreError> {
+impl ServiceState {
+    /// Returns `None` if the service does not exist or has another mode.
+    fn load(view: &ReadTx, service_id: String) -> Result<Option<ServiceState>, StoreError> {
         let service = view.get::<Service>(&service_id)?;
         let Some(service) = service.filter(|service| PerNode::owns(service)) else {
             return Ok(None);
         };
         let mut nodes = view.find::<Node>(By::All)?;
         nodes.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Some(Found {
+        Ok(Some(ServiceState {
             service,
             tasks: view.find::<Task>(By::ServiceId(service_id))?,
             nodes,
@@ -146,36 +145,36 @@ impl Found {
         let mut plan = Plan::default();
         let mut by_node: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
         for task in self.tasks {
-            if !task::is_outlived(&task, &self.service) {
+            if !task::is_stale_iteration(&task, &self.service) {
                 by_node.entry(task.node_id.clone()).or_default().push(task);
             } else if task.desired_state < REMOVE {
-                plan.outlived.push(task.id.clone());
+                plan.stale.push(task.id.clone());
             }
         }
-        let wants = Wants::of(&self.service);
+        let requirements = NodeRequirements::of(&self.service);
         for node in self.nodes {
             let tasks = by_node.remove(&node.id).unwrap_or_default();
-            match wants.place(&node) {
-                Place::Unfit => plan.misplaced.extend(live(&tasks)),
-                Place::Closed => {}
-                Place::Open => {
-                    let holders = holders(&self.service, tasks, pass);
-                    if !holders.is_empty() {
-                        plan.held.push(holders);
-                    } else if wants.opens_on(&node) {
+            match requirements.place(&node) {
+                Eligibility::Ineligible => plan.misplaced.extend(live(&tasks)),
+                Eligibility::Paused => {}
+                Eligibility::Eligible => {
+                    let occupants = occupants(&self.service, tasks, pass);
+                    if !occupants.is_empty() {
+                        plan.occupied.push(occupants);
+                    } else if requirements.can_create_on(&node) {
                         plan.free.push(node.id.clone());
                     }
                 }
             }
         }
-        // What is left is on nodes that do not exist.
+        // The remaining tasks are on removed nodes.
         plan.misplaced
             .extend(by_node.values().flat_map(|tasks| live(tasks)));
         plan
     }
 }
 
-/// IDs of the tasks that are meant to go on and have not done their work yet.
+/// Returns the IDs of runnable tasks, except completed job tasks.
 fn live(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
     let live = tasks
         .iter()
@@ -183,19 +182,19 @@ fn live(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
     live.map(|task| task.id.clone())
 }
 
-/// The tasks that hold a service's place on a node; none if the place is free.
-fn holders(service: &Service, tasks: Vec<Arc<Task>>, pass: &mut Pass<PerNode>) -> Vec<Arc<Task>> {
+/// Returns the tasks that occupy the service's slot on a node.
+fn occupants(service: &Service, tasks: Vec<Arc<Task>>, pass: &mut Pass<PerNode>) -> Vec<Arc<Task>> {
     if task::is_job(service) {
         return match slot_of(&tasks, service, &mut pass.history) {
             Some(_) => tasks,
             None => Vec::new(),
         };
     }
-    // A rollback replaces whatever it finds, so a task that has ended for good does not count.
+    // A rollback also refills slots whose restart policy is exhausted.
     let refill = is_rolling_back(service);
-    let held = slots::holders(tasks, |last| {
+    let occupied = slots::occupants(tasks, |last| {
         let key = SlotKey::of(last, service);
         !refill && !pass.history.should_restart(last, &key, false)
     });
-    held.unwrap_or_default()
+    occupied.unwrap_or_default()
 }

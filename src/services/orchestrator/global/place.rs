@@ -1,4 +1,4 @@
-//! Whether a node is a place for a service's task, and creating tasks where that is so.
+//! Node eligibility and task creation for global services.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,113 +16,113 @@ use crate::services::orchestrator::task::{self, TaskMaker};
 use crate::services::scheduler::requirements::{has_executor, is_process};
 use crate::storage::{By, Store, StoreError, Tx};
 
-/// What a node is to a service.
+/// The eligibility of a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
-    /// It runs a task.
-    Open,
-    /// A paused node: a task that runs there stays, and is not replaced when it ends.
-    Closed,
-    /// Tasks have no business there.
-    Unfit,
+pub enum Eligibility {
+    /// The node should run a task.
+    Eligible,
+    /// The node is paused: its task stays, but is not replaced.
+    Paused,
+    /// The node must not run a task.
+    Ineligible,
 }
 
-/// What a service asks of the nodes on which it has tasks.
+/// The requirements that a global service has of a node.
 #[derive(Debug)]
-pub struct Wants {
+pub struct NodeRequirements {
     constraints: Vec<Constraint>,
     is_process: bool,
     is_job: bool,
 }
 
-impl Wants {
-    pub fn of(service: &Service) -> Wants {
+impl NodeRequirements {
+    pub fn of(service: &Service) -> NodeRequirements {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        Wants {
+        NodeRequirements {
             constraints: constraint::of_spec(spec),
             is_process: spec.is_some_and(is_process),
             is_job: task::is_job(service),
         }
     }
 
-    /// What this node is to the service. Nodes that do not answer for the moment stay what they were.
-    pub fn place(&self, node: &Node) -> Place {
+    /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
+    pub fn place(&self, node: &Node) -> Eligibility {
         let suits =
             constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
         if task::is_invalid_node(Some(node)) || !suits {
-            return Place::Unfit;
+            return Eligibility::Ineligible;
         }
         let availability = node.spec.as_ref().map_or(0, |spec| spec.availability);
         if availability == Availability::Active as i32 {
-            Place::Open
+            Eligibility::Eligible
         } else {
-            Place::Closed
+            Eligibility::Paused
         }
     }
 
-    /// Whether a first task may be created there now. A job waits for nodes to answer: one that never does
-    /// would keep it from ever being complete.
-    pub fn opens_on(&self, node: &Node) -> bool {
+    /// Returns true if a first task may be created on the node. Jobs require a ready node, because
+    /// an unreachable one would prevent completion.
+    pub fn can_create_on(&self, node: &Node) -> bool {
         let state = node.status.as_ref().map(|status| status.state);
-        let answers = state == Some(node_status::State::Ready as i32);
-        self.place(node) == Place::Open && (answers || !self.is_job)
+        let is_ready = state == Some(node_status::State::Ready as i32);
+        self.place(node) == Eligibility::Eligible && (is_ready || !self.is_job)
     }
 }
 
-/// Most tasks that are created in one transaction, and most bytes of them: an entry may have 1.5 MiB.
-const TOGETHER_TASKS_MAX: usize = 200;
-const TOGETHER_BYTES_MAX: usize = 256 * 1024;
+/// Limits per transaction, which keep a raft entry below its maximum of 1.5 MiB.
+const CHUNK_TASKS_MAX: usize = 200;
+const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// Creates a task of each service on the node beside it, unless there is one by now or the node has changed its
-/// mind. `near` finds the tasks that may be there already.
-pub async fn create_where_free(
+/// Creates a task for each (service, node ID) pair that is still eligible and has none. `scope`
+/// must select all existing tasks of these pairs.
+pub async fn create_missing(
     store: &Store,
     maker: &TaskMaker,
-    near: By,
-    openings: Vec<(Arc<Service>, String)>,
+    scope: By,
+    missing: Vec<(Arc<Service>, String)>,
 ) -> Result<(), StoreError> {
-    if openings.is_empty() {
+    if missing.is_empty() {
         return Ok(());
     }
     info!(
-        count = openings.len(),
-        ?near,
+        count = missing.len(),
+        ?scope,
         "creating tasks on nodes that have none"
     );
     let mut batch = store.batch();
-    let mut openings = openings.into_iter().peekable();
-    while openings.peek().is_some() {
-        let mut together = Vec::new();
+    let mut missing = missing.into_iter().peekable();
+    while missing.peek().is_some() {
+        let mut chunk = Vec::new();
         let mut bytes = 0;
-        while let Some((service, node_id)) = openings.next_if(|(service, _)| {
-            let fits = bytes + service.encoded_len() <= TOGETHER_BYTES_MAX;
-            together.is_empty() || (fits && together.len() < TOGETHER_TASKS_MAX)
+        while let Some((service, node_id)) = missing.next_if(|(service, _)| {
+            let fits = bytes + service.encoded_len() <= CHUNK_BYTES_MAX;
+            chunk.is_empty() || (fits && chunk.len() < CHUNK_TASKS_MAX)
         }) {
             bytes += service.encoded_len();
-            together.push((service.id.clone(), node_id));
+            chunk.push((service.id.clone(), node_id));
         }
-        item(&mut batch, "create tasks on nodes", &together[0].0, |tx| {
-            create_together(tx, maker, near.clone(), &together)
+        item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
+            create_chunk(tx, maker, scope.clone(), &chunk)
         })
         .await?;
     }
     batch.commit().await
 }
 
-fn create_together(
+fn create_chunk(
     tx: &mut Tx,
     maker: &TaskMaker,
-    near: By,
-    openings: &[(String, String)],
+    scope: By,
+    missing: &[(String, String)],
 ) -> Result<(), StoreError> {
     let mut there = BTreeSet::new();
-    for task in tx.find::<Task>(near)? {
+    for task in tx.find::<Task>(scope)? {
         if task::is_runnable(&task) {
             let iteration = task.job_iteration.map(|version| version.index);
             there.insert((task.service_id.clone(), task.node_id.clone(), iteration));
         }
     }
-    for (service_id, node_id) in openings {
+    for (service_id, node_id) in missing {
         let service = tx.get::<Service>(service_id)?;
         let node = tx.get::<Node>(node_id)?;
         let (Some(service), Some(node)) = (service, node) else {
@@ -130,7 +130,10 @@ fn create_together(
         };
         let iteration = task::iteration(&service).map(|version| version.index);
         let is_there = there.contains(&(service_id.clone(), node_id.clone(), iteration));
-        if !is_there && PerNode::owns(&service) && Wants::of(&service).opens_on(&node) {
+        if !is_there
+            && PerNode::owns(&service)
+            && NodeRequirements::of(&service).can_create_on(&node)
+        {
             tx.create(maker.make(&service, 0, node_id))?;
         }
     }

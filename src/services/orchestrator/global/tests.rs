@@ -1,6 +1,6 @@
-//! Which nodes are a place for a global service. Stories are told in `services/testing/scripts/global*`.
+//! Node eligibility. See also the golden scripts `services/tests/scripts/global*`.
 
-use super::place::{Place, Wants};
+use super::place::{Eligibility, NodeRequirements};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
@@ -25,8 +25,8 @@ fn service(mode: Mode) -> Service {
 #[test]
 fn jobs_begin_on_ready_nodes_only() {
     use node_status::State::{Disconnected, Down, Ready, Unknown};
-    let service = Wants::of(&service(Mode::Global(GlobalService {})));
-    let job = Wants::of(&self::service(Mode::GlobalJob(GlobalJob {})));
+    let service = NodeRequirements::of(&service(Mode::Global(GlobalService {})));
+    let job = NodeRequirements::of(&self::service(Mode::GlobalJob(GlobalJob {})));
     for state in [Ready, Unknown, Disconnected, Down] {
         for availability in [
             Availability::Active,
@@ -35,19 +35,18 @@ fn jobs_begin_on_ready_nodes_only() {
         ] {
             let node = node(state, availability);
             let active = availability == Availability::Active;
-            assert_eq!(service.opens_on(&node), active && state != Down);
-            assert_eq!(job.opens_on(&node), active && state == Ready);
+            assert_eq!(service.can_create_on(&node), active && state != Down);
+            assert_eq!(job.can_create_on(&node), active && state == Ready);
         }
     }
     let paused = node(Ready, Availability::Pause);
-    assert_eq!(service.place(&paused), Place::Closed);
+    assert_eq!(service.place(&paused), Eligibility::Paused);
 }
 
-/// A task that no executor of the node can run would wait there for ever.
 #[test]
 fn a_node_needs_an_executor_for_the_image() {
     let mut processes = service(Mode::Global(GlobalService {}));
-    let containers = Wants::of(&processes);
+    let containers = NodeRequirements::of(&processes);
     let task = processes
         .spec
         .get_or_insert_default()
@@ -57,7 +56,7 @@ fn a_node_needs_an_executor_for_the_image() {
         image: "host".to_owned(),
         ..ContainerSpec::default()
     }));
-    let processes = Wants::of(&processes);
+    let processes = NodeRequirements::of(&processes);
     let engine = node(node_status::State::Ready, Availability::Active);
     let mut host = engine.clone();
     let description = host.description.get_or_insert_default();
@@ -65,6 +64,6 @@ fn a_node_needs_an_executor_for_the_image() {
         r#type: "Executor".to_owned(),
         name: "process".to_owned(),
     }];
-    assert!(containers.opens_on(&engine) && !containers.opens_on(&host));
-    assert!(processes.opens_on(&host) && !processes.opens_on(&engine));
+    assert!(containers.can_create_on(&engine) && !containers.can_create_on(&host));
+    assert!(processes.can_create_on(&host) && !processes.can_create_on(&engine));
 }

@@ -1,10 +1,10 @@
-//! What becomes of the tasks of a node that has changed.
+//! Reconciliation of global services on changed nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::place::{Wants, create_where_free};
-use super::{PerNode, holders};
+use super::place::{NodeRequirements, create_missing};
+use super::{PerNode, occupants};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
@@ -12,20 +12,20 @@ use crate::services::orchestrator::task;
 use crate::services::orchestrator::updater::is_dirty;
 use crate::storage::{By, ReadTx, Store, StoreError};
 
-/// A node as it is now, and its tasks.
-struct Visited {
+/// A node and its tasks.
+struct NodeTasks {
     node: Option<Arc<Node>>,
     tasks: Vec<Arc<Task>>,
 }
 
-/// Gives nodes the tasks they lack, and has those looked at that have to go. The tasks that global services had
-/// on a node that was removed are deleted with it.
+/// Creates missing tasks on the nodes and queues misplaced ones for repair. Deletes the tasks of
+/// global services on removed nodes.
 pub async fn nodes(
     store: &Store,
     pass: &mut Pass<PerNode>,
     nodes: BTreeSet<String>,
 ) -> Result<(), StoreError> {
-    let services = read(store, own_services).await?;
+    let services = read(store, global_services).await?;
     if services.is_empty() {
         return Ok(());
     }
@@ -37,7 +37,7 @@ pub async fn nodes(
             pass.pending.tasks.extend(live.map(|task| task.id.clone()));
         }
         let Some(node) = visited.node else {
-            forget_tasks(store, visited.tasks, &services).await?;
+            delete_tasks(store, visited.tasks, &services).await?;
             continue;
         };
         let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
@@ -45,52 +45,52 @@ pub async fn nodes(
             let tasks = by_service.entry(task.service_id.clone()).or_default();
             tasks.push(task);
         }
-        let mut openings = Vec::new();
-        for (service, wants) in services.values() {
+        let mut missing = Vec::new();
+        for (service, requirements) in services.values() {
             let tasks = by_service.remove(&service.id).unwrap_or_default();
-            if !wants.opens_on(&node) {
+            if !requirements.can_create_on(&node) {
                 continue;
             }
-            let held = holders(service, tasks, pass);
+            let held = occupants(service, tasks, pass);
             if held.is_empty() {
-                openings.push((Arc::clone(service), node_id.clone()));
+                missing.push((Arc::clone(service), node_id.clone()));
             } else if held
                 .iter()
                 .all(|task| is_dirty(service, task, Some(&*node)))
             {
-                // An update may have passed the node by while it was paused.
+                // An update may have skipped the node while it was paused.
                 pass.pending.services.insert(service.id.clone());
             }
         }
-        let near = By::NodeId(node_id);
-        create_where_free(store, &pass.maker, near, openings).await?;
+        let scope = By::NodeId(node_id);
+        create_missing(store, &pass.maker, scope, missing).await?;
     }
     Ok(())
 }
 
-/// The family's services, and what they ask of nodes.
-type Services = BTreeMap<String, (Arc<Service>, Wants)>;
+/// Global services and their node requirements, by service ID.
+type Services = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
 
-fn own_services(view: &ReadTx) -> Result<Services, StoreError> {
+fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
     let mut services = Services::new();
     view.each::<Service>(By::All, |service| {
         if PerNode::owns(service) {
-            let wants = Wants::of(service);
-            services.insert(service.id.clone(), (Arc::clone(service), wants));
+            let requirements = NodeRequirements::of(service);
+            services.insert(service.id.clone(), (Arc::clone(service), requirements));
         }
     })?;
     Ok(services)
 }
 
-fn visit(view: &ReadTx, node_id: &str) -> Result<Visited, StoreError> {
-    Ok(Visited {
+fn visit(view: &ReadTx, node_id: &str) -> Result<NodeTasks, StoreError> {
+    Ok(NodeTasks {
         node: view.get::<Node>(node_id)?,
         tasks: view.find::<Task>(By::NodeId(node_id.to_owned()))?,
     })
 }
 
-/// Deletes the tasks of global services on a node that is gone. Those of jobs stay: they are its result.
-async fn forget_tasks(
+/// Deletes the tasks of global services on a removed node. Job tasks are kept as the job's result.
+async fn delete_tasks(
     store: &Store,
     mut tasks: Vec<Arc<Task>>,
     services: &Services,

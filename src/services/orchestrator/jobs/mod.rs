@@ -1,11 +1,10 @@
-//! Replicated jobs: a number of tasks run to completion, so many at a time.
+//! Replicated jobs, which run a number of tasks to completion with limited concurrency.
 //!
-//! Every slot of a job is to be completed once per iteration. The family keeps a [`JobProgress`] of each job, which
-//! the changes of its tasks bring up to date slot by slot, so that a job costs the same for each of its
-//! completions, however many there are. An update of the service begins a new iteration: what is left of the
-//! old one is removed.
+//! Each slot must complete once per iteration. [`JobProgress`] is updated incrementally, so the
+//! cost per completion does not depend on the size of the job. Updating the service starts a new
+//! iteration and removes the tasks of the previous one.
 //!
-//! Jobs with one task per node are looked after by [`super::global`].
+//! Global jobs are in [`super::global`].
 
 mod progress;
 #[cfg(test)]
@@ -16,7 +15,7 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
-use super::mode::{FamilyService, Orchestrator, Pass, Pending, ServiceMode};
+use super::mode::{Orchestrator, OrchestratorService, Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
@@ -28,15 +27,15 @@ use crate::storage::{Action, By, ReadTx, Store, StoreError};
 pub use progress::{JobProgress, Slot, slot_of};
 
 /// The leader service.
-pub type JobOrchestrator = FamilyService<Jobs>;
+pub type JobOrchestrator = OrchestratorService<Jobs>;
 
-/// The machine behind it.
+/// The state machine of [`JobOrchestrator`].
 pub type ReplicatedJobs = Orchestrator<Jobs>;
 
-/// The family of replicated jobs, and how far each of them is. Bounded by the number of their tasks.
+/// The replicated job mode, with the progress of each job.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Jobs {
-    tallies: HashMap<String, JobProgress>,
+    progress: HashMap<String, JobProgress>,
 }
 
 impl ServiceMode for Jobs {
@@ -46,10 +45,10 @@ impl ServiceMode for Jobs {
         matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
     }
 
-    /// What an agent does on its way to the end changes nothing for the slot.
+    /// Ignores non-terminal status updates, which do not affect the slot.
     fn note_task(pending: &mut Pending, task: &Task, action: Action) {
-        let moves_on = task::is_runnable(task) && !task::is_terminal(task);
-        if task.job_iteration.is_some() && !(action == Action::Update && moves_on) {
+        let in_progress = task::is_runnable(task) && !task::is_terminal(task);
+        if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
             let slots = pending.slots.entry(task.service_id.clone()).or_default();
             slots.insert(task.slot);
             pending.services.insert(task.service_id.clone());
@@ -57,7 +56,7 @@ impl ServiceMode for Jobs {
     }
 
     fn forget(&mut self, service_id: &str) {
-        self.tallies.remove(service_id);
+        self.progress.remove(service_id);
     }
 
     async fn reconcile(
@@ -66,7 +65,7 @@ impl ServiceMode for Jobs {
         service_id: &str,
     ) -> Result<bool, StoreError> {
         let changed = pass.pending.slots.remove(service_id).unwrap_or_default();
-        let known = pass.family.tallies.remove(service_id);
+        let known = pass.mode.progress.remove(service_id);
         let service = store.view(|view| view.get::<Service>(service_id))?;
         let Some(service) = service else {
             return Ok(false);
@@ -75,20 +74,20 @@ impl ServiceMode for Jobs {
             return Ok(false);
         };
         let iteration = task::iteration(&service).unwrap_or_default().index;
-        let mut tally = match known.filter(|tally| tally.iteration() == iteration) {
-            Some(mut tally) => {
-                recount(store, pass, &service, &mut tally, changed).await?;
-                tally
+        let mut progress = match known.filter(|progress| progress.iteration() == iteration) {
+            Some(mut progress) => {
+                recount(store, pass, &service, &mut progress, changed).await?;
+                progress
             }
             None => begin_iteration(store, pass, &service).await?,
         };
-        let unfinished = fill(store, pass, &service, job, &mut tally).await?;
-        pass.family.tallies.insert(service.id.clone(), tally);
+        let unfinished = fill(store, pass, &service, job, &mut progress).await?;
+        pass.mode.progress.insert(service.id.clone(), progress);
         Ok(unfinished)
     }
 }
 
-/// Counts a job's slots, and removes what other iterations have left.
+/// Counts a job's slots and removes the tasks of other iterations.
 async fn begin_iteration(
     store: &Store,
     pass: &mut Pass<Jobs>,
@@ -96,51 +95,51 @@ async fn begin_iteration(
 ) -> Result<JobProgress, StoreError> {
     let iteration = task::iteration(service).unwrap_or_default().index;
     let id = service.id.clone();
-    let (mut tally, outlived) = read(store, move |view| survey(view, id, iteration)).await?;
-    if !outlived.is_empty() {
+    let (mut progress, stale) = read(store, move |view| scan(view, id, iteration)).await?;
+    if !stale.is_empty() {
         info!(
             service = service.id,
             iteration,
-            count = outlived.len(),
+            count = stale.len(),
             "removing tasks of other iterations of a job"
         );
         each_in_batches(
             store,
-            outlived,
+            stale,
             "remove a task of another iteration",
             |tx, id| task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration),
         )
         .await?;
     }
-    let unclear = tally.take_unclear();
-    recount(store, pass, service, &mut tally, unclear).await?;
-    Ok(tally)
+    let undecided = progress.take_undecided();
+    recount(store, pass, service, &mut progress, undecided).await?;
+    Ok(progress)
 }
 
-/// Reads no more of a task than its states: what needs a closer look is left unclear.
-fn survey(
+/// Counts slots from task digests. Also returns the IDs of tasks of other iterations.
+fn scan(
     view: &ReadTx,
     service_id: String,
     iteration: u64,
 ) -> Result<(JobProgress, Vec<String>), StoreError> {
-    let mut tally = JobProgress::new(iteration);
-    let mut outlived = Vec::new();
+    let mut progress = JobProgress::new(iteration);
+    let mut stale = Vec::new();
     for (id, digest) in view.task_digests(By::ServiceId(service_id))? {
         if digest.job_iteration == Some(iteration) {
-            tally.note(digest.slot, digest.desired_state, digest.state);
+            progress.note(digest.slot, digest.desired_state, digest.state);
         } else if digest.desired_state < REMOVE {
-            outlived.push(id.to_string());
+            stale.push(id.to_string());
         }
     }
-    Ok((tally, outlived))
+    Ok((progress, stale))
 }
 
-/// Looks at slots again.
+/// Recomputes the state of `slots` from their tasks.
 async fn recount(
     store: &Store,
     pass: &mut Pass<Jobs>,
     service: &Arc<Service>,
-    tally: &mut JobProgress,
+    progress: &mut JobProgress,
     slots: BTreeSet<u64>,
 ) -> Result<(), StoreError> {
     if slots.is_empty() {
@@ -159,41 +158,41 @@ async fn recount(
             .collect::<Result<BTreeMap<_, _>, _>>()
     });
     for (slot, tasks) in tasks.await? {
-        tally.set(slot, slot_of(&tasks, service, &mut pass.history));
+        progress.set(slot, slot_of(&tasks, service, &mut pass.history));
     }
     Ok(())
 }
 
-/// Creates tasks in the lowest free slots, as many as may run now. `true` if that is more than one pass
-/// allows.
+/// Creates tasks in the lowest free slots, up to the concurrency limit. Returns true if another
+/// pass is needed.
 async fn fill(
     store: &Store,
     pass: &Pass<Jobs>,
     service: &Arc<Service>,
     job: &ReplicatedJob,
-    tally: &mut JobProgress,
+    progress: &mut JobProgress,
 ) -> Result<bool, StoreError> {
-    let wanted = match tally.vacancies(job) {
-        Ok(wanted) => wanted,
+    let desired = match progress.vacancies(job) {
+        Ok(desired) => desired,
         Err(failure) => {
             error!(
                 service = service.id,
                 %failure,
-                "the job is left alone; update it to begin a new iteration"
+                "skipping inconsistent job; update it to start a new iteration"
             );
             return Ok(false);
         }
     };
-    if wanted == 0 {
+    if desired == 0 {
         return Ok(false);
     }
     info!(
         service = service.id,
-        count = wanted,
+        count = desired,
         "creating tasks of a job"
     );
     let mut batch = store.batch();
-    let free = tally.free_slots(wanted.min(CREATIONS_MAX));
+    let free = progress.free_slots(desired.min(CREATIONS_MAX));
     let vacant = free.into_iter().map(|slot| Vacant {
         service_id: &service.id,
         slot,
@@ -208,8 +207,8 @@ async fn fill(
     let created = created.await?;
     let any = created.iter().any(Option::is_some);
     for (vacant, created) in vacant.iter().zip(created) {
-        tally.set(vacant.slot, created.map(|()| Slot::Active));
+        progress.set(vacant.slot, created.map(|()| Slot::Active));
     }
     batch.commit().await?;
-    Ok(any && wanted > CREATIONS_MAX)
+    Ok(any && desired > CREATIONS_MAX)
 }

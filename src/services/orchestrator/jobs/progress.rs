@@ -1,7 +1,4 @@
-//! How far a job is: which slots of its current iteration are taken, and by what.
-//!
-//! Pure state, without store and time. A slot is taken once; a replacement of a failed task takes over its
-//! slot.
+//! Slot accounting for one iteration of a replicated job. A restarted task keeps its slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,17 +7,17 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
 
-/// What a slot is taken by.
+/// The state of an occupied slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
     /// A task that may still complete.
     Active,
     /// A task that has failed and must not be restarted.
-    GivenUp,
+    Failed,
     Complete,
 }
 
-/// Why nothing is done for a job.
+/// The error for a job with more occupied slots than completions.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("underflow: {taken} slots are taken, but the job has only {total}")]
 pub struct Underflow {
@@ -36,8 +33,8 @@ pub struct JobProgress {
     active: u64,
     /// Every slot below is taken.
     full_below: u64,
-    /// Slots that only have tasks which ended badly or were told to stop.
-    unclear: BTreeSet<u64>,
+    /// Slots that have only failed or stopped tasks.
+    undecided: BTreeSet<u64>,
 }
 
 impl JobProgress {
@@ -52,7 +49,7 @@ impl JobProgress {
         self.iteration
     }
 
-    /// Notes a task of this iteration by its states.
+    /// Records a task of this iteration.
     pub fn note(&mut self, slot: u64, desired: i32, observed: i32) {
         let state = if observed == COMPLETE {
             Slot::Complete
@@ -60,22 +57,22 @@ impl JobProgress {
             Slot::Active
         } else {
             if !self.taken.contains_key(&slot) {
-                self.unclear.insert(slot);
+                self.undecided.insert(slot);
             }
             return;
         };
-        self.unclear.remove(&slot);
+        self.undecided.remove(&slot);
         if self.taken.get(&slot).is_none_or(|known| *known < state) {
             self.set(slot, Some(state));
         }
     }
 
-    /// Slots for which the states of their tasks say too little.
-    pub fn take_unclear(&mut self) -> BTreeSet<u64> {
-        std::mem::take(&mut self.unclear)
+    /// Takes the slots whose state depends on the restart policy; see [`slot_of`].
+    pub fn take_undecided(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.undecided)
     }
 
-    /// Notes what a slot is taken by now, or that it is free.
+    /// Sets the state of a slot. `None` frees it.
     pub fn set(&mut self, slot: u64, state: Option<Slot>) {
         let before = match state {
             Some(state) => self.taken.insert(slot, state),
@@ -88,14 +85,14 @@ impl JobProgress {
         self.active += u64::from(state == Some(Slot::Active));
     }
 
-    /// How many tasks are to be created now.
+    /// Returns the number of tasks to create now.
     pub fn vacancies(&self, job: &ReplicatedJob) -> Result<u64, Underflow> {
         let (taken, total) = (self.taken.len() as u64, job.total_completions);
         let left = total.checked_sub(taken).ok_or(Underflow { taken, total })?;
         Ok(left.min(job.max_concurrent.saturating_sub(self.active)))
     }
 
-    /// The lowest free slots.
+    /// Returns the `count` lowest free slots.
     pub fn free_slots(&mut self, count: u64) -> Vec<u64> {
         while self.taken.contains_key(&self.full_below) {
             self.full_below += 1;
@@ -113,8 +110,8 @@ impl JobProgress {
     }
 }
 
-/// What a slot of a job is taken by, judging by all of its tasks. A task that was told to stop, and did not
-/// fail by itself, has left its slot.
+/// Returns the state of the slot that holds `tasks`, or `None` if it is free. A task that the
+/// manager stopped frees its slot.
 pub fn slot_of(
     tasks: &[Arc<Task>],
     service: &Service,
@@ -123,7 +120,7 @@ pub fn slot_of(
     let current = || {
         tasks
             .iter()
-            .filter(|task| !task::is_outlived(task, service))
+            .filter(|task| !task::is_stale_iteration(task, service))
     };
     if current().any(|task| task::observed(task) == COMPLETE) {
         return Some(Slot::Complete);
@@ -133,6 +130,6 @@ pub fn slot_of(
     }
     let last = current().max_by_key(|task| (task::creation(task), &task.id))?;
     let failed = task::observed(last) >= FAILED;
-    let given_up = failed && !history.should_restart(last, &SlotKey::of(last, service), true);
-    given_up.then_some(Slot::GivenUp)
+    let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service), true);
+    exhausted.then_some(Slot::Failed)
 }

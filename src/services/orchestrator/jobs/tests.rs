@@ -1,4 +1,4 @@
-//! How many tasks a job gets, and in which slots.
+//! Slot accounting of replicated jobs.
 
 use std::sync::Arc;
 
@@ -20,70 +20,70 @@ fn job(max_concurrent: u64, total_completions: u64) -> ReplicatedJob {
     }
 }
 
-/// A tally of the given tasks, by slot, desired and observed state.
-fn tally(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
-    let mut tally = JobProgress::new(0);
+/// Builds the progress from (slot, desired state, observed state) triples.
+fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
+    let mut progress = JobProgress::new(0);
     for (slot, desired, observed) in tasks {
-        tally.note(slot, desired, observed);
+        progress.note(slot, desired, observed);
     }
-    tally
+    progress
 }
 
-/// Slots that get a task now.
-fn filled(tally: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
-    let count = tally.vacancies(job).expect("a possible state");
-    tally.free_slots(count)
+/// Returns the slots that get a task now.
+fn filled(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
+    let count = progress.vacancies(job).expect("a possible state");
+    progress.free_slots(count)
 }
 
 #[test]
 fn a_job_gets_as_many_tasks_as_may_run() {
     let job = job(10, 30);
     let slots = |from: u64, to: u64| -> Vec<u64> { (from..to).collect() };
-    assert_eq!(filled(&mut tally([]), &job), slots(0, 10));
+    assert_eq!(filled(&mut progress([]), &job), slots(0, 10));
 
     let every_other = (0..6).map(|number| (number * 2, COMPLETE, RUNNING));
-    assert_eq!(filled(&mut tally(every_other), &job), [1, 3, 5, 7]);
+    assert_eq!(filled(&mut progress(every_other), &job), [1, 3, 5, 7]);
 
     let stopped = (0..10).map(|slot| (slot, SHUTDOWN, NEW));
-    assert_eq!(filled(&mut tally(stopped), &job), slots(0, 10));
+    assert_eq!(filled(&mut progress(stopped), &job), slots(0, 10));
 
     // Tasks that have failed and are about to be replaced count as running.
     let complete = (0..10).map(|slot| (slot, COMPLETE, COMPLETE));
     let failed = (10..15).map(|slot| (slot, COMPLETE, FAILED));
     assert_eq!(
-        filled(&mut tally(complete.chain(failed)), &job),
+        filled(&mut progress(complete.chain(failed)), &job),
         slots(15, 20)
     );
 
     let complete = (0..20).map(|slot| (slot, COMPLETE, COMPLETE));
-    assert_eq!(filled(&mut tally(complete), &job), slots(20, 30));
+    assert_eq!(filled(&mut progress(complete), &job), slots(20, 30));
     let complete = (0..25).map(|slot| (slot, COMPLETE, COMPLETE));
-    assert_eq!(filled(&mut tally(complete), &job), slots(25, 30));
+    assert_eq!(filled(&mut progress(complete), &job), slots(25, 30));
 }
 
 #[test]
-fn impossible_states_are_told_and_too_many_running_tasks_are_none() {
+fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
     let full = || (0..5).map(|slot| (slot, COMPLETE, RUNNING));
-    let failure = tally(full())
+    let failure = progress(full())
         .vacancies(&job(10, 4))
         .expect_err("impossible");
     assert!(failure.to_string().contains("underflow"), "{failure}");
-    assert_eq!(tally(full()).vacancies(&job(2, 10)), Ok(0));
-    assert_eq!(tally([]).vacancies(&job(0, 10)), Ok(0));
+    assert_eq!(progress(full()).vacancies(&job(2, 10)), Ok(0));
+    assert_eq!(progress([]).vacancies(&job(0, 10)), Ok(0));
 }
 
 #[test]
-fn a_tally_follows_its_slots() {
-    let mut tally = tally((0..4).map(|slot| (slot, COMPLETE, RUNNING)));
-    assert_eq!(tally.free_slots(2), [4, 5]);
-    tally.set(1, Some(Slot::Complete));
-    tally.set(2, None);
-    tally.set(3, Some(Slot::GivenUp));
-    assert_eq!(tally.vacancies(&job(3, 6)), Ok(2));
-    assert_eq!(tally.free_slots(3), [2, 4, 5]);
-    tally.set(2, Some(Slot::Active));
-    tally.set(2, Some(Slot::Active));
-    assert_eq!(tally.vacancies(&job(3, 6)), Ok(1));
+fn progress_tracks_slot_changes() {
+    let mut progress = progress((0..4).map(|slot| (slot, COMPLETE, RUNNING)));
+    assert_eq!(progress.free_slots(2), [4, 5]);
+    progress.set(1, Some(Slot::Complete));
+    progress.set(2, None);
+    progress.set(3, Some(Slot::Failed));
+    assert_eq!(progress.vacancies(&job(3, 6)), Ok(2));
+    assert_eq!(progress.free_slots(3), [2, 4, 5]);
+    progress.set(2, Some(Slot::Active));
+    progress.set(2, Some(Slot::Active));
+    assert_eq!(progress.vacancies(&job(3, 6)), Ok(1));
 }
 
 fn task(id: &str, desired: i32, observed: i32, policy: RestartCondition) -> Arc<Task> {
@@ -109,7 +109,7 @@ fn task(id: &str, desired: i32, observed: i32, policy: RestartCondition) -> Arc<
 }
 
 #[test]
-fn what_a_slot_is_taken_by() {
+fn slot_state_is_derived_from_tasks() {
     use RestartCondition::{Any, None as Never};
     let mut service = crate::services::testutil::objects::service("job");
     service.spec.get_or_insert_default().mode = Some(Mode::ReplicatedJob(job(1, 1)));
@@ -123,7 +123,7 @@ fn what_a_slot_is_taken_by() {
     assert_eq!(look(&[failed()]), None);
     assert_eq!(
         look(&[task("a", SHUTDOWN, REJECTED, Never)]),
-        Some(Slot::GivenUp)
+        Some(Slot::Failed)
     );
     assert_eq!(
         look(&[failed(), task("b", READY, NEW, Any)]),

@@ -1,13 +1,10 @@
-//! The task reaper: deletes tasks that nobody needs any more.
+//! The task reaper, which deletes tasks that are no longer needed.
 //!
-//! Two kinds go: tasks that the manager wants removed, as soon as no agent holds them any longer; and the
-//! oldest history of a slot that has more of it than the cluster (or the service's restart policy) wants
-//! kept. Everything else is left alone. Reaping is bundled: a first change is followed
-//! by a pass a quarter of a second later, or at once when a great deal has come together.
+//! It deletes tasks with desired state REMOVE once they have stopped, and the oldest tasks of slots
+//! that exceed the history limit. Deletions are batched.
 //!
-//! A service that is removed leaves nothing behind, not even on nodes that are down: when they come back, they are
-//! told to stop what is not theirs any more. One that only gives up slots leaves the tasks that failed there to be
-//! looked at for a while.
+//! Tasks of a removed service are deleted even on down nodes, which stop unassigned tasks when they
+//! reconnect. Failed tasks of slots removed by scaling down are retained for a while for diagnosis.
 
 mod pass;
 #[cfg(test)]
@@ -33,18 +30,17 @@ use crate::storage::{
 
 const NAME: &str = "task-reaper";
 
-/// How long changes are collected before a pass.
+/// Time for which changes are collected before a pass.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// More entries than this are not kept waiting.
+/// Queue length above which a pass starts immediately.
 const BATCH_ENTRIES_MAX: usize = 1000;
 
-/// Label of the cluster that says how long tasks are kept that failed in a slot which its service has given up,
-/// such as `10m`.
+/// Cluster label with the retention of failed tasks in removed slots, such as `10m`.
 pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
 
-/// The same if the cluster does not say: time for a look at a service that was scaled down because it failed.
-const REMOVED_KEPT: Duration = Duration::from_secs(5 * 60);
+/// Default for [`FAILED_TASK_RETENTION_LABEL`].
+const DEFAULT_FAILED_TASK_RETENTION: Duration = Duration::from_secs(5 * 60);
 
 /// The leader service.
 #[derive(Debug, Default)]
@@ -60,52 +56,50 @@ impl LeaderService for TaskReaper {
     }
 }
 
-/// What the reaper knows between two passes. Bounded by the number of stored tasks.
+/// The reaper's state between passes, bounded by the number of stored tasks.
 #[derive(Debug)]
 pub struct Reaper {
     /// Tasks kept per slot, the live one included; negative: all. 0 until a cluster object is seen.
     history_limit: i64,
     /// Slots that got a new task since the last pass.
     slots: BTreeSet<SlotKey>,
-    /// Slots in which the last pass found tasks that still run beside each other. They are looked at
-    /// again with the next pass, but do not hasten it.
-    crowded: BTreeSet<SlotKey>,
+    /// Slots that had several running tasks in the last pass. They join the next pass but do not
+    /// trigger one.
+    overlapping: BTreeSet<SlotKey>,
     /// Tasks to delete outright.
     cleanup: BTreeSet<String>,
-    /// How long failed tasks of slots are kept that were given up.
-    removed_kept: Duration,
-    /// Such tasks, and when their time is over.
+    failed_task_retention: Duration,
+    /// Retained failed tasks, by expiry.
     kept: BTreeSet<(Instant, String)>,
-    /// Nodes that are down: nobody waits for them to stop the tasks of a service that was removed.
+    /// IDs of down nodes.
     down: BTreeSet<String>,
-    /// Nodes that went down, and services that were removed: there may be tasks to delete.
-    left: BTreeSet<Left>,
-    /// The limit was lowered: slots have to be searched for those that are over it now.
+    left: BTreeSet<Leftovers>,
+    /// The history limit was lowered, so all slots must be checked.
     search: bool,
     due: Option<Instant>,
 }
 
-/// Where tasks may have been left behind.
+/// A down node or removed service that may have tasks to delete.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Left {
+enum Leftovers {
     OnNode(String),
     ByService(String),
 }
 
-/// One pass.
+/// The input of one pass.
 pub struct Pass {
     slots: BTreeSet<SlotKey>,
     cleanup: BTreeSet<String>,
-    left: BTreeSet<Left>,
+    left: BTreeSet<Leftovers>,
     search: bool,
     history_limit: i64,
-    removed_kept: Duration,
+    failed_task_retention: Duration,
     now: Now,
 }
 
-/// What a pass leaves behind.
-pub struct Passed {
-    crowded: BTreeSet<SlotKey>,
+/// The result of a pass.
+pub struct PassResult {
+    overlapping: BTreeSet<SlotKey>,
     kept: Vec<(Instant, String)>,
 }
 
@@ -114,9 +108,9 @@ impl Default for Reaper {
         Reaper {
             history_limit: 0,
             slots: BTreeSet::new(),
-            crowded: BTreeSet::new(),
+            overlapping: BTreeSet::new(),
             cleanup: BTreeSet::new(),
-            removed_kept: REMOVED_KEPT,
+            failed_task_retention: DEFAULT_FAILED_TASK_RETENTION,
             kept: BTreeSet::new(),
             down: BTreeSet::new(),
             left: BTreeSet::new(),
@@ -128,7 +122,7 @@ impl Default for Reaper {
 
 impl Reconciler for Reaper {
     type Work = Pass;
-    type Outcome = Passed;
+    type Outcome = PassResult;
 
     fn name(&self) -> &'static str {
         NAME
@@ -144,7 +138,7 @@ impl Reconciler for Reaper {
         *self = Reaper::default();
         if let Some(cluster) = default_cluster(view)? {
             self.history_limit = history_limit(&cluster);
-            self.removed_kept = removed_kept(&cluster);
+            self.failed_task_retention = failed_task_retention(&cluster);
         }
         view.each::<Node>(By::All, |node| self.note_node(node))?;
         self.left.clear();
@@ -167,13 +161,13 @@ impl Reconciler for Reaper {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Task(task), Action::Create) => {
-                    self.slots.insert(created_in(task));
+                    self.slots.insert(slot_key(task));
                     self.note_task(task);
                 }
                 (AnyObject::Task(task), Action::Update) => self.note_task(task),
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
                     self.set_limit(history_limit(cluster));
-                    self.removed_kept = removed_kept(cluster);
+                    self.failed_task_retention = failed_task_retention(cluster);
                 }
                 (AnyObject::Node(node), Action::Create | Action::Update) => self.note_node(node),
                 (AnyObject::Node(node), Action::Remove) => {
@@ -203,24 +197,24 @@ impl Reconciler for Reaper {
                 .extend(self.kept.pop_first().map(|(_, task_id)| task_id));
         }
         let mut slots = std::mem::take(&mut self.slots);
-        slots.append(&mut self.crowded);
+        slots.append(&mut self.overlapping);
         Some(Pass {
             slots,
             cleanup: std::mem::take(&mut self.cleanup),
             left: std::mem::take(&mut self.left),
             search: std::mem::take(&mut self.search),
             history_limit: self.history_limit,
-            removed_kept: self.removed_kept,
+            failed_task_retention: self.failed_task_retention,
             now,
         })
     }
 
-    fn perform(store: Store, work: Pass) -> BoxFuture<'static, Result<Passed, StoreError>> {
+    fn perform(store: Store, work: Pass) -> BoxFuture<'static, Result<PassResult, StoreError>> {
         pass::run(store, work).boxed()
     }
 
-    fn settle(&mut self, passed: Passed, _now: Now) {
-        self.crowded = passed.crowded;
+    fn settle(&mut self, passed: PassResult, _now: Now) {
+        self.overlapping = passed.overlapping;
         self.kept.extend(passed.kept);
     }
 }
@@ -232,7 +226,7 @@ impl Reaper {
             self.cleanup.insert(task.id.clone());
         } else if task::observed(task) >= ORPHANED {
             // Its node is gone, and perhaps its slot with it.
-            self.slots.insert(created_in(task));
+            self.slots.insert(slot_key(task));
         }
     }
 
@@ -240,16 +234,17 @@ impl Reaper {
         if !task::is_down(node) {
             self.down.remove(&node.id);
         } else if self.down.insert(node.id.clone()) {
-            self.left.insert(Left::OnNode(node.id.clone()));
+            self.left.insert(Leftovers::OnNode(node.id.clone()));
         }
     }
 
-    /// Nothing of a removed service is kept; what it gave up before may have to wait for no node any more.
+    /// Rechecks retained tasks and tasks on down nodes, since a removed service keeps neither.
     fn note_removal(&mut self, service_id: &str) {
         let kept = std::mem::take(&mut self.kept).into_iter();
         self.cleanup.extend(kept.map(|(_, task_id)| task_id));
         if !self.down.is_empty() {
-            self.left.insert(Left::ByService(service_id.to_owned()));
+            self.left
+                .insert(Leftovers::ByService(service_id.to_owned()));
         }
     }
 
@@ -269,7 +264,7 @@ impl Reaper {
     }
 }
 
-/// Whether a task is to be deleted and nobody holds it any longer.
+/// Returns true if the task is marked for removal and no agent runs it.
 fn is_discarded(task: &Task) -> bool {
     let state = task::observed(task);
     let held = (ASSIGNED..COMPLETE).contains(&state);
@@ -278,8 +273,8 @@ fn is_discarded(task: &Task) -> bool {
     removed || (task::is_terminal(task) && task.service_id.is_empty())
 }
 
-/// The slot as the task itself names it.
-fn created_in(task: &Task) -> SlotKey {
+/// Returns the slot key from the task's own fields, without reading its service.
+fn slot_key(task: &Task) -> SlotKey {
     SlotKey {
         service_id: task.service_id.clone(),
         slot: task.slot,
@@ -297,13 +292,14 @@ fn history_limit(cluster: &Cluster) -> i64 {
     })
 }
 
-fn removed_kept(cluster: &Cluster) -> Duration {
+fn failed_task_retention(cluster: &Cluster) -> Duration {
     let spec = cluster.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    time::labelled(annotations, FAILED_TASK_RETENTION_LABEL).unwrap_or(REMOVED_KEPT)
+    time::labelled(annotations, FAILED_TASK_RETENTION_LABEL)
+        .unwrap_or(DEFAULT_FAILED_TASK_RETENTION)
 }
 
-/// How long a task to be removed is still to be looked at: it failed in a slot that its service has given up.
+/// Returns the remaining retention of a task that is marked for removal.
 fn time_left(task: &Task, kept: Duration, now: Now) -> Duration {
     if !task::has_failed(task) || task.job_iteration.is_some() || task.service_id.is_empty() {
         return Duration::ZERO;
@@ -313,8 +309,8 @@ fn time_left(task: &Task, kept: Duration, now: Now) -> Duration {
     kept.saturating_sub(passed)
 }
 
-/// How many tasks a slot of this service may hold; `None`: any number. A service that limits restarts
-/// needs one more than that, since a new leader counts them by their tasks.
+/// Returns the number of tasks to keep per slot, or `None` for all. With `max_attempts`, one more
+/// than that is kept so that a new leader can count restarts.
 fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let limit = match task::restart_attempts_max(spec) {
@@ -326,8 +322,7 @@ fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     usize::try_from(limit).ok()
 }
 
-/// Slots that hold more history than is wanted: left so by a leader before this one, or by a limit that has
-/// been lowered since.
+/// Returns the slots that exceed their history limit.
 fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>, StoreError> {
     let mut services: HashMap<String, Arc<Service>> = HashMap::new();
     view.each::<Service>(By::All, |service| {
@@ -339,7 +334,7 @@ fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>
             *stopped.entry(SlotKey::of(task, service)).or_default() += 1;
         }
     })?;
-    // The live task of the slot comes on top of those that were stopped.
+    // The limit includes the slot's live task.
     stopped.retain(|slot, count| {
         let service = services.get(&slot.service_id);
         let limit = service.and_then(|service| slot_limit(service, history_limit));

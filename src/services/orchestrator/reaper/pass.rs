@@ -1,4 +1,4 @@
-//! One pass of the reaper: which tasks of a slot go, and their deletion.
+//! One pass of the reaper.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,30 +6,30 @@ use std::time::Duration;
 
 use tracing::debug;
 
-use super::{Left, Pass, Passed, is_discarded, overfull_slots, slot_limit, time_left};
+use super::{Leftovers, Pass, PassResult, is_discarded, overfull_slots, slot_limit, time_left};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{items, read};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, ASSIGNED, REMOVE, SlotKey};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
-/// Slots of one service that are read from one view, before others get a turn.
+/// Number of slots read per store view.
 const SLOTS_PER_VIEW: usize = 64;
 
-/// Tasks per slot that are worth reading to learn of the slots of a global service at once. Reading them one by
-/// one means to read all that is on each node.
+/// Up to this many tasks per requested slot, reading all tasks of a global service is cheaper than
+/// reading all tasks of each node.
 const TASKS_PER_SLOT_MAX: usize = 64;
 
-/// Deletes what is to be deleted. Each task is looked at again in the transaction that deletes it.
-pub async fn run(store: Store, mut pass: Pass) -> Result<Passed, StoreError> {
-    let mut crowded = BTreeSet::new();
+/// Runs one pass. Each task is rechecked in the transaction that deletes it.
+pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError> {
+    let mut overlapping = BTreeSet::new();
     let mut history = Vec::new();
     let mut slots = std::mem::take(&mut pass.slots);
     let mut cleanup = std::mem::take(&mut pass.cleanup);
     for left in std::mem::take(&mut pass.left) {
         let by = match left {
-            Left::OnNode(id) => By::NodeId(id),
-            Left::ByService(id) => By::ServiceId(id),
+            Leftovers::OnNode(id) => By::NodeId(id),
+            Leftovers::ByService(id) => By::ServiceId(id),
         };
         let tasks = read(&store, move |view| view.task_digests(by)).await?;
         let removed = tasks
@@ -45,10 +45,10 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<Passed, StoreError> {
     let services = slots.chunk_by(|a, b| a.service_id == b.service_id);
     for slots in services.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
         store.view(|view| -> Result<(), StoreError> {
-            for (slot, verdict) in examine(view, slots, pass.history_limit)? {
-                history.extend(verdict.delete);
-                if verdict.running > 1 {
-                    crowded.insert(slot.clone());
+            for (slot, plan) in plan_slots(view, slots, pass.history_limit)? {
+                history.extend(plan.delete);
+                if plan.running > 1 {
+                    overlapping.insert(slot.clone());
                 }
             }
             Ok(())
@@ -76,18 +76,18 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<Passed, StoreError> {
     })
     .await?;
     batch.commit().await?;
-    Ok(Passed { crowded, kept })
+    Ok(PassResult { overlapping, kept })
 }
 
-/// Deletes a task that is to be removed, unless an agent has it in its hands or somebody may still want to look at
-/// it: then it says for how long.
+/// Deletes a task that is marked for removal and has stopped. Returns the remaining retention if it
+/// is kept for diagnosis.
 fn clean_up(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
     let has_service = tx.get::<Service>(&task.service_id)?.is_some();
     if is_discarded(&task) {
-        let left = time_left(&task, pass.removed_kept, pass.now);
+        let left = time_left(&task, pass.failed_task_retention, pass.now);
         if has_service && !left.is_zero() {
             return Ok(Some(left));
         }
@@ -103,16 +103,16 @@ fn clean_up(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, Stor
     Ok(None)
 }
 
-/// What is to become of a slot's history.
+/// The tasks to delete from one slot.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ReapPlan {
     delete: Vec<String>,
-    /// Tasks met on the way that have to stay for now.
+    /// Number of tasks over the limit that are still running.
     running: usize,
 }
 
-/// Judges slots of one service.
-fn examine<'a>(
+/// Plans the deletions for slots of one service.
+fn plan_slots<'a>(
     view: &ReadTx,
     slots: &'a [SlotKey],
     history_limit: i64,
@@ -127,38 +127,38 @@ fn examine<'a>(
     let Some(limit) = slot_limit(&service, history_limit) else {
         return Ok(Vec::new());
     };
-    let mut verdicts = Vec::with_capacity(slots.len());
+    let mut plans = Vec::with_capacity(slots.len());
     for (slot, mut tasks) in slots.iter().zip(tasks_of(view, &service, slots)?) {
-        // What other iterations of a job have left goes as a whole.
-        tasks.retain(|task| !task::is_outlived(task, &service));
-        // Nothing will ever follow a task of a node that is gone.
-        let is_over = task::is_by_node(&service) && view.get::<Node>(&slot.node_id)?.is_none();
-        let limit = if is_over { 0 } else { limit };
+        // Tasks of other job iterations are removed by the orchestrator.
+        tasks.retain(|task| !task::is_stale_iteration(task, &service));
+        // The slot of a removed node needs no history.
+        let node_removed = task::is_global(&service) && view.get::<Node>(&slot.node_id)?.is_none();
+        let limit = if node_removed { 0 } else { limit };
         let last = tasks.iter().max_by_key(|task| task::creation(task));
         let last = last.map(|task| task.id.clone());
-        // Completed tasks of a job are its result, and the last one tells why there is no other. A task that has
-        // ended and must not be restarted holds its slot: without it, it would be run once more.
+        // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
+        // not be restarted: without it, the slot would be filled again.
         let is_kept = |task: &Task| {
-            let is_last = !is_over && last.as_ref() == Some(&task.id);
+            let is_last = !node_removed && last.as_ref() == Some(&task.id);
             let holds = || {
                 let may_restart = RestartHistory::default().should_restart(task, slot, false);
                 task::is_terminal(task) && !may_restart
             };
             task::is_done(task) || (is_last && (task.job_iteration.is_some() || holds()))
         };
-        verdicts.push((slot, judge(tasks, limit, is_kept)));
+        plans.push((slot, plan_slot(tasks, limit, is_kept)));
     }
-    Ok(verdicts)
+    Ok(plans)
 }
 
-/// The tasks in each of these slots of one service.
+/// Returns the tasks of each slot.
 fn tasks_of(
     view: &ReadTx,
     service: &Service,
     slots: &[SlotKey],
 ) -> Result<Vec<Vec<Arc<Task>>>, StoreError> {
     let mut found = Vec::with_capacity(slots.len());
-    if !task::is_by_node(service) {
+    if !task::is_global(service) {
         for slot in slots {
             found.push(view.find::<Task>(By::Slot {
                 service_id: slot.service_id.clone(),
@@ -187,9 +187,9 @@ fn tasks_of(
     Ok(found)
 }
 
-/// Picks the oldest finished tasks until no more than `limit` are left. What `is_kept` stays in any case.
-fn judge(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
-    let mut verdict = ReapPlan::default();
+/// Selects the oldest finished tasks until at most `limit` remain, skipping those that `is_kept`.
+fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
+    let mut plan = ReapPlan::default();
     let mut left = tasks.len();
     tasks.sort_by_key(|task| task::age(task));
     for task in tasks {
@@ -200,16 +200,16 @@ fn judge(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> boo
             continue;
         }
         if is_finished(&task) {
-            verdict.delete.push(task.id.clone());
+            plan.delete.push(task.id.clone());
             left -= 1;
         } else {
-            verdict.running += 1;
+            plan.running += 1;
         }
     }
-    verdict
+    plan
 }
 
-/// Whether a task has ended or will never run.
+/// Returns true if the task has terminated or will never run.
 fn is_finished(task: &Task) -> bool {
     let never_runs = task::observed(task) < ASSIGNED && !task::is_runnable(task);
     task::is_terminal(task) || never_runs

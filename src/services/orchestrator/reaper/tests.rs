@@ -1,4 +1,4 @@
-//! When the reaper works, and what it deletes.
+//! Batching and selection of deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ fn task(slot: u64, observed: i32, desired: i32) -> Task {
 }
 
 #[test]
-fn one_event_makes_one_pass_after_a_quarter_of_a_second() {
+fn events_are_batched_for_one_interval() {
     let start = Instant::now();
     let mut reaper = Reaper::default();
     assert_eq!(reaper.next_due(), None);
@@ -54,7 +54,7 @@ fn one_event_makes_one_pass_after_a_quarter_of_a_second() {
         &created(task(1, RUNNING, RUNNING)),
         at(start, Duration::ZERO),
     );
-    // Later events do not put it off.
+    // Later events do not postpone the pass.
     let later = at(start, Duration::from_millis(100));
     reaper.observe(&created(task(2, RUNNING, RUNNING)), later);
     assert_eq!(reaper.next_due(), Some(start + BATCH_INTERVAL));
@@ -65,7 +65,7 @@ fn one_event_makes_one_pass_after_a_quarter_of_a_second() {
 }
 
 #[test]
-fn a_thousand_and_one_entries_are_not_kept_waiting() {
+fn full_batch_is_reaped_immediately() {
     let start = Instant::now();
     let mut reaper = Reaper::default();
     for slot in 0..BATCH_ENTRIES_MAX {
@@ -83,9 +83,8 @@ fn a_thousand_and_one_entries_are_not_kept_waiting() {
     assert_eq!(reaper.next_due(), None);
 }
 
-/// With a limit of nothing, which tasks of a slot go: all combinations.
 #[tokio::test]
-async fn whatever_has_ended_or_will_never_run_goes() {
+async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
     let states = [
         TaskState::New,
         TaskState::Pending,
@@ -118,7 +117,7 @@ async fn whatever_has_ended_or_will_never_run_goes() {
                 .plan(at(now.instant, BATCH_INTERVAL))
                 .expect("a pass");
             let passed = Reaper::perform(store.store(), work).await.expect("pass");
-            assert!(passed.crowded.is_empty());
+            assert!(passed.overlapping.is_empty());
 
             let ended = state as i32 > RUNNING;
             let never_runs = desired == SHUTDOWN && (state as i32) < TaskState::Assigned as i32;

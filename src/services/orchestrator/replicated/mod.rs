@@ -1,22 +1,22 @@
-//! Replicated services: as many slots are kept occupied as each service wants.
+//! Replicated services, which keep a given number of slots occupied.
 //!
-//! Slots are counted, never tasks. Tasks of an older spec are left to the
-//! [`updater`](super::updater); replacements of tasks that have failed are made of the current spec in any case.
+//! Outdated tasks are left to the [`updater`](super::updater). Restarts always use the current
+//! spec.
 
 mod pass;
 
-use super::mode::{FamilyService, Orchestrator, Pass, Pending, ServiceMode};
+use super::mode::{Orchestrator, OrchestratorService, Pass, Pending, ServiceMode};
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};
 
 /// The leader service.
-pub type ReplicatedOrchestrator = FamilyService<Services>;
+pub type ReplicatedOrchestrator = OrchestratorService<Services>;
 
-/// The machine behind it.
+/// The state machine of [`ReplicatedOrchestrator`].
 pub type Replicated = Orchestrator<Services>;
 
-/// The family of replicated services. What it needs to know is in the store.
+/// The replicated service mode.
 #[derive(Debug, Default)]
 pub struct Services;
 
@@ -29,8 +29,7 @@ impl ServiceMode for Services {
         task::is_replicated(service)
     }
 
-    /// A live task that somebody deleted leaves a hole; one that was on its way out may have been counted
-    /// until now.
+    /// Recounts the service when a task that may have occupied a slot is deleted.
     fn note_task(pending: &mut Pending, task: &Task, action: Action) {
         let counted = task::is_runnable(task) || task.desired_state == REMOVE;
         if action == Action::Remove && counted {

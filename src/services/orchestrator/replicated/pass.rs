@@ -1,4 +1,4 @@
-//! Bringing one replicated service to its number of replicas.
+//! Scaling of one replicated service.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
 use crate::services::orchestrator::updater::is_rolling_back;
 use crate::storage::{Batch, By, Store, StoreError};
 
-/// Brings one service to its number of replicas. `true` if there is more to do than one pass allows.
+/// Scales a service to its replica count. Returns true if another pass is needed.
 pub async fn reconcile(
     store: &Store,
     pass: &mut Pass<Services>,
@@ -23,7 +23,7 @@ pub async fn reconcile(
 ) -> Result<bool, StoreError> {
     let id = service_id.to_owned();
     let found = read(store, move |view| {
-        // The tasks of a job may be very many, and are none of ours.
+        // Check the mode first: a job may have many tasks.
         let service = view.get::<Service>(&id)?;
         let Some(service) = service.filter(|service| task::is_replicated(service)) else {
             return Ok(None);
@@ -34,19 +34,19 @@ pub async fn reconcile(
     let Some((service, tasks)) = found.await? else {
         return Ok(false);
     };
-    // A rollback replaces whatever it finds, so a task that has ended for good does not count.
+    // A rollback also refills slots whose restart policy is exhausted.
     let slots = slots::group(tasks, is_rolling_back(&service), |task| {
         let key = SlotKey::of(task, &service);
         pass.history.should_restart(task, &key, false)
     });
 
-    let wanted = task::replicas(&service);
+    let desired = task::replicas(&service);
     let occupied = slots.occupied.len() as u64;
-    let staying = staying(&slots, wanted);
+    let staying = staying(&slots, desired);
     pass.updated.survey(store, &service, staying).await?;
     let mut batch = store.batch();
-    let unfinished = if wanted > occupied {
-        let missing = wanted - occupied;
+    let unfinished = if desired > occupied {
+        let missing = desired - occupied;
         let created = fill(
             &mut batch,
             pass,
@@ -57,10 +57,10 @@ pub async fn reconcile(
         .await?;
         created && missing > CREATIONS_MAX
     } else {
-        forget_dead(&mut batch, &slots).await?;
-        if wanted < occupied {
-            // `wanted` is below a length, so it fits.
-            shrink(&mut batch, &service, &slots, wanted as usize).await?;
+        clear_unused_slots(&mut batch, &slots).await?;
+        if desired < occupied {
+            // The cast is lossless, since `desired` is below a length.
+            shrink(&mut batch, &service, &slots, desired as usize).await?;
         }
         false
     };
@@ -68,20 +68,20 @@ pub async fn reconcile(
     Ok(unfinished)
 }
 
-/// The tasks of the slots that stay when the service has `wanted` of them.
-fn staying(slots: &Slots, wanted: u64) -> Vec<Vec<Arc<Task>>> {
-    if slots.occupied.len() as u64 <= wanted {
+/// Returns the tasks of the slots that remain with `desired` replicas.
+fn staying(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
+    if slots.occupied.len() as u64 <= desired {
         return slots.occupied.values().cloned().collect();
     }
     let order = slots::keep_order(&slots.occupied).into_iter();
     let staying = order
-        .zip(0..wanted)
+        .zip(0..desired)
         .filter_map(|(slot, _)| slots.occupied.get(&slot).cloned());
     staying.collect()
 }
 
-/// Creates tasks in the lowest free slots. History in a slot that is used again stays. `false` if every task was
-/// refused.
+/// Creates tasks in the lowest free slots, keeping their history. Returns `false` if every creation
+/// failed.
 async fn fill(
     batch: &mut Batch,
     pass: &Pass<Services>,
@@ -105,13 +105,12 @@ async fn fill(
         create_in_slot(tx, service, vacant.slot, &pass.maker)
     })
     .await?;
-    forget_dead(batch, &slots).await?;
+    clear_unused_slots(batch, &slots).await?;
     Ok(created.iter().any(Option::is_some))
 }
 
-/// Deletes the tasks of slots that hold nothing but history. A task that an agent may still run goes the
-/// ordinary way instead: it is told to stop and reaped when it has.
-async fn forget_dead(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
+/// Deletes the tasks of unused slots. Tasks that may still be running are left to the reaper.
+async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.dead.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();
     items(
@@ -121,7 +120,7 @@ async fn forget_dead(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError>
         |tx, id| match tx.get::<Task>(id)? {
             Some(task) if task::is_runnable(&task) => Ok(()),
             // The reaper keeps failures for a while.
-            Some(task) if task::is_in_no_hands(&task) && !task::has_failed(&task) => {
+            Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => {
                 tx.delete::<Task>(id)
             }
             Some(_) => task::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(|_| ()),
@@ -132,7 +131,7 @@ async fn forget_dead(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError>
     Ok(())
 }
 
-/// Gives up all but `keep` slots.
+/// Removes all but `keep` slots.
 async fn shrink(
     batch: &mut Batch,
     service: &Service,

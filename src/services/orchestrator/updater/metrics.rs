@@ -8,42 +8,42 @@ use tracing::warn;
 /// A gauge, unless it could not be registered.
 pub type Gauge = LazyLock<Option<IntGauge>>;
 
-/// Updates and rollbacks under way.
+/// Updates and rollbacks in progress.
 pub static RUNNING: Gauge = LazyLock::new(|| {
     register(
         "swarm_manager_updates_running",
-        "Updates and rollbacks of services under way",
+        "Service updates and rollbacks in progress",
     )
 });
 
-/// Those whose new tasks have not come to run for a minute.
+/// Updates without progress for a minute.
 pub static STALLED: Gauge = LazyLock::new(|| {
     register(
         "swarm_manager_updates_stalled",
-        "Updates whose new tasks have not come to run for a minute",
+        "Updates whose new tasks have not started for a minute",
     )
 });
 
 fn register(name: &str, help: &str) -> Option<IntGauge> {
     prometheus::register_int_gauge!(name, help)
-        .inspect_err(|failure| warn!(name, %failure, "a metric will be missing"))
+        .inspect_err(|failure| warn!(name, %failure, "cannot register metric"))
         .ok()
 }
 
-/// Counts in a gauge as long as it lives.
+/// A guard that increments a gauge until it is dropped.
 #[derive(Debug)]
-pub struct Counted(&'static Gauge);
+pub struct GaugeGuard(&'static Gauge);
 
-impl Counted {
-    pub fn new(gauge: &'static Gauge) -> Counted {
+impl GaugeGuard {
+    pub fn new(gauge: &'static Gauge) -> GaugeGuard {
         if let Some(gauge) = &**gauge {
             gauge.inc();
         }
-        Counted(gauge)
+        GaugeGuard(gauge)
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         if let Some(gauge) = &**self.0 {
             gauge.dec();

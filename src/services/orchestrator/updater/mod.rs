@@ -1,22 +1,19 @@
-//! Rolling updates and rollbacks of the services of one orchestrator.
+//! Rolling updates and rollbacks.
 //!
-//! An orchestrator that finds tasks of an older spec does not replace them itself. It shows the slots of
-//! each service that it has reconciled to [`Updated::survey`], and the rest happens here: so many slots
-//! at a time as the service allows, a watch over the new tasks, and a pause or a way back when too many of
-//! them fail. What the user sees of it is the service's `update_status`.
+//! After reconciling a service, the orchestrator passes its slots to [`UpdateResults::survey`].
+//! Outdated slots start a [`Run`], which replaces them a few at a time, monitors the new tasks and
+//! records the outcome in the service's `update_status`. In each orchestrator pass,
+//! [`Updates::plan`] takes the due steps, [`UpdatePass::run`] executes them and [`Updates::settle`]
+//! receives the results.
 //!
-//! [`Updates`] lives in the orchestrator's state machine and is told of every task. With each pass it sends
-//! an [`UpdatePass`] along:
+//! Invariants:
 //!
-//! 1. `plan`: [`Updates::plan`] gives the pass what is due (`next_due` says when).
-//! 2. `perform`: first [`UpdatePass::run`]; then, for every service that was reconciled and its slots,
-//!    [`Updated::survey`]. The starts in [`Updated::starts`] are treated like those of restarts.
-//! 3. `settle`: [`Updates::settle`] takes the [`Updated`] back.
-//!
-//! Guarantees: never more slots under way than the policy allows, counting those that a previous leader
-//! had begun; a slot is looked at again by the transaction that changes it, so that an update may be
-//! interrupted anywhere and goes on from what is stored. Never looks at all tasks of a service because of
-//! one of them. Bounded by the number of stored tasks of services that are being updated.
+//! - No more slots are in progress than the policy allows, including those a previous leader began.
+//! - A slot has at most one serving task and one candidate.
+//! - An update completes only after its tasks have run for the monitor period, apart from the
+//!   failures that the policy tolerates.
+//! - Each step rereads its slot, so an update can be interrupted anywhere.
+//! - A task event never causes a scan of the service's tasks.
 
 mod dirty;
 mod metrics;
@@ -46,27 +43,26 @@ use survey::Survey;
 pub use dirty::is_dirty;
 pub use policy::{Policy, is_busy, is_rolling_back};
 
-/// Slots that one pass works on, of all services together. The rest is left to the next pass, so that a
-/// very large update does not keep restarts waiting.
+/// Maximum number of steps per pass, so that a large update does not delay restarts.
 const JOBS_MAX: usize = 2_000;
 
-/// All updates under way.
+/// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
     runs: HashMap<String, Run>,
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
-    /// What was heard of tasks since a pass began, which may have to do with what the pass does.
-    heard: Option<BTreeMap<String, (String, TaskEvent)>>,
-    /// Nothing has been surveyed since the state was loaded: what is under way was begun before.
+    /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
+    buffered: Option<BTreeMap<String, (String, TaskEvent)>>,
+    /// No service has been surveyed since the last load, so updates in progress are inherited.
     taking_over: bool,
 }
 
 impl Updates {
-    /// Learns anew from a view, after events or writes may have been lost, what became of the tasks that it
-    /// has an eye on. Every service is to be surveyed again afterwards.
+    /// Rereads all tracked tasks after events or write results may have been lost. The caller must
+    /// then survey every service again.
     pub fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        self.heard = None;
+        self.buffered = None;
         self.taking_over = true;
         let service_ids: Vec<String> = self.runs.keys().cloned().collect();
         for service_id in service_ids {
@@ -77,39 +73,39 @@ impl Updates {
             if service.is_none_or(|service| !run.is_for(&service)) {
                 run.supersede();
             }
-            run.forget_outcome();
+            run.requeue_in_flight();
             for task_id in run.task_ids() {
-                let news = match view.get::<Task>(&task_id)? {
+                let event = match view.get::<Task>(&task_id)? {
                     Some(task) => TaskEvent::of(&task, false),
                     None => TaskEvent::of(&Task::default(), true),
                 };
-                run.observe(&task_id, news, now.instant);
+                run.observe(&task_id, event, now.instant);
             }
             self.refresh(&service_id, now.instant);
         }
         Ok(())
     }
 
-    /// Hears of a change of any task.
+    /// Handles a task event.
     pub fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
-        let news = TaskEvent::of(task, action == Action::Remove);
-        if !news.matters() {
+        let event = TaskEvent::of(task, action == Action::Remove);
+        if !event.matters() {
             return;
         }
-        if let Some(heard) = &mut self.heard {
-            heard.insert(task.id.clone(), (task.service_id.clone(), news));
+        if let Some(buffered) = &mut self.buffered {
+            buffered.insert(task.id.clone(), (task.service_id.clone(), event));
         } else {
-            self.tell(&task.service_id, &task.id, news, now.instant);
+            self.deliver(&task.service_id, &task.id, event, now.instant);
         }
     }
 
-    /// When [`Updates::plan`] has something to do.
+    /// Returns the time at which [`Updates::plan`] next has work.
     pub fn next_due(&self) -> Option<Instant> {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes what is due. The pass must come back through [`Updates::settle`], even if it is empty, or
-    /// [`Updates::reload`] be called.
+    /// Takes the due steps. Must be followed by [`Updates::settle`] or [`Updates::reload`], even if
+    /// there are none.
     pub fn plan(&mut self, now: Now) -> UpdatePass {
         let due = self
             .by_time
@@ -124,26 +120,26 @@ impl Updates {
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
-            let order = Arc::new(Order {
+            let target = Arc::new(Target {
                 service: Arc::clone(&run.service),
                 start_first: run.policy.start_first,
             });
             let jobs = run.take(JOBS_MAX - items.len(), now.instant);
             items.extend(jobs.into_iter().map(|job| Item {
-                order: Arc::clone(&order),
+                target: Arc::clone(&target),
                 job,
             }));
             self.refresh(&service_id, now.instant);
         }
-        self.heard = Some(BTreeMap::new());
+        self.buffered = Some(BTreeMap::new());
         UpdatePass { items }
     }
 
-    /// Hears what came of a pass.
-    pub fn settle(&mut self, updated: Updated, now: Now) {
+    /// Applies the results of a pass.
+    pub fn settle(&mut self, updated: UpdateResults, now: Now) {
         let mut touched = BTreeSet::new();
         for (item, outcome) in updated.outcomes {
-            let service_id = &item.order.service.id;
+            let service_id = &item.target.service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
                 match (item.job, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
@@ -161,56 +157,56 @@ impl Updates {
         }
         for service_id in &touched {
             if let Some(run) = self.runs.get_mut(service_id) {
-                run.all_returned();
+                run.clear_in_flight();
             }
         }
         let taking_over = self.taking_over;
         self.taking_over &= updated.surveys.is_empty();
         for survey in updated.surveys {
             touched.insert(survey.service.id.clone());
-            self.consider(survey, taking_over, now.instant);
+            self.apply_survey(survey, taking_over, now.instant);
         }
         for service_id in touched {
             self.refresh(&service_id, now.instant);
         }
-        for (task_id, (service_id, news)) in self.heard.take().unwrap_or_default() {
-            self.tell(&service_id, &task_id, news, now.instant);
+        for (task_id, (service_id, event)) in self.buffered.take().unwrap_or_default() {
+            self.deliver(&service_id, &task_id, event, now.instant);
         }
     }
 
-    /// Begins a run, unless one for the same spec is under way.
-    fn consider(&mut self, survey: Survey, taking_over: bool, now: Instant) {
+    /// Starts a run, unless one is in progress for the same spec.
+    fn apply_survey(&mut self, survey: Survey, taking_over: bool, now: Instant) {
         let service_id = survey.service.id.clone();
         if let Some(run) = self.runs.get_mut(&service_id)
-            && !run.is_over()
+            && !run.is_finished()
             && run.is_for(&survey.service)
         {
             if survey.service.update_status.is_none() {
                 run.announce_again();
             }
-            run.take_in(survey.dirty);
+            run.add_slots(survey.dirty);
             return;
         }
-        let taken_over = taking_over && policy::is_under_way(&survey.service);
+        let taken_over = taking_over && policy::is_in_progress(&survey.service);
         match Run::begin(survey, taken_over, now) {
             Some(run) => self.runs.insert(service_id, run),
             None => self.runs.remove(&service_id),
         };
     }
 
-    fn tell(&mut self, service_id: &str, task_id: &str, news: TaskEvent, now: Instant) {
+    fn deliver(&mut self, service_id: &str, task_id: &str, event: TaskEvent, now: Instant) {
         if let Some(run) = self.runs.get_mut(service_id) {
-            run.observe(task_id, news, now);
+            run.observe(task_id, event, now);
             self.refresh(service_id, now);
         }
     }
 
-    /// Notes when a run is due next, or that it is over.
+    /// Reschedules a run, or removes it if it has finished.
     fn refresh(&mut self, service_id: &str, now: Instant) {
         if let Some(due) = self.due.remove(service_id) {
             self.by_time.remove(&(due, service_id.to_owned()));
         }
-        if self.runs.get(service_id).is_some_and(Run::is_over) {
+        if self.runs.get(service_id).is_some_and(Run::is_finished) {
             self.runs.remove(service_id);
         }
         let run = self.runs.get(service_id);
@@ -221,9 +217,9 @@ impl Updates {
     }
 }
 
-/// What all work for one service needs to know.
+/// The parameters shared by the steps of one run.
 #[derive(Debug)]
-struct Order {
+struct Target {
     service: Arc<Service>,
     start_first: bool,
 }
@@ -231,25 +227,25 @@ struct Order {
 /// One transaction.
 #[derive(Debug)]
 struct Item {
-    order: Arc<Order>,
+    target: Arc<Target>,
     job: Job,
 }
 
 impl AsRef<str> for Item {
     fn as_ref(&self) -> &str {
-        &self.order.service.id
+        &self.target.service.id
     }
 }
 
-/// What is due, on its way through a pass.
+/// The update steps of one pass.
 #[derive(Debug, Default)]
 pub struct UpdatePass {
     items: Vec<Item>,
 }
 
-/// What a pass has done, and what it has seen.
+/// The step results and surveys of one pass.
 #[derive(Debug, Default)]
-pub struct Updated {
+pub struct UpdateResults {
     /// Replacements that were created and now wait for their predecessors.
     pub starts: Vec<DelayedStart>,
     outcomes: Vec<(Item, Option<Outcome>)>,
@@ -274,9 +270,9 @@ impl Outcome {
 }
 
 impl UpdatePass {
-    /// Does what is due. Comes before restarts and reconciliation, which then see a service that has been
-    /// rolled back as it is.
-    pub async fn run(self, store: &Store, maker: &TaskMaker) -> Result<Updated, StoreError> {
+    /// Executes the steps. Runs before restarts and scaling, so that these see the result of a
+    /// rollback.
+    pub async fn run(self, store: &Store, maker: &TaskMaker) -> Result<UpdateResults, StoreError> {
         let mut outcomes = each_in_batches(store, self.items, "update a service", |tx, item| {
             perform(tx, item, maker)
         })
@@ -287,7 +283,7 @@ impl UpdatePass {
                 starts.extend(start.take());
             }
         }
-        Ok(Updated {
+        Ok(UpdateResults {
             starts,
             outcomes,
             surveys: Vec::new(),
@@ -295,10 +291,8 @@ impl UpdatePass {
     }
 }
 
-impl Updated {
-    /// Looks at a service that has just been reconciled, and at its slots: for each the tasks that make it
-    /// count (those that are meant to run, or else the last one that has ended for good). A task that is
-    /// not up to date makes an update begin, or go on.
+impl UpdateResults {
+    /// Checks a reconciled service for outdated tasks. `slots` holds the occupants of each slot.
     pub async fn survey(
         &mut self,
         store: &Store,
@@ -313,33 +307,33 @@ impl Updated {
 }
 
 fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, StoreError> {
-    let order = &item.order;
-    let service = tx.get::<Service>(&order.service.id)?;
-    let Some(service) = service.filter(|service| service.spec == order.service.spec) else {
+    let target = &item.target;
+    let service = tx.get::<Service>(&target.service.id)?;
+    let Some(service) = service.filter(|service| service.spec == target.service.spec) else {
         return Ok(Outcome::Superseded);
     };
     match &item.job {
         Job::Slot(slot) | Job::Unplaced(slot) => {
-            let progress = slot::advance(tx, &service, slot, order.start_first, maker)?;
+            let progress = slot::advance(tx, &service, slot, target.start_first, maker)?;
             Ok(Outcome::Slot(progress))
         }
         Job::Followed(slot) => {
-            let progress = slot::follow(tx, &service, slot, order.start_first)?;
+            let progress = slot::follow(tx, &service, slot, target.start_first)?;
             Ok(Outcome::Slot(progress))
         }
         Job::Status(change) => {
             let before = service;
             let mut service = Service::clone(&before);
             if change.apply(&mut service, maker.now) {
-                let culprit = match change.culprit() {
+                let failed_task = match change.failed_task() {
                     Some(task_id) => tx.get::<Task>(task_id)?,
                     None => None,
                 };
-                if change.culprit().is_some() {
-                    tell_why(&service, culprit.as_deref());
+                if change.failed_task().is_some() {
+                    log_failure(&service, failed_task.as_deref());
                 }
                 if *change != StatusChange::Begin {
-                    records::note(tx, &before, &service, culprit.as_deref(), maker.now)?;
+                    records::note(tx, &before, &service, failed_task.as_deref(), maker.now)?;
                 }
                 tx.update(service)?;
             }
@@ -348,8 +342,8 @@ fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, Store
     }
 }
 
-/// Leaves in the log what an update has failed for: the task itself may be forgotten when somebody asks.
-fn tell_why(service: &Service, task: Option<&Task>) {
+/// Logs the failure that ended an update, since the task may be reaped before it is inspected.
+fn log_failure(service: &Service, task: Option<&Task>) {
     let update = service.update_status.clone().unwrap_or_default();
     let status = task.and_then(|task| task.status.clone());
     let status = status.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! How an update proceeds: what a service asks for, and what counts when it asks for nothing.
+//! The effective update policy and the update state of a service.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::api::{defaults, time};
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
-    /// Slots under way at once.
+    /// Number of slots updated at once.
     pub parallelism: usize,
-    /// Pause of a worker after each slot.
+    /// Delay after each slot.
     pub delay: Duration,
-    /// How long a new task is watched after it has started to run, and the whole after the last slot.
+    /// Time for which a new task must run to count as successful.
     pub monitor: Duration,
     pub on_failure: FailureAction,
     /// Share of the slots that may fail.
@@ -24,7 +24,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// The policy for what the service is doing now. `slots` is how many have to be replaced.
+    /// Returns the update or rollback policy, whichever applies. `slots` is the parallelism to use
+    /// if the policy sets no limit.
     pub fn of(service: &Service, slots: usize) -> Policy {
         let spec = service.spec.as_ref();
         let given = if is_rolling_back(service) {
@@ -36,9 +37,10 @@ impl Policy {
     }
 
     fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
-        let span = |span: &Option<prost_types::Duration>| span.as_ref().and_then(time::to_std);
-        let delay = span(&config.delay).unwrap_or_default();
-        let monitor = span(&config.monitor)
+        let duration =
+            |duration: &Option<prost_types::Duration>| duration.as_ref().and_then(time::to_std);
+        let delay = duration(&config.delay).unwrap_or_default();
+        let monitor = duration(&config.monitor)
             .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::UPDATE_MONITOR)));
         Policy {
             parallelism: match usize::try_from(config.parallelism) {
@@ -46,7 +48,7 @@ impl Policy {
                 Ok(number) => number,
             },
             delay,
-            // A task must still be watched when the next one is begun.
+            // Keep monitoring a task until the next slot starts. Matches SwarmKit.
             monitor: if delay >= monitor {
                 delay.saturating_add(Duration::from_secs(1))
             } else {
@@ -59,18 +61,18 @@ impl Policy {
     }
 }
 
-/// What the service says of its last or running update.
+/// Returns the state of the current or last update.
 pub fn state(service: &Service) -> Option<UpdateState> {
     let status = service.update_status.as_ref()?;
     Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
 }
 
-/// Whether the service is on its way back to what it was before.
+/// Returns true if a rollback is in progress.
 pub fn is_rolling_back(service: &Service) -> bool {
     state(service) == Some(UpdateState::RollbackStarted)
 }
 
-/// Whether an update has stopped and waits for the user.
+/// Returns true if an update or rollback is paused.
 pub fn is_paused(service: &Service) -> bool {
     matches!(
         state(service),
@@ -78,17 +80,17 @@ pub fn is_paused(service: &Service) -> bool {
     )
 }
 
-/// Whether an update or a rollback has begun and not ended.
-pub fn is_under_way(service: &Service) -> bool {
+/// Returns true if an update or rollback is in progress.
+pub fn is_in_progress(service: &Service) -> bool {
     matches!(
         state(service),
         Some(UpdateState::Updating | UpdateState::RollbackStarted)
     )
 }
 
-/// Whether the tasks of a service are left to its update, which is under way or waits for the user.
+/// Returns true if an update or rollback is in progress or paused.
 pub fn is_busy(service: &Service) -> bool {
-    is_paused(service) || is_under_way(service)
+    is_paused(service) || is_in_progress(service)
 }
 
 #[cfg(test)]
@@ -99,7 +101,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn nothing_given_means_one_at_a_time_and_a_pause_at_the_first_failure() {
+    fn default_policy_is_serial_and_pauses_on_failure() {
         let policy = Policy::of(&Service::default(), 7);
         let expected = Policy {
             parallelism: 1,
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watch_outlasts_the_delay() {
+    fn monitor_period_exceeds_the_delay() {
         let config = |delay_s, monitor_s| UpdateConfig {
             delay: Some(time::from_std(delay_s * SECOND)),
             monitor: Some(time::from_std(monitor_s * SECOND)),

@@ -1,7 +1,7 @@
-//! What became of the last updates of a service, for those who ask when the tasks that tell have been forgotten.
+//! The update history of a service, which outlives the tasks involved.
 //!
-//! One resource per service, with the service's ID and of a kind of its own. It is written by the transaction that
-//! ends an update, and removed together with the service. Bounded: the last ten updates, with short texts.
+//! It is stored as a resource with the service's ID, written by the transaction that ends an update
+//! and removed with the service.
 
 use prost_types::Timestamp;
 
@@ -20,19 +20,19 @@ impl Record for StoredUpdates {
     const DESCRIPTION: &'static str = "what became of the last updates of services";
 }
 
-/// Updates that are remembered per service.
+/// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
 
-/// Characters of what was said of a task.
+/// Maximum length of a recorded task error.
 const ERROR_CHARS_MAX: usize = 1_000;
 
-/// Notes how an update has ended: the service before that was written, after it, and the task whose failure
-/// decided it.
+/// Appends the outcome of an update. `before` and `after` are the service around its final status
+/// change.
 pub fn note(
     tx: &mut Tx,
     before: &Service,
     after: &Service,
-    culprit: Option<&Task>,
+    failed_task: Option<&Task>,
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let stored = tx.get::<Resource>(&after.id)?;
@@ -40,11 +40,11 @@ pub fn note(
     let last = updates.last().cloned().unwrap_or_default();
     let mut record = record(before, after, now);
     if record.from_version == 0 && record.from_image.is_empty() {
-        // A rollback does not know what it leaves.
+        // An automatic rollback clears the previous spec.
         record.from_version = last.to_version;
         record.from_image = last.to_image;
     }
-    if let Some(task) = culprit {
+    if let Some(task) = failed_task {
         record.task = short_task_name(task);
         let node = tx.get::<Node>(&task.node_id)?;
         record.node = node.map_or_else(|| task.node_id.clone(), |node| node_name(&node));
@@ -71,12 +71,12 @@ pub fn note(
         .map(|_| ())
 }
 
-/// Forgets the updates of a service that is removed.
+/// Deletes the history of a removed service.
 pub fn forget(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     records::forget::<StoredUpdates>(tx, service_id)
 }
 
-/// The updates in a resource, oldest first.
+/// Returns the updates in a resource, oldest first.
 pub fn read(resource: &Resource) -> Vec<UpdateRecord> {
     let stored = records::read::<StoredUpdates>(resource);
     stored.unwrap_or_default().updates

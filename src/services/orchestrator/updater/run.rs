@@ -1,8 +1,7 @@
-//! One update of one service, as a state machine over virtual time.
+//! The state machine of one update.
 //!
-//! It hands out slots to be worked on, never more than the policy allows at once, hears how their new
-//! tasks fare, and decides how the update ends. It knows no store: what a slot needs is found out by the
-//! transaction that does it.
+//! A run issues steps within the policy's parallelism, tracks the new tasks and decides the
+//! outcome. It does no I/O and reads no clock.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -11,19 +10,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::metrics::{self, Counted};
+use super::metrics::{self, GaugeGuard};
 use super::policy::{self, Policy};
 use super::slot::Progress;
 use super::status::StatusChange;
 use super::survey::Survey;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
-use crate::services::orchestrator::history::has_ended_by_itself;
+use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::task::{self, FAILED, RUNNING, SlotKey};
 
-/// After this time without progress, and once more each time it has passed again, the log says what the
-/// update waits for.
-const STALL: Duration = Duration::from_secs(60);
+/// Interval at which an update without progress logs a warning.
+const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What is new about a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +38,7 @@ impl TaskEvent {
         TaskEvent {
             observed: task::observed(task),
             desired: task.desired_state,
-            ended_by_itself: has_ended_by_itself(task),
+            ended_by_itself: has_exited(task),
             deleted,
         }
     }
@@ -56,18 +54,18 @@ impl TaskEvent {
     }
 }
 
-/// Work that a run hands out.
+/// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Job {
     Status(StatusChange),
     Slot(SlotKey),
-    /// A slot whose task no node takes.
+    /// A slot whose task is unschedulable.
     Unplaced(SlotKey),
-    /// A slot whose new task has ended beside the old one, and may have been restarted.
+    /// A slot whose candidate terminated and may have been restarted.
     Followed(SlotKey),
 }
 
-/// One update under way.
+/// One update in progress.
 #[derive(Debug)]
 pub struct Run {
     /// The service as it was when the run began.
@@ -77,41 +75,40 @@ pub struct Run {
     total: usize,
     /// Another leader has begun it: whoever created a new task that does not run yet, it is the update's.
     taken_over: bool,
-    /// The service does not say yet that it is being updated.
+    /// The `UPDATING` status has not been written yet.
     unannounced: bool,
-    /// Whether the end is to be written down: not if the service had completed its update before and only
-    /// something left over was cleared away.
+    /// The run writes a final status. False when it only cleans up after a completed update.
     reports: bool,
-    /// Slots whose turn has not come.
+    /// Slots that have not been started.
     waiting: VecDeque<SlotKey>,
-    /// Slots whose task no node takes. There is nothing to lose there, so they are not counted as under way.
+    /// Slots whose task is unschedulable. Nothing runs there, so they do not count towards
+    /// parallelism.
     unplaced: VecDeque<SlotKey>,
-    /// Slots under way that need another look.
-    again: VecDeque<SlotKey>,
-    /// What somebody is working on.
-    handed_out: Vec<Job>,
-    /// Slots under way whose new task does not run yet, by that task.
+    /// Slots in progress that need another step.
+    recheck: VecDeque<SlotKey>,
+    /// Steps that are being executed.
+    in_flight: Vec<Job>,
+    /// Slots in progress, by the ID of the new task that is not running yet.
     awaited: BTreeMap<String, SlotKey>,
-    /// New tasks that may run some day, when a node takes them. Whenever one does, it may have got the place of
-    /// one that is awaited; then as many run as before, and that one is left to itself instead.
-    adrift: HashMap<String, SlotKey>,
-    /// New tasks that have ended beside the old ones, until it is decided whether they are restarted.
+    /// New tasks that do not count towards parallelism. When one starts, it may have taken the
+    /// resources that an awaited task needs, so the two swap roles.
+    unscheduled: HashMap<String, SlotKey>,
+    /// Terminated candidates whose restart has not been decided yet.
     ended: HashMap<String, SlotKey>,
-    /// Slots where that is decided.
+    /// Slots whose candidate has been restarted or abandoned.
     followed: VecDeque<SlotKey>,
-    /// Ends of the pauses after slots, in order.
-    pauses: VecDeque<Instant>,
+    /// Expiry times of the delays after finished slots, ascending.
+    delays: VecDeque<Instant>,
     watch: Watch,
     /// When the watch after the last slot ends.
     quiet_until: Option<Instant>,
-    /// How the run ends; it does nothing else any more.
-    verdict: Option<StatusChange>,
-    over: bool,
-    progressed: Instant,
-    complained: Instant,
-    /// Counted among the updates that do not get on.
-    stalled: Option<Counted>,
-    _running: Counted,
+    /// The final status. Once it is set, no further slots are updated.
+    outcome: Option<StatusChange>,
+    finished: bool,
+    progressed_at: Instant,
+    warned_at: Instant,
+    stalled: Option<GaugeGuard>,
+    _running: GaugeGuard,
 }
 
 /// The tasks that a run has created, as long as their failure counts.
@@ -129,8 +126,8 @@ impl Run {
     /// somebody else: then all slots were to be replaced, as far as one can tell, and the new tasks that
     /// have failed since count.
     pub fn begin(survey: Survey, taken_over: bool, now: Instant) -> Option<Run> {
-        let under_way = policy::is_under_way(&survey.service);
-        if policy::is_paused(&survey.service) || (survey.is_clean() && !under_way) {
+        let in_progress = policy::is_in_progress(&survey.service);
+        if policy::is_paused(&survey.service) || (survey.is_clean() && !in_progress) {
             return None;
         }
         let service = survey.service;
@@ -141,24 +138,24 @@ impl Run {
             total: if taken_over { survey.slots } else { to_do },
             taken_over,
             unannounced: service.update_status.is_none(),
-            reports: service.update_status.is_none() || under_way,
+            reports: service.update_status.is_none() || in_progress,
             waiting: survey.dirty.into(),
             unplaced: survey.unplaced.into(),
-            again: VecDeque::new(),
-            handed_out: Vec::new(),
+            recheck: VecDeque::new(),
+            in_flight: Vec::new(),
             awaited: BTreeMap::new(),
-            adrift: HashMap::new(),
+            unscheduled: HashMap::new(),
             ended: HashMap::new(),
             followed: VecDeque::new(),
-            pauses: VecDeque::new(),
+            delays: VecDeque::new(),
             watch: Watch::default(),
             quiet_until: None,
-            verdict: None,
-            over: false,
-            progressed: now,
-            complained: now,
+            outcome: None,
+            finished: false,
+            progressed_at: now,
+            warned_at: now,
             stalled: None,
-            _running: Counted::new(&metrics::RUNNING),
+            _running: GaugeGuard::new(&metrics::RUNNING),
             service,
             policy,
         };
@@ -167,21 +164,21 @@ impl Run {
             run.awaited.insert(task_id, slot);
         }
         if taken_over {
-            run.adrift.extend(survey.adrift);
+            run.unscheduled.extend(survey.unscheduled);
         }
-        if to_do == 0 && run.adrift.is_empty() {
+        if to_do == 0 && run.unscheduled.is_empty() {
             run.quiet_until = Some(now);
         }
         for task_id in survey.failed {
-            if taken_over && run.verdict.is_none() {
+            if taken_over && run.outcome.is_none() {
                 run.watch_over(&task_id);
-                let news = TaskEvent {
+                let event = TaskEvent {
                     observed: FAILED,
                     desired: RUNNING,
                     ended_by_itself: true,
                     deleted: false,
                 };
-                run.observe(&task_id, news, now);
+                run.observe(&task_id, event, now);
             }
         }
         Some(run)
@@ -194,26 +191,26 @@ impl Run {
         }
     }
 
-    /// Whether a survey shows the very service that this run is updating.
+    /// Returns true if the run's target is the service's current spec.
     pub fn is_for(&self, service: &Service) -> bool {
         self.service.spec == service.spec
     }
 
-    /// The user has sent the same spec once more, which has taken away the status.
+    /// Rewrites the status after an update with an identical spec has cleared it.
     pub fn announce_again(&mut self) {
         self.unannounced = true;
         self.reports = true;
     }
 
-    /// Slots to be replaced that were found since, such as those of nodes that were paused. A run that writes its
-    /// end down need not care: the service is looked at again then.
-    pub fn take_in(&mut self, mut found: Vec<SlotKey>) {
+    /// Adds slots that became outdated later, for example on nodes that were paused. A run that
+    /// writes a final status skips this, since that write triggers another survey.
+    pub fn add_slots(&mut self, mut found: Vec<SlotKey>) {
         if self.reports {
             return;
         }
-        let known = self.awaited.values().chain(self.adrift.values());
+        let known = self.awaited.values().chain(self.unscheduled.values());
         let known = known.chain(self.ended.values()).chain(&self.followed);
-        let known = known.chain(&self.again).chain(&self.unplaced);
+        let known = known.chain(&self.recheck).chain(&self.unplaced);
         let known: HashSet<&SlotKey> = known.chain(&self.waiting).collect();
         found.retain(|slot| !known.contains(slot));
         if !found.is_empty() {
@@ -222,47 +219,49 @@ impl Run {
         }
     }
 
-    pub fn is_over(&self) -> bool {
-        self.over
+    pub fn is_finished(&self) -> bool {
+        self.finished
     }
 
-    /// Ends the run without a word: the service has changed or gone.
+    /// Ends the run without a status, because the service was changed or removed.
     pub fn supersede(&mut self) {
-        self.over = true;
+        self.finished = true;
     }
 
-    /// When there is something to do, as far as is known now.
+    /// Returns the time at which [`Run::take`] next has work.
     pub fn next_due(&self, now: Instant) -> Option<Instant> {
-        if !self.handed_out.is_empty() {
+        if !self.in_flight.is_empty() {
             return None;
         }
-        let at_once = self.verdict.is_some()
+        let at_once = self.outcome.is_some()
             || self.unannounced
-            || !self.again.is_empty()
+            || !self.recheck.is_empty()
             || !self.unplaced.is_empty()
             || !self.followed.is_empty()
             || (!self.waiting.is_empty() && self.workers_free() > 0)
-            || (self.is_worked_off() && self.quiet_until.is_none());
+            || (self.all_slots_done() && self.quiet_until.is_none());
         if at_once {
             return Some(now);
         }
-        let pause = self.pauses.front().copied();
-        let stall = self.waits().then(|| self.complained + STALL);
+        let pause = self.delays.front().copied();
+        let stall = self
+            .waits()
+            .then(|| self.warned_at + STALL_WARNING_INTERVAL);
         pause.into_iter().chain(self.quiet_until).chain(stall).min()
     }
 
-    /// Takes work that is due, at most `jobs_max` pieces.
+    /// Takes at most `jobs_max` due steps.
     pub fn take(&mut self, jobs_max: usize, now: Instant) -> Vec<Job> {
-        self.pass_time(now);
-        if let Some(verdict) = &self.verdict {
-            return vec![Job::Status(verdict.clone())];
+        self.tick(now);
+        if let Some(outcome) = &self.outcome {
+            return vec![Job::Status(outcome.clone())];
         }
         let mut jobs = Vec::new();
         if self.unannounced {
             jobs.push(Job::Status(StatusChange::Begin));
         }
         while jobs.len() < jobs_max {
-            let job = if let Some(slot) = self.again.pop_front() {
+            let job = if let Some(slot) = self.recheck.pop_front() {
                 Job::Slot(slot)
             } else if let Some(slot) = self.unplaced.pop_front() {
                 Job::Unplaced(slot)
@@ -275,24 +274,24 @@ impl Run {
             } else {
                 break;
             };
-            self.handed_out.push(job.clone());
+            self.in_flight.push(job.clone());
             jobs.push(job);
         }
         jobs
     }
 
-    /// Hears that the service's status was written, or did not have to be.
+    /// Handles the completion of a status step.
     pub fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
             self.unannounced = false;
         } else {
-            self.over = true;
+            self.finished = true;
         }
     }
 
-    /// Hears what became of a slot that was handed out.
+    /// Handles the completion of a slot step.
     pub fn job_done(&mut self, job: Job, progress: Option<&Progress>, now: Instant) {
-        let (slot, is_under_way) = match job {
+        let (slot, is_in_progress) = match job {
             Job::Slot(slot) => (slot, true),
             Job::Unplaced(slot) | Job::Followed(slot) => (slot, false),
             Job::Status(_) => return,
@@ -304,31 +303,31 @@ impl Run {
                 if *created || self.taken_over {
                     self.watch_over(task_id);
                 }
-                if is_under_way {
+                if is_in_progress {
                     self.awaited.insert(task_id.clone(), slot);
                 } else {
-                    self.adrift.insert(task_id.clone(), slot);
+                    self.unscheduled.insert(task_id.clone(), slot);
                 }
                 return;
             }
-            Some(Progress::Ended { task_id }) => self.leave(task_id, slot, false),
+            Some(Progress::Ended { task_id }) => self.follow_restart(task_id, slot, false),
             Some(Progress::Done) | None => {}
         }
-        if is_under_way {
+        if is_in_progress {
             self.finish_slot(now);
         }
     }
 
-    /// Everything that was handed out has been heard of.
-    pub fn all_returned(&mut self) {
-        self.handed_out = Vec::new();
+    /// Marks all issued steps as completed.
+    pub fn clear_in_flight(&mut self) {
+        self.in_flight = Vec::new();
     }
 
-    /// What became of the work that was handed out is unknown: look again.
-    pub fn forget_outcome(&mut self) {
-        for job in std::mem::take(&mut self.handed_out) {
+    /// Requeues the issued steps, whose outcome is unknown.
+    pub fn requeue_in_flight(&mut self) {
+        for job in std::mem::take(&mut self.in_flight) {
             match job {
-                Job::Slot(slot) => self.again.push_back(slot),
+                Job::Slot(slot) => self.recheck.push_back(slot),
                 Job::Unplaced(slot) => self.unplaced.push_back(slot),
                 Job::Followed(slot) => self.followed.push_back(slot),
                 Job::Status(_) => {}
@@ -336,10 +335,10 @@ impl Run {
         }
     }
 
-    /// Tasks that this run has an eye on.
+    /// Returns the IDs of all tracked tasks.
     pub fn task_ids(&self) -> Vec<String> {
         let watched = self.watch.tasks.keys();
-        let waited_for = self.awaited.keys().chain(self.adrift.keys());
+        let waited_for = self.awaited.keys().chain(self.unscheduled.keys());
         let waited_for = waited_for.chain(self.ended.keys());
         let mut ids: Vec<String> = watched.chain(waited_for).cloned().collect();
         ids.sort();
@@ -347,20 +346,20 @@ impl Run {
         ids
     }
 
-    /// Hears of a task of the service.
-    pub fn observe(&mut self, task_id: &str, news: TaskEvent, now: Instant) {
-        if self.verdict.is_some() {
+    /// Handles an event for a task of the service.
+    pub fn observe(&mut self, task_id: &str, event: TaskEvent, now: Instant) {
+        if self.outcome.is_some() {
             return;
         }
-        let failed = self.watch.observe(task_id, news, self.policy.monitor, now);
+        let failed = self.watch.observe(task_id, event, self.policy.monitor, now);
         if failed && self.watch.failures as f32 / self.total as f32 > self.policy.failures_max_ratio
         {
             self.fail(task_id);
             return;
         }
-        let ended = !news.deleted && !news.was_stopped() && news.observed > RUNNING;
-        let runs = !news.deleted && news.observed == RUNNING;
-        let replaced = news.deleted || news.desired > RUNNING;
+        let ended = !event.deleted && !event.was_stopped() && event.observed > RUNNING;
+        let runs = !event.deleted && event.observed == RUNNING;
+        let replaced = event.deleted || event.desired > RUNNING;
         if !(ended || runs || replaced) {
             return;
         }
@@ -369,31 +368,31 @@ impl Run {
             return;
         }
         let Some(slot) = self.awaited.remove(task_id) else {
-            let Some(slot) = self.adrift.remove(task_id) else {
+            let Some(slot) = self.unscheduled.remove(task_id) else {
                 return;
             };
             self.note_progress(now);
             if ended {
-                self.leave(task_id, slot, replaced);
+                self.follow_restart(task_id, slot, replaced);
             } else {
-                self.note_adrift(slot, runs, now);
+                self.observe_unscheduled(slot, runs, now);
             }
             return;
         };
         if ended {
-            self.leave(task_id, slot, replaced);
+            self.follow_restart(task_id, slot, replaced);
             self.finish_slot(now);
         } else if runs && !self.policy.start_first {
             self.finish_slot(now);
         } else {
-            // Its predecessor can go now, or another task has taken its place.
-            self.again.push_back(slot);
+            // Stop the old task, or follow the task that replaced this one.
+            self.recheck.push_back(slot);
         }
     }
 
-    /// A new task has ended while the old one may run on. The next one that comes up is to take over; a run that writes
-    /// its end down need not care: the service is looked at again then.
-    fn leave(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
+    /// Tracks a slot whose candidate terminated, so that a restarted candidate still replaces the
+    /// serving task. A run that writes a final status leaves this to the next survey.
+    fn follow_restart(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
         if !self.policy.start_first || self.reports {
             return;
         }
@@ -404,17 +403,17 @@ impl Run {
         }
     }
 
-    /// A task that was left to itself runs, or has made room for another one.
-    fn note_adrift(&mut self, slot: SlotKey, runs: bool, now: Instant) {
+    /// Handles a task in `unscheduled` that has started or been replaced.
+    fn observe_unscheduled(&mut self, slot: SlotKey, runs: bool, now: Instant) {
         if runs {
             if !self.waiting.is_empty()
                 && let Some((task_id, slot)) = self.awaited.pop_first()
             {
-                self.adrift.insert(task_id, slot);
+                self.unscheduled.insert(task_id, slot);
                 self.finish_slot(now);
             }
             if self.policy.start_first {
-                self.again.push_back(slot);
+                self.recheck.push_back(slot);
             }
         } else {
             self.unplaced.push_back(slot);
@@ -430,7 +429,7 @@ impl Run {
             slots = self.total,
             "too many new tasks have failed"
         );
-        self.verdict = Some(match self.policy.on_failure {
+        self.outcome = Some(match self.policy.on_failure {
             FailureAction::Rollback if rolling_back => StatusChange::PauseRollback { task_id },
             FailureAction::Rollback => StatusChange::RollBack { task_id },
             FailureAction::Pause | FailureAction::Continue => StatusChange::Pause { task_id },
@@ -440,48 +439,48 @@ impl Run {
     fn finish_slot(&mut self, now: Instant) {
         self.note_progress(now);
         if !self.policy.delay.is_zero() {
-            // A pause beyond what the clock can show never ends, as was asked for.
-            self.pauses.extend(now.checked_add(self.policy.delay));
+            // A delay that overflows the clock is ignored.
+            self.delays.extend(now.checked_add(self.policy.delay));
         }
     }
 
     fn note_progress(&mut self, now: Instant) {
-        self.progressed = now;
-        self.complained = now;
+        self.progressed_at = now;
+        self.warned_at = now;
         self.stalled = None;
     }
 
-    /// Whether there are new tasks that do not run yet.
+    /// Returns true if any new task is not running yet.
     fn waits(&self) -> bool {
-        !(self.awaited.is_empty() && self.adrift.is_empty() && self.ended.is_empty())
+        !(self.awaited.is_empty() && self.unscheduled.is_empty() && self.ended.is_empty())
     }
 
     fn workers_free(&self) -> usize {
         let busy =
-            self.handed_out.len() + self.again.len() + self.awaited.len() + self.pauses.len();
+            self.in_flight.len() + self.recheck.len() + self.awaited.len() + self.delays.len();
         self.policy.parallelism.saturating_sub(busy)
     }
 
-    /// Whether no slot is left or under way.
-    fn is_worked_off(&self) -> bool {
+    /// Returns true if no slot is queued or in progress.
+    fn all_slots_done(&self) -> bool {
         self.waiting.is_empty()
             && self.unplaced.is_empty()
             && self.followed.is_empty()
-            && self.again.is_empty()
-            && self.handed_out.is_empty()
+            && self.recheck.is_empty()
+            && self.in_flight.is_empty()
             && !self.waits()
-            && self.pauses.is_empty()
+            && self.delays.is_empty()
     }
 
-    fn pass_time(&mut self, now: Instant) {
-        while self.pauses.front().is_some_and(|end| *end <= now) {
-            self.pauses.pop_front();
+    fn tick(&mut self, now: Instant) {
+        while self.delays.front().is_some_and(|end| *end <= now) {
+            self.delays.pop_front();
         }
         self.watch.forget_old(self.policy.monitor, now);
-        if self.waits() && now >= self.complained + STALL {
-            self.complain(now);
+        if self.waits() && now >= self.warned_at + STALL_WARNING_INTERVAL {
+            self.warn_stalled(now);
         }
-        if self.verdict.is_some() || !self.is_worked_off() {
+        if self.outcome.is_some() || !self.all_slots_done() {
             return;
         }
         let monitor = self.policy.monitor;
@@ -492,42 +491,48 @@ impl Run {
             return;
         }
         if self.reports {
-            self.verdict = Some(StatusChange::Complete);
+            self.outcome = Some(StatusChange::Complete);
         } else {
-            self.over = true;
+            self.finished = true;
         }
     }
 
-    fn complain(&mut self, now: Instant) {
-        self.complained = now;
+    fn warn_stalled(&mut self, now: Instant) {
+        self.warned_at = now;
         self.stalled
-            .get_or_insert_with(|| Counted::new(&metrics::STALLED));
-        let task = self.awaited.keys().next().or(self.adrift.keys().min());
+            .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
+        let task = self.awaited.keys().next().or(self.unscheduled.keys().min());
         warn!(
             service = self.service.id,
             task = task.map_or("", |id| id),
-            waiting_s = now.duration_since(self.progressed).as_secs(),
-            tasks = self.awaited.len() + self.adrift.len(),
-            "an update waits for new tasks to run"
+            waiting_s = now.duration_since(self.progressed_at).as_secs(),
+            tasks = self.awaited.len() + self.unscheduled.len(),
+            "update is waiting for new tasks to start"
         );
     }
 }
 
 impl Watch {
     /// Notes what is new about a task. `true` if it has failed, and that counts.
-    fn observe(&mut self, task_id: &str, news: TaskEvent, monitor: Duration, now: Instant) -> bool {
+    fn observe(
+        &mut self,
+        task_id: &str,
+        event: TaskEvent,
+        monitor: Duration,
+        now: Instant,
+    ) -> bool {
         let Some(since) = self.tasks.get_mut(task_id) else {
             return false;
         };
-        if news.deleted || news.was_stopped() {
+        if event.deleted || event.was_stopped() {
             self.tasks.remove(task_id);
             return false;
         }
-        if news.observed == RUNNING && since.is_none() {
+        if event.observed == RUNNING && since.is_none() {
             *since = Some(now);
             self.running.push_back((now, task_id.to_owned()));
         }
-        if news.observed <= RUNNING {
+        if event.observed <= RUNNING {
             return false;
         }
         let counts = since.is_none_or(|since| now.duration_since(since) <= monitor);

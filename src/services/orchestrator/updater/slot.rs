@@ -1,7 +1,6 @@
-//! Replacing the tasks of one slot: a transaction that looks at the slot and does the next thing it needs.
+//! The update step for one slot.
 //!
-//! The transaction relies on nothing that was known before: whoever runs it again, or after another
-//! leader, goes on from what is stored.
+//! A step depends only on the stored tasks, so it can be repeated or resumed by another leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,31 +9,32 @@ use super::dirty::is_dirty;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::delays::{DelayedStart, OldTask};
-use crate::services::orchestrator::global::is_open;
+use crate::services::orchestrator::global::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
     self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,
 };
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
-/// What a slot needs next.
+/// The state of a slot after a step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Nothing more.
     Done,
-    /// That this task runs.
+    /// The slot is waiting for this task to run.
     Awaits {
         task_id: String,
-        /// Whether it was created just now.
+        /// The step created the task.
         created: bool,
         /// How it comes to run, unless somebody has seen to that already.
         start: Option<DelayedStart>,
     },
-    /// Nothing more, until this task is restarted: it has ended beside others that are meant to run.
-    Ended { task_id: String },
+    /// The candidate terminated while the old task is still serving.
+    Ended {
+        task_id: String,
+    },
 }
 
-/// Looks at a slot of this service, as it is stored, and does the next thing.
+/// Performs the next step of updating a slot.
 pub fn advance(
     tx: &mut Tx,
     service: &Service,
@@ -49,9 +49,9 @@ pub fn advance(
         .cloned()
         .collect();
     if live.is_empty() {
-        // A task that has ended for good holds its slot, until the service wants another one.
+        // A task that may not restart occupies its slot until the spec changes.
         let last = tasks.iter().filter(|task| task.desired_state < REMOVE);
-        let last = last.max_by_key(|task| task::turn(task));
+        let last = last.max_by_key(|task| task::sequence(task));
         return match last {
             Some(last) if is_outdated(tx, service, last)? => {
                 replace(tx, service, key, &[], false, maker)
@@ -66,7 +66,7 @@ pub fn advance(
     }
 }
 
-/// Looks at a slot whose new task has ended while the old one runs on: the next one takes over. None is created here.
+/// Like [`advance`], but never creates a task. Used after a candidate has terminated.
 pub fn follow(
     tx: &mut Tx,
     service: &Service,
@@ -83,7 +83,7 @@ pub fn follow(
     }
 }
 
-/// A task that has ended is about to be restarted, or to be given up; that is not this room's matter.
+/// Leaves a terminated task to the restart policy.
 fn ended(task: &Task, live: &[Arc<Task>]) -> Progress {
     match live.len() {
         1 => Progress::Done,
@@ -93,7 +93,7 @@ fn ended(task: &Task, live: &[Arc<Task>]) -> Progress {
     }
 }
 
-/// The task that is as the service wants it, if there is one.
+/// Returns the most advanced task that matches the spec.
 fn up_to_date<'a>(
     tx: &Tx,
     service: &Service,
@@ -108,7 +108,7 @@ fn up_to_date<'a>(
     Ok(best)
 }
 
-/// Of two tasks that are as the service wants them, the one that is further.
+/// Returns the task that is closer to running.
 fn better<'a>(best: Option<&'a Arc<Task>>, task: &'a Arc<Task>) -> Option<&'a Arc<Task>> {
     let rank = |task: &Task| {
         (
@@ -177,7 +177,7 @@ fn replace(
 ) -> Result<Progress, StoreError> {
     if !key.node_id.is_empty() {
         let node = tx.get::<Node>(&key.node_id)?;
-        if !node.is_some_and(|node| is_open(service, &node)) {
+        if !node.is_some_and(|node| is_eligible(service, &node)) {
             return Ok(Progress::Done);
         }
     }
@@ -185,7 +185,7 @@ fn replace(
     new.desired_state = READY;
     let new = tx.create(new)?;
     // What no agent has in its hands covers for nobody.
-    let covered = live.iter().any(|task| !task::is_in_no_hands(task));
+    let covered = live.iter().any(|task| !task::is_inactive(task));
     let old = if start_first && covered {
         None
     } else {
@@ -221,13 +221,13 @@ fn shut_down(
 ) -> Result<Option<OldTask>, StoreError> {
     let mut waited_for = None;
     for task in tasks {
-        let why = match is_outdated(tx, service, task)? {
+        let reason = match is_outdated(tx, service, task)? {
             true if is_rolling_back(service) => StopReason::Rollback,
             true => StopReason::Update,
             false => StopReason::Surplus,
         };
-        task::raise_desired(tx, &task.id, SHUTDOWN, &why)?;
-        if waited_for.is_some() || task::is_in_no_hands(task) {
+        task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
+        if waited_for.is_some() || task::is_inactive(task) {
             continue;
         }
         let node = tx.get::<Node>(&task.node_id)?;
@@ -268,18 +268,18 @@ pub fn tasks_of(
     Ok(tasks)
 }
 
-/// Why nothing runs in a slot whose task is yet to start.
+/// The reason why nothing runs in a slot.
 #[derive(Debug, PartialEq)]
 pub enum Vacancy {
-    /// The task before was told to stop, by an update or by a user.
+    /// The previous task was stopped by an update or a user.
     Cleared,
-    /// The task before has ended by itself.
+    /// The previous task exited or failed.
     Ended(Arc<Task>),
-    /// There was none, or its node has gone.
+    /// There was no previous task, or its node was lost.
     Other,
 }
 
-/// Looks at what was in a slot last.
+/// Classifies a slot by its last stopped task.
 pub fn vacancy(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
     let tasks = tasks_of(key, |by| view.find::<Task>(by))?;
     let placed = tasks

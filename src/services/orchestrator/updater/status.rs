@@ -1,6 +1,6 @@
-//! What an update writes into its service.
+//! Transitions of a service's `update_status`. The messages match SwarmKit.
 //!
-//! A status that has gone means that the user has changed the service meanwhile: then nothing is written.
+//! A missing status means that the service was updated again, so no outcome is written.
 
 use prost_types::Timestamp;
 
@@ -8,7 +8,7 @@ use super::policy;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateStatus};
 
-/// A step of the service as a whole.
+/// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StatusChange {
     Begin,
@@ -28,8 +28,8 @@ pub enum StatusChange {
 }
 
 impl StatusChange {
-    /// The task whose failure made the update stop.
-    pub fn culprit(&self) -> Option<&str> {
+    /// Returns the ID of the task whose failure ended the update.
+    pub fn failed_task(&self) -> Option<&str> {
         match self {
             StatusChange::Begin | StatusChange::Complete => None,
             StatusChange::Pause { task_id }
@@ -38,7 +38,7 @@ impl StatusChange {
         }
     }
 
-    /// Changes the service. `false` if there is nothing to write.
+    /// Applies the transition. Returns `false` if nothing changed.
     pub fn apply(&self, service: &mut Service, now: Timestamp) -> bool {
         if *self == StatusChange::Begin {
             let begins = service.update_status.is_none();

@@ -1,4 +1,4 @@
-//! What an update has to do: which slots, and in which order.
+//! The scan that finds the slots an update must replace, and their order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,41 +7,40 @@ use super::dirty::is_dirty;
 use super::policy;
 use super::slot::{Vacancy, vacancy};
 use crate::api::types::{Node, Service, Task};
-use crate::services::orchestrator::history::has_ended_by_itself;
+use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::rebalance::without_successor;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
-/// What one look at a service has shown.
+/// The state of a service's slots relative to its spec.
 #[derive(Debug)]
 pub struct Survey {
     pub service: Arc<Service>,
     /// Slots to be replaced, in the order in which that should happen.
     pub dirty: Vec<SlotKey>,
-    /// Slots to be replaced whose task no node takes.
+    /// Outdated slots whose task is unschedulable.
     pub unplaced: Vec<SlotKey>,
-    /// Slots that were cleared for a task which does not run yet, with that task. They are as much under way
-    /// as if this run had begun them: taking more than the rest would take too much.
+    /// New tasks that are not running although their predecessor was stopped. These slots count
+    /// towards parallelism.
     pub settling: Vec<(String, SlotKey)>,
-    /// Slots whose task is as it should be, if only a node took it.
-    pub adrift: Vec<(String, SlotKey)>,
-    /// New tasks that have failed since the update began, as far as that still shows.
+    /// Up-to-date tasks that have no node yet.
+    pub unscheduled: Vec<(String, SlotKey)>,
+    /// Retained new tasks that have failed since the update began.
     pub failed: Vec<String>,
-    /// All slots that were looked at.
+    /// Total number of slots.
     pub slots: usize,
 }
 
-/// When a slot's turn is.
+/// The order in which slots are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Turn {
-    /// Nothing runs there that could be lost.
-    First,
+enum Priority {
+    /// No task is running, so no capacity is lost.
+    Idle,
     Running,
-    /// No node takes its task.
-    Any,
+    Unplaced,
 }
 
-/// Looks at the slots of a service: for each the tasks that make it count.
+/// Surveys a service. `slots` holds the occupants of each slot.
 pub fn survey(
     view: &ReadTx,
     service: Arc<Service>,
@@ -52,7 +51,7 @@ pub fn survey(
         dirty: Vec::new(),
         unplaced: Vec::new(),
         settling: Vec::new(),
-        adrift: Vec::new(),
+        unscheduled: Vec::new(),
         failed: Vec::new(),
         slots: slots.len(),
     };
@@ -67,7 +66,7 @@ pub fn survey(
             continue;
         };
         let key = SlotKey::of(first, &service);
-        // The old task tells whether there is anything to update.
+        // During a move, only the old task counts.
         let tasks = without_successor(tasks);
         if let [only] = tasks.as_slice() {
             if !nodes.contains_key(&only.node_id) {
@@ -82,17 +81,17 @@ pub fn survey(
                 continue;
             }
         }
-        dirty.push((turn(view, &tasks, &key)?, key));
+        dirty.push((priority(view, &tasks, &key)?, key));
     }
     dirty.sort();
-    for (turn, key) in dirty {
-        if turn == Turn::Any {
+    for (priority, key) in dirty {
+        if priority == Priority::Unplaced {
             found.unplaced.push(key);
         } else {
             found.dirty.push(key);
         }
     }
-    if !found.is_clean() || policy::is_under_way(&service) {
+    if !found.is_clean() || policy::is_in_progress(&service) {
         for (task, key) in vacant {
             found.note_vacant(view, &task, key)?;
         }
@@ -101,12 +100,12 @@ pub fn survey(
 }
 
 impl Survey {
-    /// Whether nothing is to be replaced.
+    /// Returns true if no slot is outdated.
     pub fn is_clean(&self) -> bool {
         self.dirty.is_empty() && self.unplaced.is_empty()
     }
 
-    /// Notes a slot whose task is as it should be, but does not run.
+    /// Records a slot whose task is up to date but not running.
     fn note_vacant(&mut self, view: &ReadTx, task: &Task, key: SlotKey) -> Result<(), StoreError> {
         if task::is_terminal(task) {
             self.note_ended(task);
@@ -115,32 +114,34 @@ impl Survey {
         match vacancy(view, &key)? {
             Vacancy::Cleared => self.settling.push((task.id.clone(), key)),
             Vacancy::Ended(last) => self.note_ended(&last),
-            Vacancy::Other if !task::is_placed(task) => self.adrift.push((task.id.clone(), key)),
+            Vacancy::Other if !task::is_placed(task) => {
+                self.unscheduled.push((task.id.clone(), key))
+            }
             Vacancy::Other => {}
         }
         Ok(())
     }
 
-    /// Notes a task that has ended by itself, if this update has created it.
+    /// Records a failure if the task was created during this update.
     fn note_ended(&mut self, task: &Task) {
         let status = self.service.update_status.as_ref();
         let since = status.and_then(|status| status.started_at);
         let since = since.map(|since| (since.seconds, since.nanos));
         let is_new = since.is_some() && task::creation(task) >= since;
-        if is_new && has_ended_by_itself(task) && !is_dirty(&self.service, task, None) {
+        if is_new && has_exited(task) && !is_dirty(&self.service, task, None) {
             self.failed.push(task.id.clone());
         }
     }
 }
 
-fn turn(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Turn, StoreError> {
+fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
     if tasks.iter().any(|task| task::observed(task) == RUNNING) {
-        return Ok(Turn::Running);
+        return Ok(Priority::Running);
     }
     let placed = tasks.iter().any(|task| task::is_placed(task));
     Ok(if placed || vacancy(view, key)? == Vacancy::Cleared {
-        Turn::First
+        Priority::Idle
     } else {
-        Turn::Any
+        Priority::Unplaced
     })
 }

@@ -1,4 +1,4 @@
-//! Case by case: which difference makes a task out of date.
+//! Table tests of [`is_dirty`].
 
 use super::is_dirty;
 use crate::api::types::container_spec::PullOptions;
@@ -64,7 +64,7 @@ fn specs() {
 }
 
 #[test]
-fn equal_versions_are_not_looked_behind() {
+fn equal_spec_versions_skip_the_comparison() {
     let (mut service, mut task) = (
         service(container("v1", None)),
         running(container("v2", None)),
@@ -109,7 +109,7 @@ fn placement() {
 }
 
 #[test]
-fn new_credentials_do_not_replace_what_has_its_image() {
+fn new_credentials_keep_tasks_that_have_pulled() {
     let service = service(container("v1", Some("new")));
     for (desired, state, dirty) in [
         (TaskState::Running, TaskState::Running, false),

@@ -1,7 +1,7 @@
-//! Whether a task is still what its service wants.
+//! Detection of outdated tasks.
 //!
-//! Only what makes up the running task counts: its template and its endpoint. Labels of the service,
-//! replicas, policies and defaults of the cluster do not. A pure function over stored objects.
+//! Only the task template and the endpoint are compared. Service labels, replica counts, update
+//! policies and cluster defaults are not.
 
 #[cfg(test)]
 mod cases;
@@ -13,70 +13,70 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::{EndpointSpec, Node, Service, Task, TaskSpec};
 use crate::services::orchestrator::task::{self, READY, RUNNING};
 
-/// Whether an update has to replace this task. `node` is the task's node, if it has one that is known.
+/// Returns true if an update must replace the task. `node` is the task's node, if known.
 pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
-    if let (Some(wanted), Some(has)) = (&service.spec_version, &task.spec_version)
-        && wanted.index == has.index
+    if let (Some(desired), Some(actual)) = (&service.spec_version, &task.spec_version)
+        && desired.index == actual.index
     {
         return false;
     }
     if !same_endpoint(service, task) {
         return true;
     }
-    let wanted = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    if wanted == task.spec.as_ref() {
+    let desired = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    if desired == task.spec.as_ref() {
         return false;
     }
-    let (Some(wanted), Some(has)) = (wanted, &task.spec) else {
+    let (Some(desired), Some(actual)) = (desired, &task.spec) else {
         return true;
     };
-    let mut has = has.clone();
+    let mut actual = actual.clone();
     if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed(task)) {
-        take_pull_options(&mut has, wanted);
+        take_pull_options(&mut actual, desired);
     }
-    has != *wanted && !(only_placement_differs(wanted, &has) && may_stay(wanted, node))
+    actual != *desired && !(only_placement_differs(desired, &actual) && may_stay(desired, node))
 }
 
 fn same_endpoint(service: &Service, task: &Task) -> bool {
-    let wanted: Option<&EndpointSpec> = service
+    let desired: Option<&EndpointSpec> = service
         .spec
         .as_ref()
         .and_then(|spec| spec.endpoint.as_ref());
     task.endpoint
         .as_ref()
-        .is_none_or(|endpoint| endpoint.spec.as_ref() == wanted)
+        .is_none_or(|endpoint| endpoint.spec.as_ref() == desired)
 }
 
-fn only_placement_differs(wanted: &TaskSpec, has: &TaskSpec) -> bool {
+fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
     let without = |spec: &TaskSpec| TaskSpec {
         placement: None,
         ..spec.clone()
     };
-    wanted.placement != has.placement && without(wanted) == without(has)
+    desired.placement != actual.placement && without(desired) == without(actual)
 }
 
-/// Whether the new constraints allow the task to stay where it is.
-fn may_stay(wanted: &TaskSpec, node: Option<&Node>) -> bool {
+/// Returns true if the node satisfies the new constraints.
+fn may_stay(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
     };
-    let placement = wanted.placement.as_ref();
+    let placement = desired.placement.as_ref();
     let expressions = placement.map_or(&[][..], |placement| &placement.constraints);
     match constraint::parse_all(expressions) {
         Ok(constraints) => constraint::matches_all(&constraints, node),
         Err(failure) => {
-            warn!(%failure, "a stored constraint cannot be read; it does not count");
+            warn!(%failure, "ignoring invalid stored constraint");
             true
         }
     }
 }
 
-/// New credentials for a registry are no reason to restart a task that has its image.
-fn take_pull_options(has: &mut TaskSpec, wanted: &TaskSpec) {
-    if let (Some(Runtime::Container(wanted)), Some(Runtime::Container(container))) =
-        (&wanted.runtime, &mut has.runtime)
+/// Ignores changed registry credentials for a task that has already pulled its image.
+fn take_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
+    if let (Some(Runtime::Container(desired)), Some(Runtime::Container(container))) =
+        (&desired.runtime, &mut actual.runtime)
     {
-        container.pull_options.clone_from(&wanted.pull_options);
+        container.pull_options.clone_from(&desired.pull_options);
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
         assert!(is_dirty(&fits, &task, None));
         assert!(is_dirty(&constrained("node.id==other"), &task, Some(&node)));
 
-        // Another change beside it is a change.
+        // Any additional change makes the task dirty.
         let mut published = fits.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
         assert!(is_dirty(&published, &task, Some(&node)));
