@@ -129,7 +129,7 @@ impl ControlService {
             let id = request.secret_id.as_str();
             let secret = fetch_mut::<Secret>(tx, "secret", id)?;
             let name = name_of(secret.spec.as_ref());
-            let services = tx.find::<Service>(By::ReferencedSecret(id.to_owned()))?;
+            let services = super::service::users(tx, By::ReferencedSecret, id)?;
             refuse_in_use("secret", name, &services)?;
             refuse_used_by_volume(tx, id, name)?;
             Ok(tx.delete::<Secret>(id)?)

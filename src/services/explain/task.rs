@@ -11,12 +11,12 @@ use crate::api::types::{Node, Service, Task, TaskSpec, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
-use crate::services::orchestrator::delays::OLD_TASK_STOP_MAX;
+
 use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::orchestrator::task::{
     self, ASSIGNED, COMPLETE, NEW, PENDING, READY, RUNNING, SlotKey,
 };
-use crate::services::orchestrator::updater::slot::tasks_of;
+
 use crate::services::scheduler::requirements::Requirements;
 
 /// How long a node may take for a step before it is worth a look.
@@ -195,11 +195,7 @@ fn explain_delay(
         told.help
             .push("a shorter delay for the service (--restart-delay)".to_owned());
     } else if let Some(old) = predecessor {
-        told.summary = format!(
-            "it waits for its predecessor {} to stop, for {} at most",
-            old.id,
-            humantime::format_duration(OLD_TASK_STOP_MAX)
-        );
+        told.summary = format!("it waits for its predecessor {} to stop", old.id);
     } else {
         told.summary = "it is prepared and about to start".to_owned();
     }
@@ -286,7 +282,7 @@ fn slot_mates(ground: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc
         return Ok(Vec::new());
     };
     let slot = SlotKey::of(task, &service);
-    let mut mates = tasks_of(&slot, |by| ground.view.find::<Task>(by))?;
+    let mut mates = slot.tasks(|by| ground.view.find::<Task>(by))?;
     mates.retain(|other| other.id != task.id);
     Ok(mates)
 }

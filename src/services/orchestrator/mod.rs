@@ -16,7 +16,6 @@
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
 
-pub mod delays;
 pub mod enforcer;
 pub mod global;
 pub mod history;
@@ -29,6 +28,7 @@ pub mod repair;
 pub mod replicated;
 pub mod restart;
 pub mod slots;
+pub mod start;
 pub mod stop;
 pub mod task;
 pub mod updater;

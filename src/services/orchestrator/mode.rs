@@ -4,19 +4,20 @@
 //! them one [`pass`] at a time. Its [`ServiceMode`] decides how many tasks a service needs and how
 //! a task is replaced.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::delays::{DelayedStart, DelayedStarts, Due};
 use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
-use super::task::{self, ASSIGNED, IdSource, TaskMaker};
+use super::start::{DelayedStart, DelayedStarts, Due};
+use super::task::{self, ASSIGNED, IdSource, READY, TaskMaker};
 use super::updater::{UpdatePass, UpdateResults, Updates};
 use super::{pass, rebalance, repair};
 use crate::api::types::{Cluster, Node, Service, Task};
@@ -101,6 +102,8 @@ pub struct Orchestrator<F> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
     nodes: HashMap<String, Retains>,
+    /// IDs of the services of this mode.
+    services: HashSet<String>,
     delays: DelayedStarts,
     /// Moved into the running pass and back, like `mode`.
     history: RestartHistory,
@@ -207,7 +210,12 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         })?;
         self.history = findings.history;
         self.mode = F::default();
-        self.resume_waits(view, findings.waiting, now)?;
+        self.services = findings.services.iter().cloned().collect();
+        for start in findings.waiting {
+            if !self.delays.is_delayed(&start.task_id) {
+                self.delays.arm(start, now.instant);
+            }
+        }
         self.updates.reload(view, now)?;
         self.pending = Pending {
             services: findings.services,
@@ -223,12 +231,18 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
     fn observe(&mut self, batch: &EventBatch, now: Now) {
         for change in &batch.changes {
             match &change.object {
-                AnyObject::Service(service) => self.observe_service(service, change.action),
+                AnyObject::Service(service) => {
+                    self.delays.wake(&service.id, now.instant);
+                    self.observe_service(service, change.action);
+                }
                 AnyObject::Task(task) => {
-                    self.updates.observe_task(task, change.action, now);
+                    if self.services.contains(&task.service_id) {
+                        self.updates.observe_task(task, change.action, now);
+                    }
                     self.observe_task(task, change.action, now);
                 }
                 AnyObject::Node(node) => {
+                    self.delays.wake(&node.id, now.instant);
                     self.observe_node(node, change.old::<Node>().map(|old| &**old), change.action);
                 }
                 AnyObject::Cluster(cluster) => self.observe_cluster(cluster, change.action),
@@ -251,6 +265,9 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         // A task that fails before its start is replaced only after its delay. Otherwise a task
         // that is rejected immediately would be replaced in a tight loop.
         pending.tasks.retain(|id| !self.delays.restart_after(id));
+        for service_id in &pending.removed_services {
+            self.updates.cancel(service_id);
+        }
         let updates_due = self
             .updates
             .next_due()
@@ -305,9 +322,11 @@ impl<F: ServiceMode> Orchestrator<F> {
         let owns = F::owns(service);
         match action {
             Action::Create | Action::Update if owns => {
+                self.services.insert(service.id.clone());
                 self.pending.services.insert(service.id.clone());
             }
             Action::Remove if owns || F::CLEARS_OWNERLESS => {
+                self.services.remove(&service.id);
                 self.pending.services.remove(&service.id);
                 self.pending.removed_services.insert(service.id.clone());
             }
@@ -320,20 +339,20 @@ impl<F: ServiceMode> Orchestrator<F> {
             return;
         }
         F::note_task(&mut self.pending, task, action);
+        self.delays.wake(&task.id, now.instant);
         if action == Action::Remove {
-            self.delays.old_stopped(&task.id);
             self.delays.cancel(&task.id);
             self.pending.tasks.remove(&task.id);
             return;
         }
-        if F::MOVES
-            && action == Action::Create
-            && let Some(start) = rebalance::wait_of(task)
+        // A restart schedules its own delay. Any other prepared task starts as soon as it can.
+        if action == Action::Create
+            && task.desired_state == READY
+            && self.services.contains(&task.service_id)
+            && !self.delays.is_delayed(&task.id)
         {
-            self.delays.arm(start, now.instant);
-        }
-        if task::is_terminal(task) {
-            self.delays.old_stopped(&task.id);
+            self.delays
+                .arm(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
         }
         if self.needs_repair(task) {
             self.pending.tasks.insert(task.id.clone());
@@ -353,9 +372,7 @@ impl<F: ServiceMode> Orchestrator<F> {
         } else {
             self.nodes.insert(node.id.clone(), retains);
         }
-        if gone || task::is_down(node) {
-            self.delays.node_lost(&node.id);
-        }
+
         let changed = old.is_none_or(|old| task::eligibility_changed(old, node));
         let lost = match retains {
             Retains::None => true,
@@ -383,28 +400,6 @@ impl<F: ServiceMode> Orchestrator<F> {
             Retains::All => false,
         };
         task::needs_repair(task, misplaced)
-    }
-
-    /// Takes over the waits that the view shows, and ends those that events would have ended.
-    fn resume_waits(
-        &mut self,
-        view: &ReadTx,
-        waiting: Vec<DelayedStart>,
-        now: Now,
-    ) -> Result<(), StoreError> {
-        let still: BTreeSet<&str> = waiting.iter().map(|start| start.task_id.as_str()).collect();
-        self.delays.retain(|task_id| still.contains(task_id));
-        for start in waiting {
-            if !self.delays.is_waiting(&start.task_id) {
-                self.delays.arm(start, now.instant);
-            }
-        }
-        for old in self.delays.olds() {
-            if pass::has_let_go(view, &old)? {
-                self.delays.old_stopped(&old.id);
-            }
-        }
-        Ok(())
     }
 
     fn note_pending(&mut self, now: Now) {

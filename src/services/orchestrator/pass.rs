@@ -5,13 +5,14 @@
 //! transaction within a batch, and rereads the task and service it depends on.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tracing::{debug, info};
 
-use super::delays::{DelayedStart, OldTask};
 use super::mode::{Pass, PassResult, ServiceMode};
 use super::rebalance;
 use super::restart::RestartContext;
+use super::start::{self, DelayedStart, Until};
 use super::stop::StopReason;
 use super::task::{self, REMOVE, TaskMaker};
 use crate::api::types::{Node, Service, Task};
@@ -28,9 +29,10 @@ pub async fn run<F: ServiceMode>(
     mut pass: Pass<F>,
 ) -> Result<PassResult<F>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
+    let mut waiting = start_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
     pass.updated = updates.run(&store, &pass.maker).await?;
-    let mut waiting = std::mem::take(&mut pass.updated.starts);
+
     let nodes = std::mem::take(&mut pass.pending.nodes);
     if !nodes.is_empty() {
         F::visit_nodes(&store, &mut pass, nodes).await?;
@@ -42,7 +44,7 @@ pub async fn run<F: ServiceMode>(
             unfinished.push(service_id);
         }
     }
-    drop_finished_waits(&store, &mut waiting)?;
+    retry_unblocked(&store, &mut waiting)?;
     Ok(PassResult {
         history: pass.history,
         mode: pass.mode,
@@ -50,21 +52,6 @@ pub async fn run<F: ServiceMode>(
         waiting,
         unfinished,
     })
-}
-
-/// Whether nobody has to wait any longer for a predecessor: it has stopped, or is gone, or its node is.
-pub fn has_let_go(view: &ReadTx, old: &OldTask) -> Result<bool, StoreError> {
-    let Some(task) = view.get::<Task>(&old.id)? else {
-        return Ok(true);
-    };
-    if task::is_terminal(&task) {
-        return Ok(true);
-    }
-    if old.node_id.is_empty() {
-        return Ok(false);
-    }
-    let node = view.get::<Node>(&old.node_id)?;
-    Ok(node.is_none_or(|node| task::is_down(&node)))
 }
 
 /// Queues the tasks on `nodes` that need repair.
@@ -115,15 +102,27 @@ async fn remove_ownerless_tasks<F: ServiceMode>(
         clear_ownerless(tx, id)
     })
     .await?;
-    let starts: Vec<&String> = pass.starts.iter().map(|due| &due.task_id).collect();
-    items(&mut batch, "start a task", &starts, |tx, id| {
-        task::start_now(tx, id)
+    batch.commit().await
+}
+
+/// Tries the starts that are due and returns those that are blocked.
+async fn start_tasks<F>(
+    store: &Store,
+    pass: &mut Pass<F>,
+) -> Result<Vec<DelayedStart>, StoreError> {
+    let mut batch = store.batch();
+    let now = pass.maker.now;
+    let ids: Vec<&String> = pass.starts.iter().map(|due| &due.task_id).collect();
+    let blocked = items(&mut batch, "start a task", &ids, |tx, id| {
+        start::try_start(tx, id, now)
     })
     .await?;
+    batch.commit().await?;
     let restarts = pass.starts.iter().filter(|due| due.restart);
-    let restarts = restarts.map(|due| due.task_id.clone());
-    pass.pending.tasks.extend(restarts);
-    batch.commit().await
+    pass.pending
+        .tasks
+        .extend(restarts.map(|due| due.task_id.clone()));
+    Ok(blocked.into_iter().flatten().flatten().collect())
 }
 
 fn ids_of(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
@@ -239,19 +238,28 @@ pub fn create_in_slot(
     let is_there =
         |task: &Task| task::is_runnable(task) && !task::is_stale_iteration(task, &service);
     if !in_slot.iter().any(|task| is_there(task)) {
-        tx.create(maker.make(&service, slot, ""))?;
+        let task = maker.make(&service, slot, "");
+        start::create(tx, &service, task, &in_slot, maker.now)?;
     }
     Ok(())
 }
 
-/// A predecessor may have stopped since its replacement was created: nobody will say so again.
-fn drop_finished_waits(store: &Store, waiting: &mut [DelayedStart]) -> Result<(), StoreError> {
+/// Retries the starts whose blocker stopped or moved during this pass, since its event may already
+/// have been consumed. Must be the last step of a pass.
+fn retry_unblocked(store: &Store, waiting: &mut [DelayedStart]) -> Result<(), StoreError> {
     store.view(|view| {
         for start in waiting {
-            if let Some(old) = &start.old
-                && has_let_go(view, old)?
-            {
-                start.old = None;
+            let Until::Changed(blockers) = start.until.clone() else {
+                continue;
+            };
+            for blocker in blockers {
+                let node = view.get::<Node>(&blocker.node_id)?;
+                let still_blocks = view.get::<Task>(&blocker.id)?.is_some_and(|task| {
+                    task.node_id == blocker.node_id && start::may_be_running(&task, node.as_deref())
+                });
+                if !still_blocks {
+                    start.until = Until::Elapsed(Duration::ZERO);
+                }
             }
         }
         Ok(())

@@ -5,9 +5,7 @@
 //! task fails, the move is abandoned and the old task stays.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::delays::{DelayedStart, OldTask};
 use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskMaker};
 use super::updater::{is_busy, is_dirty};
@@ -62,28 +60,14 @@ pub fn begin(
     Ok(true)
 }
 
-/// The task that this one takes over from.
-fn predecessor(task: &Task) -> Option<OldTask> {
-    let labels = &task.annotations.as_ref()?.labels;
-    Some(OldTask {
-        id: labels.get(TASK_LABEL)?.clone(),
-        node_id: labels.get(NODE_LABEL)?.clone(),
-    })
+/// Returns the ID of the task that this one replaces in a move.
+fn predecessor(task: &Task) -> Option<&String> {
+    task.annotations.as_ref()?.labels.get(TASK_LABEL)
 }
 
 /// Returns true if the task is the target of a move and is not running yet.
 pub fn is_in_progress(task: &Task) -> bool {
     task::is_runnable(task) && task::observed(task) < RUNNING && predecessor(task).is_some()
-}
-
-/// The wait of a task that has just been created and may start when its predecessor has stopped.
-pub fn wait_of(task: &Task) -> Option<DelayedStart> {
-    let old = predecessor(task).filter(|_| task.desired_state == READY)?;
-    Some(DelayedStart {
-        task_id: task.id.clone(),
-        delay: Duration::ZERO,
-        old: Some(old),
-    })
 }
 
 /// Returns true if the task is the target of a move and is running, terminated or unschedulable.
@@ -99,7 +83,7 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old) = predecessor(new) else {
         return Ok(false);
     };
-    let old = tx.get::<Task>(&old.id)?;
+    let old = tx.get::<Task>(old)?;
     let Some(old) = old.filter(|old| task::is_runnable(old) && !task::is_terminal(old)) else {
         return Ok(false);
     };
@@ -126,7 +110,7 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
 pub fn without_successor(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     let takes_over = |new: &Arc<Task>| {
         let old = predecessor(new);
-        old.is_some_and(|old| tasks.iter().any(|task| task.id == old.id))
+        old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
     };
     match tasks.iter().position(takes_over) {
         Some(at) if tasks.len() == 2 => vec![Arc::clone(&tasks[1 - at])],

@@ -6,12 +6,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::delays::{DelayedStart, OldTask};
 use super::history::{RestartHistory, RestartRecord};
+use super::start::DelayedStart;
 use super::task::{self, COMPLETE, READY, SlotKey};
-use super::updater::slot::{Vacancy, tasks_of, vacancy};
-use crate::api::time::{between, to_std};
-use crate::api::types::{Node, Service, Task};
+use super::updater::slot::{Vacancy, vacancy};
+
+use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -69,7 +69,8 @@ pub fn check_tasks(
             findings.to_fix.insert(task.id.clone());
         }
         if task.desired_state == READY && task::observed(task) <= COMPLETE {
-            waiting.push((SlotKey::of(task, service), resumed(task, now)));
+            let delay = task::own_delay(task).saturating_sub(task::time_in_state(task, now.wall));
+            waiting.push((SlotKey::of(task, service), task.id.clone(), delay));
         }
     };
     if ownerless {
@@ -79,51 +80,15 @@ pub fn check_tasks(
             view.each::<Task>(By::ServiceId(id), |task| examine(&mut findings, task))?;
         }
     }
-    for (key, mut start) in waiting {
-        wait_for_predecessor(view, &key, &mut start)?;
-        findings.waiting.push(start);
+    for (key, task_id, mut delay) in waiting {
+        // The restart delay does not apply to a task that an update created.
+        if vacancy(view, &key)? == Vacancy::Cleared {
+            delay = Duration::ZERO;
+        }
+        findings.waiting.push(DelayedStart::after(&task_id, delay));
     }
     for (key, traces) in traces {
         findings.history.rebuild(&key, traces);
     }
     Ok(findings)
-}
-
-/// An agent may not have stopped the task before this one yet. If an update told it to, its end was all that was
-/// waited for.
-fn wait_for_predecessor(
-    view: &ReadTx,
-    key: &SlotKey,
-    start: &mut DelayedStart,
-) -> Result<(), StoreError> {
-    for task in tasks_of(key, |by| view.find::<Task>(by))? {
-        if task::is_runnable(&task) || task::is_inactive(&task) {
-            continue;
-        }
-        let node = view.get::<Node>(&task.node_id)?;
-        // What never ran is gone sooner than what does.
-        let counts = start.old.is_none() || task::observed(&task) > READY;
-        if counts && let Some(old) = OldTask::on(node.as_deref(), &task) {
-            start.old = Some(old);
-        }
-    }
-    if vacancy(view, key)? == Vacancy::Cleared {
-        start.delay = Duration::ZERO;
-    }
-    Ok(())
-}
-
-/// Returns the remainder of a restart delay that began under another leader.
-fn resumed(task: &Task, now: Now) -> DelayedStart {
-    let delay = task::own_delay(task);
-    let left = task::status_time(task).map_or(Duration::ZERO, |since| {
-        // Clock skew can make the elapsed time negative; count it as zero.
-        let passed = to_std(&between(&since, &now.wall)).unwrap_or_default();
-        delay.saturating_sub(passed)
-    });
-    DelayedStart {
-        task_id: task.id.clone(),
-        delay: left,
-        old: None,
-    }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::delays::{DelayedStart, OldTask};
 use super::history::{RestartHistory, has_exited};
+use super::start::DelayedStart;
 use super::stop::StopReason;
-use super::task::{self, COMPLETE, DELAY_LABEL, READY, SHUTDOWN, SlotKey, TaskMaker};
-use super::updater::slot::still_running;
+use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskMaker};
+use super::updater::is_dirty;
 use crate::api::time;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task};
@@ -51,6 +51,9 @@ pub fn restart(
     // A task that no agent accepted is rescheduled regardless of the policy.
     let unaccepted = task::is_unaccepted(task, node.as_deref());
     let key = SlotKey::of(task, service);
+    if has_successor(tx, service, &key)? {
+        return Ok(None);
+    }
     let history = &mut context.history;
     if !unaccepted && !history.should_restart(task, &key, task::is_job(service)) {
         return Ok(None);
@@ -66,17 +69,16 @@ pub fn restart(
     }
     let replacement = tx.create(replacement)?;
 
-    let delay = backoff.unwrap_or_else(|| task::restart_delay(task));
-    let mut start = delayed_start(task, node.as_deref(), replacement.id.clone(), delay);
-    if task.desired_state == READY {
-        // It was waiting itself: whoever takes its place waits for the one that runs.
-        start.old = still_running(tx, &key)?;
-    }
+    let delay = if unaccepted || node.as_deref().is_some_and(task::is_drained) {
+        Duration::ZERO
+    } else {
+        backoff.unwrap_or_else(|| task::restart_delay(task))
+    };
     if has_exited(task) {
         let key = SlotKey::of(&replacement, service);
         context.history.record(&replacement, key, context.maker.now);
     }
-    Ok(Some(start))
+    Ok(Some(DelayedStart::after(&replacement.id, delay)))
 }
 
 /// Builds a task from the current spec for the same slot or node.
@@ -119,27 +121,13 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     Some(twice.min(longest).max(usual))
 }
 
-/// Tasks of a drained node, and those that their node has not taken up, move without delay; nobody waits for a node
-/// that is silent to stop anything.
-fn delayed_start(
-    task: &Task,
-    node: Option<&Node>,
-    new_id: String,
-    delay: Duration,
-) -> DelayedStart {
-    let unaccepted = task::is_unaccepted(task, node);
-    let delay = if unaccepted || node.is_some_and(task::is_drained) {
-        Duration::ZERO
-    } else {
-        delay
-    };
-    let waits = !unaccepted && !node.is_some_and(task::is_down) && !task::is_terminal(task);
-    DelayedStart {
-        task_id: new_id,
-        delay,
-        old: waits.then(|| OldTask {
-            id: task.id.clone(),
-            node_id: task.node_id.clone(),
-        }),
-    }
+/// Returns true if the slot has a candidate or an up-to-date task, so that a replacement would be
+/// surplus.
+fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
+    Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
+        task::is_runnable(task)
+            && !task::is_terminal(task)
+            && !task::is_stale_iteration(task, service)
+            && (task::observed(task) < RUNNING || !is_dirty(service, task, None))
+    }))
 }

@@ -20,7 +20,7 @@ use crate::api::types::{
     Version, node_status,
 };
 use crate::api::{defaults, time};
-use crate::storage::{StoreError, Tx};
+use crate::storage::{By, StoreError, Tx};
 
 pub const NEW: i32 = TaskState::New as i32;
 pub const PENDING: i32 = TaskState::Pending as i32;
@@ -83,6 +83,12 @@ pub fn age(task: &Task) -> Option<(i64, i32)> {
 pub fn status_time(task: &Task) -> Option<Timestamp> {
     let status = task.status.as_ref()?;
     status.applied_at.or(status.timestamp)
+}
+
+/// Returns the time since the last status, or zero if clock skew puts it in the future.
+pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
+    let since = status_time(task).unwrap_or_default();
+    time::to_std(&time::between(&since, &now)).unwrap_or_default()
 }
 
 /// Returns the creation time as a sort key.
@@ -240,6 +246,23 @@ pub struct SlotKey {
 }
 
 impl SlotKey {
+    /// Returns all tasks of the slot, including stopped ones. `find` queries the store.
+    pub fn tasks(
+        &self,
+        find: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
+    ) -> Result<Vec<Arc<Task>>, StoreError> {
+        let mut tasks = find(if self.node_id.is_empty() {
+            By::Slot {
+                service_id: self.service_id.clone(),
+                slot: self.slot,
+            }
+        } else {
+            By::NodeId(self.node_id.clone())
+        })?;
+        tasks.retain(|task| task.service_id == self.service_id);
+        Ok(tasks)
+    }
+
     /// Returns the slot of a task of `service`.
     pub fn of(task: &Task, service: &Service) -> SlotKey {
         let by_node = is_global(service);

@@ -7,4 +7,5 @@ mod node_recovery;
 mod random_events;
 mod rebalance;
 pub(super) mod script;
+mod update_invariants;
 pub(super) mod update_leader_change;

@@ -17,8 +17,8 @@ use super::{ControlService, fetch, fetch_mut, present, required};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
-use crate::services::orchestrator::updater::records;
-use crate::storage::{ReadTx, StoreError, Tx};
+use crate::services::orchestrator::updater::{self, records};
+use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
 
 impl ControlService {
@@ -113,7 +113,7 @@ fn matching(
     let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
     let runtimes = Values::new(&filters.runtimes)?;
     let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-    let by_runtime = runtimes.by(crate::storage::By::Runtime);
+    let by_runtime = runtimes.by(By::Runtime);
     let by = first_of([by_name, by_name_prefix, by_id_prefix, by_runtime]);
     let mut services = tx.find::<Service>(by)?;
     services.retain(|service| {
@@ -232,4 +232,48 @@ fn refuse_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
         "{kind}{plural} not found: {}",
         missing.join(", ")
     )))
+}
+
+/// Returns the services that use the secret, config or network `id`, or that would use it if their
+/// unfinished update were rolled back. `index` selects the current users.
+pub(super) fn users(
+    tx: &Tx,
+    index: fn(String) -> By,
+    id: &str,
+) -> ControlResult<Vec<Arc<Service>>> {
+    let mut users = tx.find::<Service>(index(id.to_owned()))?;
+    for service in tx.find::<Service>(By::All)? {
+        if references(service.previous_spec.as_ref(), id)
+            && !references(service.spec.as_ref(), id)
+            && updater::may_roll_back(tx, &service)?
+        {
+            users.push(service);
+        }
+    }
+    Ok(users)
+}
+
+fn references(spec: Option<&ServiceSpec>, id: &str) -> bool {
+    let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_ref()?))) else {
+        return false;
+    };
+    let in_container = match &task.runtime {
+        Some(task_spec::Runtime::Container(container)) => {
+            container
+                .secrets
+                .iter()
+                .any(|secret| secret.secret_id == id)
+                || container
+                    .configs
+                    .iter()
+                    .any(|config| config.config_id == id)
+        }
+        _ => false,
+    };
+    in_container
+        || spec
+            .networks
+            .iter()
+            .chain(&task.networks)
+            .any(|network| network.target == id)
 }

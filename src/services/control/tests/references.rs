@@ -229,3 +229,33 @@ async fn credential_specs() {
     ];
     check(&bed, cases).await;
 }
+
+#[tokio::test]
+async fn secret_of_previous_spec_is_kept_while_an_update_may_roll_back() {
+    use update_status::UpdateState::{Completed, Paused, RollbackStarted, Updating};
+    for (state, removable) in [
+        (Updating, false),
+        (Paused, false),
+        (RollbackStarted, true),
+        (Completed, true),
+    ] {
+        let bed = bed_with_payloads().await;
+        let mut service = crate::services::testutil::objects::service("web");
+        let mut previous = service.spec.clone().unwrap();
+        container_of(&mut previous).secrets = vec![secret_file("s1", "secret-s1", "f")];
+        service.previous_spec = Some(previous);
+        service
+            .update_status
+            .get_or_insert_default()
+            .set_state(state);
+        bed.put([service]).await;
+        let request = RemoveSecretRequest {
+            secret_id: "s1".into(),
+        };
+        assert_eq!(
+            bed.control.remove_secret(request).await.is_ok(),
+            removable,
+            "{state:?}"
+        );
+    }
+}

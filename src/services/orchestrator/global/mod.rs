@@ -12,11 +12,11 @@ mod visit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::delays::DelayedStart;
 use super::jobs::slot_of;
 use super::mode::{Orchestrator, OrchestratorService, Pass, ServiceMode};
 use super::restart::{RestartContext, restart};
 use super::slots;
+use super::start::DelayedStart;
 use super::stop::StopReason;
 use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;

@@ -1,6 +1,6 @@
 //! Node eligibility and task creation for global services.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -12,6 +12,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, Task, node_status};
 use crate::services::leader::reconcile::item;
 use crate::services::orchestrator::mode::ServiceMode as _;
+use crate::services::orchestrator::start;
 use crate::services::orchestrator::task::{self, TaskMaker};
 use crate::services::scheduler::requirements::{has_executor, is_process};
 use crate::storage::{By, Store, StoreError, Tx};
@@ -115,12 +116,10 @@ fn create_chunk(
     scope: By,
     missing: &[(String, String)],
 ) -> Result<(), StoreError> {
-    let mut there = BTreeSet::new();
+    let mut slots: BTreeMap<(String, String), Vec<Arc<Task>>> = BTreeMap::new();
     for task in tx.find::<Task>(scope)? {
-        if task::is_runnable(&task) {
-            let iteration = task.job_iteration.map(|version| version.index);
-            there.insert((task.service_id.clone(), task.node_id.clone(), iteration));
-        }
+        let key = (task.service_id.clone(), task.node_id.clone());
+        slots.entry(key).or_default().push(task);
     }
     for (service_id, node_id) in missing {
         let service = tx.get::<Service>(service_id)?;
@@ -128,13 +127,18 @@ fn create_chunk(
         let (Some(service), Some(node)) = (service, node) else {
             continue;
         };
-        let iteration = task::iteration(&service).map(|version| version.index);
-        let is_there = there.contains(&(service_id.clone(), node_id.clone(), iteration));
-        if !is_there
+        let slot = slots
+            .remove(&(service_id.clone(), node_id.clone()))
+            .unwrap_or_default();
+        let occupied = slot
+            .iter()
+            .any(|task| task::is_runnable(task) && !task::is_stale_iteration(task, &service));
+        if !occupied
             && PerNode::owns(&service)
             && NodeRequirements::of(&service).can_create_on(&node)
         {
-            tx.create(maker.make(&service, 0, node_id))?;
+            let task = maker.make(&service, 0, node_id);
+            start::create(tx, &service, task, &slot, maker.now)?;
         }
     }
     Ok(())

@@ -304,9 +304,7 @@ fn time_left(task: &Task, kept: Duration, now: Now) -> Duration {
     if !task::has_failed(task) || task.job_iteration.is_some() || task.service_id.is_empty() {
         return Duration::ZERO;
     }
-    let since = task::status_time(task).unwrap_or_default();
-    let passed = time::to_std(&time::between(&since, &now.wall)).unwrap_or_default();
-    kept.saturating_sub(passed)
+    kept.saturating_sub(task::time_in_state(task, now.wall))
 }
 
 /// Returns the number of tasks to keep per slot, or `None` for all. With `max_attempts`, one more

@@ -17,6 +17,7 @@
 
 mod dirty;
 mod metrics;
+mod monitor;
 mod policy;
 pub mod records;
 mod run;
@@ -24,18 +25,18 @@ pub mod slot;
 mod status;
 mod survey;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::delays::DelayedStart;
-use super::task::TaskMaker;
+use super::task::{self, RUNNING, TaskMaker};
+use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, each_in_batches, read};
-use crate::storage::{Action, ReadTx, Store, StoreError, Tx};
-use run::{Job, Run, TaskEvent};
+use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
+use run::{Job, Run};
 use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
@@ -46,6 +47,20 @@ pub use policy::{Policy, is_busy, is_rolling_back};
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const JOBS_MAX: usize = 2_000;
 
+/// Returns true if the service has an update that is about to start, in progress or paused, and
+/// may therefore return to its previous spec.
+pub fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
+    if let Some(state) = policy::state(service) {
+        return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
+    }
+    let is_outdated = |task: &Arc<Task>| task::is_runnable(task) && is_dirty(service, task, None);
+    Ok(!task::is_job(service)
+        && tx
+            .find::<Task>(By::ServiceId(service.id.clone()))?
+            .iter()
+            .any(is_outdated))
+}
+
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
@@ -53,7 +68,7 @@ pub struct Updates {
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
     /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
-    buffered: Option<BTreeMap<String, (String, TaskEvent)>>,
+    buffered: Option<Vec<(Arc<Task>, Action)>>,
     /// No service has been surveyed since the last load, so updates in progress are inherited.
     taking_over: bool,
 }
@@ -75,11 +90,16 @@ impl Updates {
             }
             run.requeue_in_flight();
             for task_id in run.task_ids() {
-                let event = match view.get::<Task>(&task_id)? {
-                    Some(task) => TaskEvent::of(&task, false),
-                    None => TaskEvent::of(&Task::default(), true),
-                };
-                run.observe(&task_id, event, now.instant);
+                match view.get::<Task>(&task_id)? {
+                    Some(task) => run.observe(&task, Action::Update, now.instant),
+                    None => {
+                        let deleted = Task {
+                            id: task_id,
+                            ..Task::default()
+                        };
+                        run.observe(&deleted, Action::Remove, now.instant);
+                    }
+                }
             }
             self.refresh(&service_id, now.instant);
         }
@@ -87,15 +107,27 @@ impl Updates {
     }
 
     /// Handles a task event.
-    pub fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
-        let event = TaskEvent::of(task, action == Action::Remove);
-        if !event.matters() {
+    pub fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
+        let is_starting = task::observed(task) < RUNNING && task.desired_state <= RUNNING;
+        if action == Action::Update && is_starting {
             return;
         }
         if let Some(buffered) = &mut self.buffered {
-            buffered.insert(task.id.clone(), (task.service_id.clone(), event));
+            buffered.push((Arc::clone(task), action));
         } else {
-            self.deliver(&task.service_id, &task.id, event, now.instant);
+            self.deliver(task, action, now.instant);
+        }
+    }
+
+    /// Drops the update of a removed service.
+    pub fn cancel(&mut self, service_id: &str) {
+        self.runs.remove(service_id);
+        self.unschedule(service_id);
+    }
+
+    fn unschedule(&mut self, service_id: &str) {
+        if let Some(due) = self.due.remove(service_id) {
+            self.by_time.remove(&(due, service_id.to_owned()));
         }
     }
 
@@ -131,7 +163,7 @@ impl Updates {
             }));
             self.refresh(&service_id, now.instant);
         }
-        self.buffered = Some(BTreeMap::new());
+        self.buffered = Some(Vec::new());
         UpdatePass { items }
     }
 
@@ -164,18 +196,18 @@ impl Updates {
         self.taking_over &= updated.surveys.is_empty();
         for survey in updated.surveys {
             touched.insert(survey.service.id.clone());
-            self.apply_survey(survey, taking_over, now.instant);
+            self.apply_survey(survey, taking_over, now);
         }
         for service_id in touched {
             self.refresh(&service_id, now.instant);
         }
-        for (task_id, (service_id, event)) in self.buffered.take().unwrap_or_default() {
-            self.deliver(&service_id, &task_id, event, now.instant);
+        for (task, action) in self.buffered.take().unwrap_or_default() {
+            self.deliver(&task, action, now.instant);
         }
     }
 
     /// Starts a run, unless one is in progress for the same spec.
-    fn apply_survey(&mut self, survey: Survey, taking_over: bool, now: Instant) {
+    fn apply_survey(&mut self, survey: Survey, taking_over: bool, now: Now) {
         let service_id = survey.service.id.clone();
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
@@ -184,6 +216,7 @@ impl Updates {
             if survey.service.update_status.is_none() {
                 run.announce_again();
             }
+            run.monitor_existing(&survey.current, now);
             run.add_slots(survey.dirty);
             return;
         }
@@ -194,18 +227,16 @@ impl Updates {
         };
     }
 
-    fn deliver(&mut self, service_id: &str, task_id: &str, event: TaskEvent, now: Instant) {
-        if let Some(run) = self.runs.get_mut(service_id) {
-            run.observe(task_id, event, now);
-            self.refresh(service_id, now);
+    fn deliver(&mut self, task: &Task, action: Action, now: Instant) {
+        if let Some(run) = self.runs.get_mut(&task.service_id) {
+            run.observe(task, action, now);
+            self.refresh(&task.service_id, now);
         }
     }
 
     /// Reschedules a run, or removes it if it has finished.
     fn refresh(&mut self, service_id: &str, now: Instant) {
-        if let Some(due) = self.due.remove(service_id) {
-            self.by_time.remove(&(due, service_id.to_owned()));
-        }
+        self.unschedule(service_id);
         if self.runs.get(service_id).is_some_and(Run::is_finished) {
             self.runs.remove(service_id);
         }
@@ -246,8 +277,6 @@ pub struct UpdatePass {
 /// The step results and surveys of one pass.
 #[derive(Debug, Default)]
 pub struct UpdateResults {
-    /// Replacements that were created and now wait for their predecessors.
-    pub starts: Vec<DelayedStart>,
     outcomes: Vec<(Item, Option<Outcome>)>,
     surveys: Vec<Survey>,
 }
@@ -273,18 +302,11 @@ impl UpdatePass {
     /// Executes the steps. Runs before restarts and scaling, so that these see the result of a
     /// rollback.
     pub async fn run(self, store: &Store, maker: &TaskMaker) -> Result<UpdateResults, StoreError> {
-        let mut outcomes = each_in_batches(store, self.items, "update a service", |tx, item| {
+        let outcomes = each_in_batches(store, self.items, "update a service", |tx, item| {
             perform(tx, item, maker)
         })
         .await?;
-        let mut starts = Vec::new();
-        for (_, outcome) in &mut outcomes {
-            if let Some(Outcome::Slot(Progress::Awaits { start, .. })) = outcome {
-                starts.extend(start.take());
-            }
-        }
         Ok(UpdateResults {
-            starts,
             outcomes,
             surveys: Vec::new(),
         })

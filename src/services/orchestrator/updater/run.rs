@@ -10,49 +10,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::dirty::is_dirty;
 use super::metrics::{self, GaugeGuard};
+use super::monitor::Monitor;
 use super::policy::{self, Policy};
 use super::slot::Progress;
 use super::status::StatusChange;
 use super::survey::Survey;
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
+use crate::services::leader::reconcile::Now;
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::task::{self, FAILED, RUNNING, SlotKey};
+use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
+use crate::storage::Action;
 
 /// Interval at which an update without progress logs a warning.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// What is new about a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TaskEvent {
-    pub observed: i32,
-    pub desired: i32,
-    /// It was not stopped, nor was its node taken from it.
-    pub ended_by_itself: bool,
-    pub deleted: bool,
-}
-
-impl TaskEvent {
-    pub fn of(task: &Task, deleted: bool) -> TaskEvent {
-        TaskEvent {
-            observed: task::observed(task),
-            desired: task.desired_state,
-            ended_by_itself: has_exited(task),
-            deleted,
-        }
-    }
-
-    /// Whether an update may care.
-    pub fn matters(&self) -> bool {
-        self.deleted || self.observed >= RUNNING || self.desired > RUNNING
-    }
-
-    /// Whether the task has ended because the manager wanted it, or lost its node, which is no failure.
-    fn was_stopped(&self) -> bool {
-        self.observed > RUNNING && !self.ended_by_itself
-    }
-}
 
 /// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,8 +46,7 @@ pub struct Run {
     pub policy: Policy,
     /// Slots that were to be replaced at the beginning.
     total: usize,
-    /// Another leader has begun it: whoever created a new task that does not run yet, it is the update's.
-    taken_over: bool,
+
     /// The `UPDATING` status has not been written yet.
     unannounced: bool,
     /// The run writes a final status. False when it only cleans up after a completed update.
@@ -99,9 +71,7 @@ pub struct Run {
     followed: VecDeque<SlotKey>,
     /// Expiry times of the delays after finished slots, ascending.
     delays: VecDeque<Instant>,
-    watch: Watch,
-    /// When the watch after the last slot ends.
-    quiet_until: Option<Instant>,
+    monitor: Monitor,
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
@@ -111,21 +81,10 @@ pub struct Run {
     _running: GaugeGuard,
 }
 
-/// The tasks that a run has created, as long as their failure counts.
-#[derive(Debug, Default)]
-struct Watch {
-    /// Since when each of them runs.
-    tasks: HashMap<String, Option<Instant>>,
-    /// Those that run, in the order in which they began to.
-    running: VecDeque<(Instant, String)>,
-    failures: usize,
-}
-
 impl Run {
-    /// A run over what a survey has found; `None` if there is nothing to do. One that is `taken_over` was begun by
-    /// somebody else: then all slots were to be replaced, as far as one can tell, and the new tasks that
-    /// have failed since count.
-    pub fn begin(survey: Survey, taken_over: bool, now: Instant) -> Option<Run> {
+    /// Starts a run, or returns `None` if there is nothing to do. A run that is `taken_over` from
+    /// another leader assumes that all slots were outdated, and counts the retained failures.
+    pub fn begin(survey: Survey, taken_over: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
         if policy::is_paused(&survey.service) || (survey.is_clean() && !in_progress) {
             return None;
@@ -136,7 +95,7 @@ impl Run {
         info!(service = service.id, slots = to_do, "updating");
         let mut run = Run {
             total: if taken_over { survey.slots } else { to_do },
-            taken_over,
+
             unannounced: service.update_status.is_none(),
             reports: service.update_status.is_none() || in_progress,
             waiting: survey.dirty.into(),
@@ -148,46 +107,60 @@ impl Run {
             ended: HashMap::new(),
             followed: VecDeque::new(),
             delays: VecDeque::new(),
-            watch: Watch::default(),
-            quiet_until: None,
+            monitor: Monitor::default(),
             outcome: None,
             finished: false,
-            progressed_at: now,
-            warned_at: now,
+            progressed_at: now.instant,
+            warned_at: now.instant,
             stalled: None,
             _running: GaugeGuard::new(&metrics::RUNNING),
             service,
             policy,
         };
-        for (task_id, slot) in survey.settling {
-            run.watch_over(&task_id);
-            run.awaited.insert(task_id, slot);
-        }
+        run.awaited.extend(survey.settling);
         if taken_over {
             run.unscheduled.extend(survey.unscheduled);
-        }
-        if to_do == 0 && run.unscheduled.is_empty() {
-            run.quiet_until = Some(now);
-        }
-        for task_id in survey.failed {
-            if taken_over && run.outcome.is_none() {
-                run.watch_over(&task_id);
-                let event = TaskEvent {
-                    observed: FAILED,
-                    desired: RUNNING,
-                    ended_by_itself: true,
-                    deleted: false,
-                };
-                run.observe(&task_id, event, now);
+            for (task_id, slot) in survey.failed {
+                run.monitor.add(&task_id, slot);
+                run.task_exited(&task_id);
             }
         }
+        run.monitor_existing(&survey.current, now);
         Some(run)
     }
 
-    /// A task's failure counts from now on, if failures matter at all.
-    fn watch_over(&mut self, task_id: &str) {
-        if self.policy.on_failure != FailureAction::Continue {
-            self.watch.tasks.insert(task_id.to_owned(), None);
+    /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
+    /// created by a restart or by a previous leader.
+    pub fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
+        if !self.reports {
+            return;
+        }
+        for task in tasks.iter().filter(|task| !task::is_terminal(task)) {
+            let runs = task::observed(task) == RUNNING;
+            let remaining = self
+                .policy
+                .monitor
+                .saturating_sub(task::time_in_state(task, now.wall));
+            if runs && remaining.is_zero() {
+                continue;
+            }
+            self.monitor.add(&task.id, SlotKey::of(task, &self.service));
+            if runs {
+                self.monitor.running(&task.id, remaining, now.instant);
+            }
+        }
+    }
+
+    /// Counts a failure, and ends the run if the policy tolerates no more.
+    fn task_exited(&mut self, task_id: &str) {
+        if !self.monitor.exited(task_id) || self.outcome.is_some() {
+            return;
+        }
+        let ratio = self.monitor.failures() as f32 / self.total.max(self.monitor.slots()) as f32;
+        if self.policy.on_failure != FailureAction::Continue
+            && ratio > self.policy.failures_max_ratio
+        {
+            self.fail(task_id);
         }
     }
 
@@ -213,10 +186,7 @@ impl Run {
         let known = known.chain(&self.recheck).chain(&self.unplaced);
         let known: HashSet<&SlotKey> = known.chain(&self.waiting).collect();
         found.retain(|slot| !known.contains(slot));
-        if !found.is_empty() {
-            self.quiet_until = None;
-            self.waiting.extend(found);
-        }
+        self.waiting.extend(found);
     }
 
     pub fn is_finished(&self) -> bool {
@@ -238,8 +208,7 @@ impl Run {
             || !self.recheck.is_empty()
             || !self.unplaced.is_empty()
             || !self.followed.is_empty()
-            || (!self.waiting.is_empty() && self.workers_free() > 0)
-            || (self.all_slots_done() && self.quiet_until.is_none());
+            || (!self.waiting.is_empty() && self.workers_free() > 0);
         if at_once {
             return Some(now);
         }
@@ -247,7 +216,11 @@ impl Run {
         let stall = self
             .waits()
             .then(|| self.warned_at + STALL_WARNING_INTERVAL);
-        pause.into_iter().chain(self.quiet_until).chain(stall).min()
+        let end = self
+            .monitor
+            .finishes_at(now)
+            .filter(|_| self.all_slots_done());
+        pause.into_iter().chain(end).chain(stall).min()
     }
 
     /// Takes at most `jobs_max` due steps.
@@ -297,11 +270,9 @@ impl Run {
             Job::Status(_) => return,
         };
         match progress {
-            Some(Progress::Awaits {
-                task_id, created, ..
-            }) => {
-                if *created || self.taken_over {
-                    self.watch_over(task_id);
+            Some(Progress::Awaits { task_id, created }) => {
+                if *created {
+                    self.monitor.add(task_id, slot.clone());
                 }
                 if is_in_progress {
                     self.awaited.insert(task_id.clone(), slot);
@@ -337,7 +308,7 @@ impl Run {
 
     /// Returns the IDs of all tracked tasks.
     pub fn task_ids(&self) -> Vec<String> {
-        let watched = self.watch.tasks.keys();
+        let watched = self.monitor.task_ids();
         let waited_for = self.awaited.keys().chain(self.unscheduled.keys());
         let waited_for = waited_for.chain(self.ended.keys());
         let mut ids: Vec<String> = watched.chain(waited_for).cloned().collect();
@@ -347,19 +318,26 @@ impl Run {
     }
 
     /// Handles an event for a task of the service.
-    pub fn observe(&mut self, task_id: &str, event: TaskEvent, now: Instant) {
+    pub fn observe(&mut self, task: &Task, action: Action, now: Instant) {
+        let task_id = task.id.as_str();
+        let deleted = action == Action::Remove;
+        let ended = !deleted && has_exited(task);
+        let runs = !deleted && task::observed(task) == RUNNING;
+        let replaced = deleted || task.desired_state > RUNNING;
+        self.monitor.tick(now);
+        if action == Action::Create && self.reports && !is_dirty(&self.service, task, None) {
+            self.monitor.add(task_id, SlotKey::of(task, &self.service));
+        }
+        if ended {
+            self.task_exited(task_id);
+        } else if replaced {
+            self.monitor.remove(task_id);
+        } else if runs {
+            self.monitor.running(task_id, self.policy.monitor, now);
+        }
         if self.outcome.is_some() {
             return;
         }
-        let failed = self.watch.observe(task_id, event, self.policy.monitor, now);
-        if failed && self.watch.failures as f32 / self.total as f32 > self.policy.failures_max_ratio
-        {
-            self.fail(task_id);
-            return;
-        }
-        let ended = !event.deleted && !event.was_stopped() && event.observed > RUNNING;
-        let runs = !event.deleted && event.observed == RUNNING;
-        let replaced = event.deleted || event.desired > RUNNING;
         if !(ended || runs || replaced) {
             return;
         }
@@ -425,7 +403,7 @@ impl Run {
         let rolling_back = policy::is_rolling_back(&self.service);
         info!(
             service = self.service.id,
-            failures = self.watch.failures,
+            failures = self.monitor.failures(),
             slots = self.total,
             "too many new tasks have failed"
         );
@@ -476,25 +454,22 @@ impl Run {
         while self.delays.front().is_some_and(|end| *end <= now) {
             self.delays.pop_front();
         }
-        self.watch.forget_old(self.policy.monitor, now);
+        self.monitor.tick(now);
         if self.waits() && now >= self.warned_at + STALL_WARNING_INTERVAL {
             self.warn_stalled(now);
         }
         if self.outcome.is_some() || !self.all_slots_done() {
             return;
         }
-        let monitor = self.policy.monitor;
-        let until = *self
-            .quiet_until
-            .get_or_insert_with(|| now.checked_add(monitor).unwrap_or(now));
-        if until > now {
+        if self.monitor.finishes_at(now).is_none_or(|end| end > now) {
             return;
         }
-        if self.reports {
-            self.outcome = Some(StatusChange::Complete);
-        } else {
+        if !self.reports {
             self.finished = true;
+            return;
         }
+        let failures = self.monitor.failures();
+        self.outcome = Some(StatusChange::Complete { failures });
     }
 
     fn warn_stalled(&mut self, now: Instant) {
@@ -509,46 +484,5 @@ impl Run {
             tasks = self.awaited.len() + self.unscheduled.len(),
             "update is waiting for new tasks to start"
         );
-    }
-}
-
-impl Watch {
-    /// Notes what is new about a task. `true` if it has failed, and that counts.
-    fn observe(
-        &mut self,
-        task_id: &str,
-        event: TaskEvent,
-        monitor: Duration,
-        now: Instant,
-    ) -> bool {
-        let Some(since) = self.tasks.get_mut(task_id) else {
-            return false;
-        };
-        if event.deleted || event.was_stopped() {
-            self.tasks.remove(task_id);
-            return false;
-        }
-        if event.observed == RUNNING && since.is_none() {
-            *since = Some(now);
-            self.running.push_back((now, task_id.to_owned()));
-        }
-        if event.observed <= RUNNING {
-            return false;
-        }
-        let counts = since.is_none_or(|since| now.duration_since(since) <= monitor);
-        self.tasks.remove(task_id);
-        self.failures += usize::from(counts);
-        counts
-    }
-
-    /// Forgets tasks that have run for so long that their failure no longer counts.
-    fn forget_old(&mut self, monitor: Duration, now: Instant) {
-        while let Some((since, task_id)) = self.running.front() {
-            if now.duration_since(*since) <= monitor {
-                break;
-            }
-            self.tasks.remove(task_id);
-            self.running.pop_front();
-        }
     }
 }

@@ -3,18 +3,17 @@
 //! A step depends only on the stored tasks, so it can be repeated or resumed by another leader.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::dirty::is_dirty;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
-use crate::services::orchestrator::delays::{DelayedStart, OldTask};
+
 use crate::services::orchestrator::global::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
     self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,
 };
-use crate::storage::{By, ReadTx, StoreError, Tx};
+use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,8 +24,6 @@ pub enum Progress {
         task_id: String,
         /// The step created the task.
         created: bool,
-        /// How it comes to run, unless somebody has seen to that already.
-        start: Option<DelayedStart>,
     },
     /// The candidate terminated while the old task is still serving.
     Ended {
@@ -42,7 +39,7 @@ pub fn advance(
     start_first: bool,
     maker: &TaskMaker,
 ) -> Result<Progress, StoreError> {
-    let tasks = tasks_of(key, |by| tx.find::<Task>(by))?;
+    let tasks = key.tasks(|by| tx.find::<Task>(by))?;
     let live: Vec<Arc<Task>> = tasks
         .iter()
         .filter(|task| task::is_runnable(task))
@@ -73,7 +70,7 @@ pub fn follow(
     key: &SlotKey,
     start_first: bool,
 ) -> Result<Progress, StoreError> {
-    let mut live = tasks_of(key, |by| tx.find::<Task>(by))?;
+    let mut live = key.tasks(|by| tx.find::<Task>(by))?;
     live.retain(|task| task::is_runnable(task));
     match up_to_date(tx, service, &live)? {
         Some(_) if live.len() == 1 => Ok(Progress::Done),
@@ -132,7 +129,7 @@ fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreErr
     Ok(is_dirty(service, task, node.as_deref()))
 }
 
-/// One task of the slot is as it should be: the others have to go.
+/// Keeps an up-to-date task and stops the others. With start-first, one serves until it runs.
 fn keep(
     tx: &mut Tx,
     service: &Service,
@@ -146,27 +143,17 @@ fn keep(
         .cloned()
         .collect();
     let runs = task::observed(kept) == RUNNING;
-    let covered = others.iter().any(|task| task::observed(task) == RUNNING);
-    if start_first && covered && !runs {
-        return Ok(Progress::Awaits {
-            task_id: kept.id.clone(),
-            created: false,
-            start: None,
-        });
-    }
-    let old = shut_down(tx, service, &others)?;
+    shut_down(tx, service, &others, start_first && !runs)?;
     if runs {
         return Ok(Progress::Done);
     }
-    let is_held_back = kept.desired_state < RUNNING && !others.is_empty();
     Ok(Progress::Awaits {
         task_id: kept.id.clone(),
         created: false,
-        start: is_held_back.then(|| start(&kept.id, old)),
     })
 }
 
-/// A new task takes over. The write order is: the new task, then the old ones.
+/// Prepares a new task and stops the old ones. With start-first, one keeps serving.
 fn replace(
     tx: &mut Tx,
     service: &Service,
@@ -184,88 +171,38 @@ fn replace(
     let mut new = maker.make(service, key.slot, &key.node_id);
     new.desired_state = READY;
     let new = tx.create(new)?;
-    // What no agent has in its hands covers for nobody.
-    let covered = live.iter().any(|task| !task::is_inactive(task));
-    let old = if start_first && covered {
-        None
-    } else {
-        let told = shut_down(tx, service, live)?;
-        if start_first {
-            told
-        } else {
-            // What never ran is gone at once, perhaps long before what it was to take over from.
-            still_running(tx, key)?.or(told)
-        }
-    };
+    shut_down(tx, service, live, start_first)?;
     Ok(Progress::Awaits {
         task_id: new.id.clone(),
         created: true,
-        start: Some(start(&new.id, old)),
     })
 }
 
-/// An update's replacement waits for nothing but its predecessor.
-fn start(task_id: &str, old: Option<OldTask>) -> DelayedStart {
-    DelayedStart {
-        task_id: task_id.to_owned(),
-        delay: Duration::ZERO,
-        old,
-    }
-}
-
-/// Tells tasks to stop. Returns one of them that an agent has yet to stop.
+/// Stops `tasks`. With `keep_serving`, spares the oldest one that is running.
 fn shut_down(
     tx: &mut Tx,
     service: &Service,
     tasks: &[Arc<Task>],
-) -> Result<Option<OldTask>, StoreError> {
-    let mut waited_for = None;
+    keep_serving: bool,
+) -> Result<(), StoreError> {
+    let serving = tasks
+        .iter()
+        .filter(|task| keep_serving && task::observed(task) == RUNNING)
+        .min_by_key(|task| task::creation(task));
     for task in tasks {
-        let reason = match is_outdated(tx, service, task)? {
-            true if is_rolling_back(service) => StopReason::Rollback,
-            true => StopReason::Update,
-            false => StopReason::Surplus,
+        if serving.is_some_and(|serving| serving.id == task.id) {
+            continue;
+        }
+        let reason = if !is_outdated(tx, service, task)? {
+            StopReason::Surplus
+        } else if is_rolling_back(service) {
+            StopReason::Rollback
+        } else {
+            StopReason::Update
         };
         task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
-        if waited_for.is_some() || task::is_inactive(task) {
-            continue;
-        }
-        let node = tx.get::<Node>(&task.node_id)?;
-        waited_for = OldTask::on(node.as_deref(), task);
     }
-    Ok(waited_for)
-}
-
-/// A task of the slot that was told to stop and, as far as anybody knows, still runs.
-pub fn still_running(tx: &Tx, key: &SlotKey) -> Result<Option<OldTask>, StoreError> {
-    for task in tasks_of(key, |by| tx.find::<Task>(by))? {
-        let runs = task::observed(&task) > READY && !task::is_terminal(&task);
-        if !runs || task::is_runnable(&task) {
-            continue;
-        }
-        let node = tx.get::<Node>(&task.node_id)?;
-        if let Some(old) = OldTask::on(node.as_deref(), &task) {
-            return Ok(Some(old));
-        }
-    }
-    Ok(None)
-}
-
-/// The tasks of a slot, history included; `find` looks them up.
-pub fn tasks_of(
-    key: &SlotKey,
-    find: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
-) -> Result<Vec<Arc<Task>>, StoreError> {
-    let mut tasks = find(if key.node_id.is_empty() {
-        By::Slot {
-            service_id: key.service_id.clone(),
-            slot: key.slot,
-        }
-    } else {
-        By::NodeId(key.node_id.clone())
-    })?;
-    tasks.retain(|task| task.service_id == key.service_id);
-    Ok(tasks)
+    Ok(())
 }
 
 /// The reason why nothing runs in a slot.
@@ -281,7 +218,7 @@ pub enum Vacancy {
 
 /// Classifies a slot by its last stopped task.
 pub fn vacancy(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
-    let tasks = tasks_of(key, |by| view.find::<Task>(by))?;
+    let tasks = key.tasks(|by| view.find::<Task>(by))?;
     let placed = tasks
         .into_iter()
         .filter(|task| !task::is_runnable(task) && task::is_placed(task));

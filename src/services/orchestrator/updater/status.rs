@@ -12,7 +12,10 @@ use crate::api::types::{Service, UpdateStatus};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StatusChange {
     Begin,
-    Complete,
+    /// All slots were updated, with this many tolerated failures.
+    Complete {
+        failures: usize,
+    },
     /// Stop and wait for the user, because this task failed.
     Pause {
         task_id: String,
@@ -31,7 +34,7 @@ impl StatusChange {
     /// Returns the ID of the task whose failure ended the update.
     pub fn failed_task(&self) -> Option<&str> {
         match self {
-            StatusChange::Begin | StatusChange::Complete => None,
+            StatusChange::Begin | StatusChange::Complete { .. } => None,
             StatusChange::Pause { task_id }
             | StatusChange::RollBack { task_id }
             | StatusChange::PauseRollback { task_id } => Some(task_id),
@@ -56,14 +59,18 @@ impl StatusChange {
         };
         match self {
             StatusChange::Begin => return false,
-            StatusChange::Complete => {
+            StatusChange::Complete { failures } => {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
                 } else {
                     (UpdateState::Completed, "update completed")
                 };
                 status.state = state as i32;
-                status.message = message.to_owned();
+                status.message = match failures {
+                    0 => message.to_owned(),
+                    1 => format!("{message}; 1 task failed"),
+                    _ => format!("{message}; {failures} tasks failed"),
+                };
                 status.completed_at = Some(now);
             }
             StatusChange::Pause { task_id } => {

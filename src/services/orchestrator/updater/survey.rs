@@ -26,7 +26,9 @@ pub struct Survey {
     /// Up-to-date tasks that have no node yet.
     pub unscheduled: Vec<(String, SlotKey)>,
     /// Retained new tasks that have failed since the update began.
-    pub failed: Vec<String>,
+    pub failed: Vec<(String, SlotKey)>,
+    /// Runnable tasks that match the spec.
+    pub current: Vec<Arc<Task>>,
     /// Total number of slots.
     pub slots: usize,
 }
@@ -53,6 +55,7 @@ pub fn survey(
         settling: Vec::new(),
         unscheduled: Vec::new(),
         failed: Vec::new(),
+        current: Vec::new(),
         slots: slots.len(),
     };
     if policy::is_paused(&service) {
@@ -68,6 +71,11 @@ pub fn survey(
         let key = SlotKey::of(first, &service);
         // During a move, only the old task counts.
         let tasks = without_successor(tasks);
+        let is_current =
+            |task: &&Arc<Task>| task::is_runnable(task) && !is_dirty(&service, task, None);
+        found
+            .current
+            .extend(tasks.iter().filter(is_current).cloned());
         if let [only] = tasks.as_slice() {
             if !nodes.contains_key(&only.node_id) {
                 let node = view.get::<Node>(&only.node_id)?;
@@ -129,7 +137,8 @@ impl Survey {
         let since = since.map(|since| (since.seconds, since.nanos));
         let is_new = since.is_some() && task::creation(task) >= since;
         if is_new && has_exited(task) && !is_dirty(&self.service, task, None) {
-            self.failed.push(task.id.clone());
+            self.failed
+                .push((task.id.clone(), SlotKey::of(task, &self.service)));
         }
     }
 }

@@ -1,0 +1,352 @@
+//! Starting prepared tasks.
+//!
+//! A replacement is stored with desired state READY, so that its agent can pull the image. It is
+//! started only by [`try_start`], which checks the slot in the same transaction. That check is the
+//! stop-first guarantee for updates, restarts, drains and scaling alike: a task does not start
+//! while another task of its slot may be running on a node that is up. There is no timeout, since
+//! the agent kills a task after its grace period and an unresponsive node is marked down.
+//!
+//! [`DelayedStarts`] decides when to try. It is bounded by the number of prepared tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use tokio::time::Instant;
+
+use super::enforcer::was_evicted;
+use super::rebalance;
+use super::task::{self, READY, SlotKey};
+use super::updater::Policy;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Node, Service, Task};
+use crate::api::{defaults, time};
+use crate::storage::{StoreError, Tx};
+
+/// Upper bound of a delay, which keeps deadlines within the range of the clock.
+const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// A request to try starting a task later.
+#[derive(Debug, Clone)]
+pub struct DelayedStart {
+    pub task_id: String,
+    pub until: Until,
+}
+
+/// The condition that a start waits for.
+#[derive(Debug, Clone)]
+pub enum Until {
+    Elapsed(Duration),
+    /// A change to one of these tasks, their nodes or their service.
+    Changed(Vec<Arc<Task>>),
+}
+
+impl DelayedStart {
+    pub fn after(task_id: &str, delay: Duration) -> DelayedStart {
+        DelayedStart {
+            task_id: task_id.to_owned(),
+            until: Until::Elapsed(delay),
+        }
+    }
+}
+
+/// Starts a prepared task if its slot allows it. Otherwise returns when to try again.
+pub fn try_start(
+    tx: &mut Tx,
+    id: &str,
+    now: Timestamp,
+) -> Result<Option<DelayedStart>, StoreError> {
+    let Some(task) = tx
+        .get::<Task>(id)?
+        .filter(|task| task.desired_state <= READY)
+    else {
+        return Ok(None);
+    };
+    if let Some(service) = tx.get::<Service>(&task.service_id)? {
+        let slot = SlotKey::of(&task, &service).tasks(|by| tx.find::<Task>(by))?;
+        if let Some(until) = blocked_until(tx, &service, &task, &slot, now)? {
+            let task_id = task.id.clone();
+            return Ok(Some(DelayedStart { task_id, until }));
+        }
+    }
+    task::start_now(tx, id).map(|_| None)
+}
+
+/// Stores the first task of a free slot that holds the stopped tasks `slot`. If one of them is
+/// still shutting down, the new task is only prepared.
+pub fn create(
+    tx: &mut Tx,
+    service: &Service,
+    mut task: Task,
+    slot: &[Arc<Task>],
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    if blocked_until(tx, service, &task, slot, now)?.is_some() {
+        task.desired_state = READY;
+    }
+    tx.create(task).map(|_| ())
+}
+
+fn blocked_until(
+    tx: &Tx,
+    service: &Service,
+    task: &Task,
+    slot: &[Arc<Task>],
+    now: Timestamp,
+) -> Result<Option<Until>, StoreError> {
+    let mut running = Vec::new();
+    let mut grace = Duration::ZERO;
+    for other in slot {
+        if other.id == task.id || other.job_iteration != task.job_iteration {
+            continue;
+        }
+        grace = grace.max(remaining_eviction_grace(other, now));
+        if may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref()) {
+            running.push(Arc::clone(other));
+        }
+    }
+    // A move is only prepared if it must not overlap, whatever the update order.
+    let may_overlap = Policy::of(service, 1).start_first && !rebalance::is_in_progress(task);
+    if running.len() > usize::from(may_overlap) {
+        return Ok(Some(Until::Changed(running)));
+    }
+    Ok((!may_overlap && !grace.is_zero()).then_some(Until::Elapsed(grace)))
+}
+
+/// Returns true if the task is running, or may be without the manager knowing yet.
+pub fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
+    if task::is_runnable(task) {
+        return task.desired_state > READY && !task::is_terminal(task);
+    }
+    !task::is_inactive(task)
+        && !task::is_unaccepted(task, node)
+        && node.is_some_and(|node| !task::is_down(node))
+}
+
+/// Returns how much longer an evicted container may take to stop. The eviction has already set a
+/// terminal state, so the agent's report of the actual stop is never stored.
+fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
+    let has_container = task
+        .status
+        .as_ref()
+        .is_some_and(|status| status.runtime_status.is_some());
+    if !was_evicted(task) || !has_container {
+        return Duration::ZERO;
+    }
+    let grace = match task.spec.as_ref().and_then(|spec| spec.runtime.as_ref()) {
+        Some(Runtime::Container(container)) => container.stop_grace_period,
+        _ => None,
+    };
+    time::to_std_or_zero(Some(&grace.unwrap_or(defaults::STOP_GRACE_PERIOD)))
+        .saturating_sub(task::time_in_state(task, now))
+}
+
+/// A task whose start should be tried now.
+#[derive(Debug)]
+pub struct Due {
+    pub task_id: String,
+    /// The task failed or lost its node while waiting, and must be replaced.
+    pub restart: bool,
+}
+
+/// The schedule of start attempts.
+#[derive(Debug, Default)]
+pub struct DelayedStarts {
+    waiting: BTreeMap<String, Waiting>,
+    by_time: BTreeSet<(Instant, String)>,
+    /// Pairs of an object ID and the ID of a task that is blocked on that object.
+    by_blocker: BTreeSet<(String, String)>,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    due: Option<Instant>,
+    blockers: Vec<String>,
+    restart: bool,
+}
+
+impl DelayedStarts {
+    /// Schedules a start attempt, replacing any earlier one for the task.
+    pub fn arm(&mut self, start: DelayedStart, now: Instant) {
+        let id = start.task_id;
+        let mut waiting = Waiting {
+            restart: self.remove(&id).is_some_and(|old| old.restart),
+            ..Waiting::default()
+        };
+        match start.until {
+            Until::Elapsed(delay) => {
+                let due = now + delay.min(DELAY_MAX);
+                self.by_time.insert((due, id.clone()));
+                waiting.due = Some(due);
+            }
+            Until::Changed(tasks) => {
+                for blocker in tasks
+                    .iter()
+                    .flat_map(|task| [&task.id, &task.node_id, &task.service_id])
+                {
+                    self.by_blocker.insert((blocker.clone(), id.clone()));
+                    waiting.blockers.push(blocker.clone());
+                }
+            }
+        }
+        self.waiting.insert(id, waiting);
+    }
+
+    /// Returns true if a start attempt is scheduled for a fixed time.
+    pub fn is_delayed(&self, task_id: &str) -> bool {
+        self.waiting
+            .get(task_id)
+            .is_some_and(|waiting| waiting.due.is_some())
+    }
+
+    /// Defers the restart of a task until its delay ends. Returns `false` if it has no delay.
+    pub fn restart_after(&mut self, task_id: &str) -> bool {
+        let delayed = self
+            .waiting
+            .get_mut(task_id)
+            .filter(|waiting| waiting.due.is_some());
+        delayed.map(|waiting| waiting.restart = true).is_some()
+    }
+
+    /// Retries the starts that are blocked on the task, node or service `object_id`.
+    pub fn wake(&mut self, object_id: &str, now: Instant) {
+        let blocked: Vec<DelayedStart> = self
+            .by_blocker
+            .range((object_id.to_owned(), String::new())..)
+            .take_while(|(blocker, _)| blocker == object_id)
+            .map(|(_, task_id)| DelayedStart::after(task_id, Duration::ZERO))
+            .collect();
+        for start in blocked {
+            self.arm(start, now);
+        }
+    }
+
+    /// Drops the start attempt of a deleted task.
+    pub fn cancel(&mut self, task_id: &str) {
+        self.remove(task_id);
+    }
+
+    /// Returns the time of the next start attempt.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.by_time.first().map(|(due, _)| *due)
+    }
+
+    /// Takes the start attempts that are due, oldest first.
+    pub fn take_due(&mut self, now: Instant) -> Vec<Due> {
+        let mut taken = Vec::new();
+        while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
+        {
+            let restart = self.remove(&task_id).is_some_and(|waiting| waiting.restart);
+            taken.push(Due { task_id, restart });
+        }
+        taken
+    }
+
+    fn remove(&mut self, task_id: &str) -> Option<Waiting> {
+        let mut waiting = self.waiting.remove(task_id)?;
+        if let Some(due) = waiting.due {
+            self.by_time.remove(&(due, task_id.to_owned()));
+        }
+        for blocker in waiting.blockers.drain(..) {
+            self.by_blocker.remove(&(blocker, task_id.to_owned()));
+        }
+        Some(waiting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::task_status::RuntimeStatus;
+    use crate::services::orchestrator::enforcer;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn blocked(task_id: &str, old_id: &str, node_id: &str) -> DelayedStart {
+        let old = Task {
+            id: old_id.to_owned(),
+            node_id: node_id.to_owned(),
+            ..Task::default()
+        };
+        DelayedStart {
+            task_id: task_id.to_owned(),
+            until: Until::Changed(vec![Arc::new(old)]),
+        }
+    }
+
+    fn due(delays: &mut DelayedStarts, now: Instant) -> Vec<String> {
+        delays
+            .take_due(now)
+            .into_iter()
+            .map(|due| due.task_id)
+            .collect()
+    }
+
+    #[test]
+    fn start_is_due_after_its_delay() {
+        let now = Instant::now();
+        let mut delays = DelayedStarts::default();
+        delays.arm(DelayedStart::after("new", 5 * SECOND), now);
+        assert_eq!(delays.next_due(), Some(now + 5 * SECOND));
+        assert!(due(&mut delays, now + 4 * SECOND).is_empty());
+        assert_eq!(due(&mut delays, now + 5 * SECOND), ["new"]);
+        assert_eq!(delays.next_due(), None);
+    }
+
+    #[test]
+    fn blocked_start_is_retried_only_when_a_blocker_changes() {
+        let now = Instant::now();
+        let mut delays = DelayedStarts::default();
+        delays.arm(blocked("first", "old1", "node1"), now);
+        delays.arm(blocked("second", "old2", "node1"), now);
+        assert_eq!(delays.next_due(), None);
+        delays.wake("old1", now);
+        assert_eq!(due(&mut delays, now), ["first"]);
+        delays.wake("node2", now);
+        assert!(due(&mut delays, now).is_empty());
+        delays.wake("node1", now);
+        assert_eq!(due(&mut delays, now), ["second"]);
+        assert!(delays.by_blocker.is_empty());
+    }
+
+    #[test]
+    fn restart_is_deferred_until_the_delay_ends() {
+        let now = Instant::now();
+        let mut delays = DelayedStarts::default();
+        delays.arm(DelayedStart::after("new", SECOND), now);
+        assert!(delays.restart_after("new"));
+        assert!(!delays.restart_after("other"));
+        let due = delays.take_due(now + SECOND);
+        assert!(due.len() == 1 && due[0].restart);
+    }
+
+    #[test]
+    fn start_can_be_rescheduled_and_cancelled() {
+        let now = Instant::now();
+        let mut delays = DelayedStarts::default();
+        delays.arm(DelayedStart::after("new", SECOND), now);
+        delays.arm(DelayedStart::after("new", 3 * SECOND), now);
+        assert!(due(&mut delays, now + 2 * SECOND).is_empty());
+        delays.cancel("new");
+        assert!(!delays.is_delayed("new"));
+        assert!(due(&mut delays, now + 100 * SECOND).is_empty());
+        delays.arm(DelayedStart::after("never", Duration::MAX), now);
+        assert!(delays.next_due().is_some());
+    }
+
+    #[test]
+    fn evicted_container_gets_its_grace_period() {
+        let at = |seconds| Timestamp { seconds, nanos: 0 };
+        let mut task = Task::default();
+        let status = task.status.get_or_insert_default();
+        status.state = task::REJECTED;
+        status.message = enforcer::MESSAGE.to_owned();
+        status.applied_at = Some(at(100));
+        assert_eq!(remaining_eviction_grace(&task, at(104)), Duration::ZERO);
+        task.status.get_or_insert_default().runtime_status =
+            Some(RuntimeStatus::Container(Default::default()));
+        assert_eq!(remaining_eviction_grace(&task, at(104)), 6 * SECOND);
+        assert_eq!(remaining_eviction_grace(&task, at(111)), Duration::ZERO);
+    }
+}

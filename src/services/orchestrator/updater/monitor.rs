@@ -1,0 +1,91 @@
+//! The monitor period of an update.
+//!
+//! A slot succeeds when a new task has run in it for the whole period, and fails when a new task
+//! exits earlier. Only the first result of a slot counts. A task that the manager stops, for
+//! example to drain its node, has no result; its replacement is monitored instead.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::services::orchestrator::task::SlotKey;
+
+/// The monitored tasks and slot results of one update.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    /// Tasks without a result, with the end of their period once they are running.
+    tasks: HashMap<String, (SlotKey, Option<Instant>)>,
+    by_deadline: BTreeSet<(Instant, String)>,
+    decided: HashSet<SlotKey>,
+    failures: usize,
+}
+
+impl Monitor {
+    /// Starts monitoring a task, unless its slot already has a result.
+    pub fn add(&mut self, task_id: &str, slot: SlotKey) {
+        if !self.decided.contains(&slot) {
+            self.tasks.entry(task_id.to_owned()).or_insert((slot, None));
+        }
+    }
+
+    /// Records that a task is running and must keep running for `remaining`.
+    pub fn running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
+        if let Some((_, deadline @ None)) = self.tasks.get_mut(task_id) {
+            let end = now.checked_add(remaining).unwrap_or(now);
+            *deadline = Some(end);
+            self.by_deadline.insert((end, task_id.to_owned()));
+        }
+    }
+
+    /// Records that a task has exited. Returns true if this fails its slot.
+    pub fn exited(&mut self, task_id: &str) -> bool {
+        let fails = self
+            .remove(task_id)
+            .is_some_and(|slot| self.decided.insert(slot));
+        self.failures += usize::from(fails);
+        fails
+    }
+
+    /// Stops monitoring a task and returns its slot.
+    pub fn remove(&mut self, task_id: &str) -> Option<SlotKey> {
+        let (slot, deadline) = self.tasks.remove(task_id)?;
+        if let Some(deadline) = deadline {
+            self.by_deadline.remove(&(deadline, task_id.to_owned()));
+        }
+        Some(slot)
+    }
+
+    /// Records success for the tasks whose period has ended.
+    pub fn tick(&mut self, now: Instant) {
+        while let Some((_, task_id)) = self
+            .by_deadline
+            .first()
+            .filter(|(end, _)| *end <= now)
+            .cloned()
+        {
+            let slot = self.remove(&task_id);
+            self.decided.extend(slot);
+        }
+    }
+
+    /// Returns the time by which every task has a result, or `None` if one is not running yet.
+    pub fn finishes_at(&self, now: Instant) -> Option<Instant> {
+        let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
+        (self.by_deadline.len() == self.tasks.len()).then_some(last)
+    }
+
+    pub fn task_ids(&self) -> impl Iterator<Item = &String> {
+        self.tasks.keys()
+    }
+
+    /// Returns the number of slots that are or were monitored.
+    pub fn slots(&self) -> usize {
+        self.decided.len() + self.tasks.len()
+    }
+
+    /// Returns the number of failed slots.
+    pub fn failures(&self) -> usize {
+        self.failures
+    }
+}

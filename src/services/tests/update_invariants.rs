@@ -1,0 +1,276 @@
+//! Property test of the updater's invariants under random operator actions, slow and failing
+//! tasks, node changes and leader changes. A failure prints its seed and the event log.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::script::ALL_SERVICES;
+use crate::api::defaults::update_config;
+use crate::api::time;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::node_status::State;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::update_config::{FailureAction, UpdateOrder};
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{
+    GlobalService, Node, ReplicatedService, Service, Task, UpdateConfig, Version,
+};
+use crate::services::control::service::update::roll_back;
+use crate::services::orchestrator::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN, SlotKey};
+use crate::services::orchestrator::updater::is_dirty;
+use crate::services::testutil::{Agents, World, objects, scaled};
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+const MONITOR: Duration = Duration::from_secs(10);
+const STEPS: usize = 80;
+
+struct Simulation {
+    seed: u64,
+    rng: StdRng,
+    world: World,
+    start_first: bool,
+    /// Tasks that the manager has told to run.
+    started: HashSet<String>,
+    /// Slots in which a task of the given `force_update` has run for the monitor period.
+    proven: HashSet<(SlotKey, u64)>,
+    was_complete: bool,
+}
+
+impl Simulation {
+    fn new(seed: u64) -> Simulation {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let start_first = rng.random_bool(0.5);
+        let config = UpdateConfig {
+            parallelism: rng.random_range(0..3),
+            monitor: Some(time::from_std(MONITOR)),
+            failure_action: [FailureAction::Pause, FailureAction::Rollback][rng.random_range(0..2)]
+                as i32,
+            order: [UpdateOrder::StopFirst, UpdateOrder::StartFirst][usize::from(start_first)]
+                as i32,
+            ..update_config()
+        };
+        let mut service = objects::service("web");
+        service.spec_version = Some(Version::default());
+        let spec = service.spec.get_or_insert_default();
+        (spec.update, spec.rollback) = (Some(config), Some(config));
+        if rng.random_bool(0.3) {
+            spec.mode = Some(Mode::Global(GlobalService {}));
+        }
+        let mut world = World::with_nodes(&NODES, 3);
+        world.agents = Agents::Silent;
+        world.put(service);
+        Simulation {
+            seed,
+            rng,
+            world,
+            start_first,
+            started: HashSet::new(),
+            proven: HashSet::new(),
+            was_complete: false,
+        }
+    }
+
+    fn service(&self) -> Service {
+        self.world.get("web").unwrap()
+    }
+
+    fn log(&mut self, action: &str) {
+        self.world.story.push_str(&format!("> {action}\n"));
+    }
+
+    fn update(&mut self) {
+        self.log("update");
+        let generation = self.rng.random();
+        self.world.revise("web", |spec| {
+            spec.task.get_or_insert_default().force_update = generation
+        });
+    }
+
+    fn set_node(&mut self, id: &str, state: State, availability: Availability) {
+        self.log(&format!("node {id} {state:?} {availability:?}"));
+        let mut node: Node = self.world.get(id).unwrap();
+        node.status.get_or_insert_default().set_state(state);
+        node.spec
+            .get_or_insert_default()
+            .set_availability(availability);
+        self.world.put(node);
+    }
+
+    /// Returns true if an agent on a live node has the task.
+    fn is_active(&self, task: &Task) -> bool {
+        (ASSIGNED..=RUNNING).contains(&task::observed(task))
+            && self
+                .world
+                .get::<Node>(&task.node_id)
+                .is_some_and(|node| !task::is_down(&node))
+    }
+
+    fn step(&mut self) {
+        let node = NODES[self.rng.random_range(0..NODES.len())];
+        match self.rng.random_range(0..30) {
+            0 | 1 => self.update(),
+            2 => {
+                let mut service = self.service();
+                if roll_back(&mut service).is_ok() {
+                    self.log("rollback");
+                    service.update_status.get_or_insert_default().started_at =
+                        Some(self.world.now().wall);
+                    self.world.put(service);
+                }
+            }
+            3 | 4 if task::is_replicated(&self.service()) => {
+                let replicas = self.rng.random_range(0..4);
+                self.log(&format!("scale {replicas}"));
+                self.world.revise("web", |spec| {
+                    spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }))
+                });
+            }
+            5 => self.set_node(node, State::Ready, Availability::Drain),
+            6 => self.set_node(node, State::Down, Availability::Active),
+            7..=10 => self.set_node(node, State::Ready, Availability::Active),
+            11 | 12 => {
+                self.log("new leader");
+                self.world.stop();
+                self.world.start(&ALL_SERVICES);
+            }
+            _ => self.report_some(),
+        }
+        let millis = [1, 100, 3_000, 7_000, 90_000][self.rng.random_range(0..5)];
+        self.run_for(Duration::from_millis(millis));
+    }
+
+    /// Lets a random subset of the tasks start, stop or fail.
+    fn report_some(&mut self) {
+        for task in self.world.tasks() {
+            if !self.is_active(&task) || self.rng.random_bool(0.4) {
+                continue;
+            }
+            if task.desired_state > RUNNING {
+                self.world.report(&task.id, SHUTDOWN, "");
+            } else if self.rng.random_bool(0.1) {
+                self.world.report(&task.id, FAILED, "unhealthy");
+            } else if task::observed(&task) < task.desired_state {
+                self.world.report(&task.id, task.desired_state, "");
+            }
+        }
+    }
+
+    fn run_for(&mut self, duration: Duration) {
+        let until = self.world.passed + duration;
+        for _ in 0..10_000 {
+            let busy = self.world.turn();
+            self.check();
+            if busy {
+                continue;
+            }
+            if self.world.passed == until {
+                return;
+            }
+            self.world.passed = self.world.next_due().map_or(until, |due| due.min(until));
+        }
+        self.require(false, "the orchestrator does not settle");
+    }
+
+    fn require(&self, holds: bool, violation: &str) {
+        assert!(holds, "{}seed {}: {violation}", self.world.story, self.seed);
+    }
+
+    fn check(&mut self) {
+        let service = self.service();
+        let state = service.update_status.as_ref().map(|status| status.state());
+        let complete = matches!(
+            state,
+            Some(UpdateState::Completed | UpdateState::RollbackCompleted)
+        );
+        let just_completed = complete && !self.was_complete;
+        self.was_complete = complete;
+
+        let limit = if self.start_first { 2 } else { 1 };
+        let mut slots: BTreeMap<SlotKey, Vec<Arc<Task>>> = BTreeMap::new();
+        for task in self.world.tasks() {
+            slots
+                .entry(SlotKey::of(&task, &service))
+                .or_default()
+                .push(task);
+        }
+        for (key, tasks) in slots {
+            let live: Vec<_> = tasks
+                .iter()
+                .filter(|task| task::is_runnable(task))
+                .collect();
+            self.require(live.len() <= limit, "too many tasks in a slot");
+            for task in live {
+                if task.desired_state == RUNNING && self.started.insert(task.id.clone()) {
+                    let others = tasks.iter().filter(|other| {
+                        other.id != task.id
+                            && self.started.contains(&other.id)
+                            && self.is_active(other)
+                    });
+                    self.require(
+                        others.count() < limit,
+                        "task started before its predecessor stopped",
+                    );
+                }
+                let generation = (key.clone(), task.spec.as_ref().unwrap().force_update);
+                if task::observed(task) == RUNNING
+                    && task::time_in_state(task, self.world.now().wall) >= MONITOR
+                {
+                    self.proven.insert(generation.clone());
+                }
+                if just_completed {
+                    self.require(
+                        !is_dirty(&service, task, None),
+                        "completed with an outdated task",
+                    );
+                    self.require(
+                        self.proven.contains(&generation),
+                        "completed before the monitor period",
+                    );
+                }
+            }
+        }
+    }
+
+    /// Checks liveness: once nodes and tasks are healthy, an update reaches every slot.
+    fn finish(&mut self) {
+        for id in NODES {
+            self.set_node(id, State::Ready, Availability::Active);
+        }
+        self.world.agents = Agents::Obedient;
+        self.update();
+        self.run_for(Duration::from_secs(120));
+        let service = self.service();
+        let mut tasks = self.world.tasks();
+        tasks.retain(|task| self.is_active(task));
+        let desired = if task::is_replicated(&service) {
+            task::replicas(&service) as usize
+        } else {
+            NODES.len()
+        };
+        let updated =
+            |task: &Arc<Task>| task::observed(task) == RUNNING && !is_dirty(&service, task, None);
+        self.require(
+            tasks.len() == desired && tasks.iter().all(updated),
+            "the service did not converge",
+        );
+        self.require(
+            self.was_complete || service.update_status.is_none(),
+            "the update did not complete",
+        );
+    }
+}
+
+#[test]
+fn invariants_hold_under_random_events() {
+    for seed in 0..scaled(600) as u64 {
+        let mut simulation = Simulation::new(seed);
+        for _ in 0..STEPS {
+            simulation.step();
+        }
+        simulation.finish();
+    }
+}
