@@ -9,10 +9,12 @@ pub(super) enum Key {
     Network(String),
     Node(String),
     Service(String),
+    /// A standalone container's task that is ready to be started.
+    Start(String),
     Task(String),
 }
 
-/// A condition that an object waits for. Strings are network IDs, except in `Service`.
+/// A condition that an object waits for. Strings are network IDs, except in `Service` and `Node`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
     /// Any free address.
@@ -25,6 +27,8 @@ pub(super) enum Wait {
     Ports,
     /// A change to the allocation of any network.
     Networks,
+    /// A change to the attachments of a node.
+    Node(String),
     /// A change to the allocation of a service.
     Service(String),
 }

@@ -11,7 +11,7 @@ use super::ledger::{Claim, Ledger, claims};
 use super::networks::AddressSpace;
 use super::planner::{Blocked, Planner, Unallocated, is_valid};
 use super::queue::{Key, Queue, Wait};
-use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key};
+use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use super::{AllocError, metrics};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
@@ -45,6 +45,8 @@ pub(super) struct State {
     nodes: HashMap<String, Vec<AttachmentKey>>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     new_tasks: BTreeMap<String, TaskInput>,
+    /// The claims of each task that [`awaits_start`].
+    accepted_tasks: HashMap<String, Vec<Claim>>,
 }
 
 impl State {
@@ -118,6 +120,7 @@ impl State {
                 }
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
+                Some(Key::Start(id)) => self.plan_start(id),
                 Some(Key::Task(id)) => self.plan_task(id),
                 None => break,
             });
@@ -208,6 +211,7 @@ impl State {
                 let attachments: Vec<_> = node.attachments.iter().map(attachment_key).collect();
                 if self.nodes.get(&node.id) != Some(&attachments) {
                     self.nodes.insert(id(), attachments);
+                    self.queue.wake(&Wait::Node(id()));
                     self.queue.push(Key::Node(id()));
                 }
             }
@@ -221,6 +225,10 @@ impl State {
                     self.services.insert(id(), (input, ServiceStatus::Pending));
                     self.queue.push(Key::Service(id()));
                 }
+            }
+            AnyObject::Task(task) if awaits_start(task) => {
+                self.accepted_tasks.insert(id(), claims(object));
+                self.queue.push(Key::Start(id()));
             }
             AnyObject::Task(task) => match TaskInput::of(task) {
                 Some(input) if self.new_tasks.get(&task.id) == Some(&input) => {}
@@ -257,6 +265,9 @@ impl State {
     fn untrack_task(&mut self, id: &str) {
         if let Some((id, _)) = self.new_tasks.remove_entry(id) {
             self.queue.remove(&Key::Task(id));
+        }
+        if let Some((id, _)) = self.accepted_tasks.remove_entry(id) {
+            self.queue.remove(&Key::Start(id));
         }
     }
 
@@ -405,6 +416,26 @@ impl State {
                 Some(Update::TaskError { id, error: error? })
             }
         }
+    }
+
+    /// Starts a standalone container's task once its node is attached to the task's network.
+    fn plan_start(&mut self, id: String) -> Option<Update> {
+        for claim in self.accepted_tasks.get(&id)? {
+            if let Claim::NodeAttachment {
+                node_id,
+                network_id,
+            } = claim
+                && self
+                    .nodes
+                    .get(node_id)?
+                    .iter()
+                    .all(|(attached, _)| attached != network_id)
+            {
+                self.queue.park(Key::Start(id), Wait::Node(node_id.clone()));
+                return None;
+            }
+        }
+        Some(Update::Start { id })
     }
 
     /// Runs an allocation that takes either all of its resources or none.

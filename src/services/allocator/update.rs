@@ -6,9 +6,9 @@ use prost_types::Timestamp;
 
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
-    Task, TaskStatus,
+    Task, TaskState, TaskStatus,
 };
-use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING};
+use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
 
@@ -73,6 +73,12 @@ fn needs_allocation(task: &Task) -> bool {
     task::observed(task) == NEW && task.desired_state <= COMPLETE
 }
 
+/// Returns whether a node has accepted a standalone container's task and waits for it to be started.
+pub(super) fn awaits_start(task: &Task) -> bool {
+    let accepted = TaskState::Accepted as i32;
+    task.service_id.is_empty() && task.desired_state == accepted && task::observed(task) == accepted
+}
+
 /// The network ID and first address of an attachment; empty where missing.
 pub(super) type AttachmentKey = (String, String);
 
@@ -127,6 +133,9 @@ pub(super) enum Update {
         id: String,
         error: String,
     },
+    Start {
+        id: String,
+    },
 }
 
 /// The result of applying an [`Update`].
@@ -145,7 +154,8 @@ impl AsRef<str> for Update {
             Update::Node { id, .. }
             | Update::Service { id, .. }
             | Update::Task { id, .. }
-            | Update::TaskError { id, .. } => id,
+            | Update::TaskError { id, .. }
+            | Update::Start { id } => id,
         }
     }
 }
@@ -211,6 +221,14 @@ impl Update {
                     ..TaskStatus::default()
                 });
                 tx.update(task)?;
+            }
+            Update::Start { id } => {
+                if let Some(stored) = tx.get::<Task>(id)?.filter(|task| awaits_start(task)) {
+                    tx.update(Task {
+                        desired_state: RUNNING,
+                        ..Task::clone(&stored)
+                    })?;
+                }
             }
             Update::TaskError { id, error } => {
                 task::edit(tx, id, |task| {

@@ -2,6 +2,10 @@
 //!
 //! An attachment is a task without a service, created on the calling node. The Engine learns the
 //! container's address when the dispatcher delivers that task.
+//!
+//! An Engine rejects the task unless it already knows its node's own address in the network, and it
+//! receives the two on different streams. The task therefore starts with the desired state ACCEPTED.
+//! The allocator raises that to RUNNING once the node has its address and has accepted the task.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -86,7 +90,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             message: "created".to_owned(),
             ..Default::default()
         }),
-        desired_state: TaskState::Running as i32,
+        desired_state: TaskState::Accepted as i32,
         ..Default::default()
     })?;
     Ok(task.id.clone())

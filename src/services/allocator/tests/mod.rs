@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use self::testutil::Harness;
 use super::AUDIT_INTERVAL;
-use crate::api::types::{Network, Task};
+use crate::api::types::{Network, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::testutil::scaled;
 use crate::storage::{Action, AnyObject, Change, EventBatch};
@@ -205,4 +205,21 @@ fn corrupt_records_do_not_block_other_allocations() {
             .run("rm task duplicate")
             .contains("task x: PENDING a=10.0.0.2/30")
     );
+}
+
+#[test]
+fn standalone_container_starts_after_its_node_is_attached() {
+    let mut harness = Harness::new();
+    harness.run("network a subnet=10.0.0.0/24 range=10.0.0.0/30; node n");
+    harness.run("service s1 net=a; service s2 net=a; task t net=a ip=10.0.0.9");
+    let task = |harness: &Harness| harness.get::<Task>("t").unwrap();
+    harness.put(Task {
+        node_id: "n".into(),
+        desired_state: TaskState::Accepted as i32,
+        ..task(&harness)
+    });
+    harness.run("state t ACCEPTED; restart");
+    assert_eq!(task(&harness).desired_state(), TaskState::Accepted);
+    harness.run("rm service s1");
+    assert_eq!(task(&harness).desired_state(), TaskState::Running);
 }
