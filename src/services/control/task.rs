@@ -13,6 +13,9 @@ use crate::api::types::*;
 use crate::services::orchestrator::updater::is_dirty;
 use crate::storage::{By, ReadTx, Tx};
 
+/// The service label by which the Docker CLI groups a stack.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+
 impl ControlService {
     pub(super) async fn get_task(
         &self,
@@ -39,7 +42,11 @@ impl ControlService {
             let mut services = HashMap::new();
             // One at a time: most tasks of a large table do not match.
             let mut outcome = Ok(());
-            tx.each::<Task>(filter.by(), |task| {
+            let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
+                (By::All | By::DesiredState(_), Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+                (by, _) => by,
+            };
+            tx.each::<Task>(by, |task| {
                 if outcome.is_ok() && filter.matches(task) {
                     outcome =
                         is_wanted(tx, &filters, &mut services, task).and_then(
@@ -96,6 +103,22 @@ pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
         task_spec::Runtime::Attachment(_) => "attachment".to_owned(),
         task_spec::Runtime::Generic(generic) => generic.kind.to_lowercase(),
     })
+}
+
+/// Selects the tasks of a stack's services, and of removed services, whose stack is unknown.
+/// `docker stack rm` polls this list without pause, so it must not read every task.
+fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
+    let in_stack = |service: Arc<Service>| {
+        let annotations = service.spec.as_ref().and_then(|spec| spec.annotations.as_ref());
+        annotations.and_then(|a| a.labels.get(STACK_LABEL)).is_some_and(|name| name == stack)
+    };
+    let mut selectors = Vec::new();
+    for id in tx.task_service_ids() {
+        if tx.get::<Service>(id)?.is_none_or(in_stack) {
+            selectors.push(By::ServiceId(id.into()));
+        }
+    }
+    Ok(By::Or(selectors))
 }
 
 struct TaskFilter<'a> {

@@ -198,6 +198,11 @@ impl ReadTx {
         self.state.summary.tasks_of(service_id)
     }
 
+    /// Returns the service IDs that tasks refer to, including those of removed services.
+    pub fn task_service_ids(&self) -> impl Iterator<Item = &str> {
+        self.state.summary.task_service_ids()
+    }
+
     /// Numbers of all tasks by state, from counters.
     pub fn task_totals(&self) -> &TaskCounts {
         self.state.summary.task_totals()

@@ -78,6 +78,11 @@ impl Summary {
         &self.task_totals
     }
 
+    /// Returns the service IDs that tasks refer to.
+    pub fn task_service_ids(&self) -> impl Iterator<Item = &str> {
+        self.service_tasks.keys().map(|id| &**id)
+    }
+
     /// The tasks of a service by state.
     pub fn tasks_of(&self, service_id: &str) -> TaskCounts {
         self.service_tasks

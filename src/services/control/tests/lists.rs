@@ -151,6 +151,23 @@ async fn tasks(bed: &Bed, f: impl FnOnce(&mut list_tasks_request::Filters)) -> S
 }
 
 #[tokio::test]
+async fn stack_filter_includes_tasks_of_removed_services() {
+    let bed = Bed::new();
+    let label = |stack: &'static str| [("com.docker.stack.namespace", stack)];
+    let mut spec = web("web");
+    spec.annotations = labelled("web", &label("live"));
+    let service = bed.create(spec).await;
+    let in_stack = |id: &str, service_id: &str, stack| Task {
+        service_annotations: labelled("web", &label(stack)),
+        ..task(id, service_id, "n1", TaskState::Running)
+    };
+    bed.put([in_stack("t1", &service.id, "live"), in_stack("t2", "gone", "removed")]).await;
+    for (stack, expected) in [("live", "t1"), ("removed", "t2"), ("other", "")] {
+        assert_eq!(tasks(&bed, |f| f.labels = map(&label(stack))).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn task_filters() {
     let bed = Bed::new();
     let service = bed.create(web("web")).await;
