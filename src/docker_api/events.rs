@@ -21,6 +21,7 @@ use crate::api::types::{
     Annotations, Version, WatchActionKind, WatchRequest, service_spec, watch_message,
 };
 use crate::api::{naming, time};
+use crate::services::control::METADATA_APPLIED_INDEX;
 
 /// The number of events kept for `since`, and the number by which a subscriber may fall behind.
 const CAPACITY: usize = 1024;
@@ -107,7 +108,11 @@ impl EventLog {
             include_old_object: true,
         };
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut stream = client.watch(request).await?.into_inner();
+        let (metadata, mut stream, _) = client.watch(request).await?.into_parts();
+        let start = metadata
+            .get(METADATA_APPLIED_INDEX)
+            .and_then(|index| index.to_str().ok()?.parse().ok());
+        *resume_from = resume_from.or(start.map(|index| Version { index }));
         while let Some(message) = stream.message().await? {
             for event in message.events.into_iter().filter_map(Event::new) {
                 self.push(Arc::new(event));

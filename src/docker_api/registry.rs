@@ -32,7 +32,7 @@ const PLATFORM_KEYS: [&str; 5] = ["architecture", "os", "os.version", "os.featur
 pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
     let reference: Reference = image
         .parse()
-        .map_err(|error| Error::invalid(format!("invalid reference format: {error}")))?;
+        .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
     let auth = credentials(auth).unwrap_or(RegistryAuth::Anonymous);
     let lookup = async {
         match fetch(&reference, &auth, ClientProtocol::Https).await {

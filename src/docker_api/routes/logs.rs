@@ -1,16 +1,18 @@
 //! Handlers for service and task logs.
 
+use std::collections::BTreeMap;
+
 use axum::response::Response;
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 
 use super::response::streamed;
 use crate::api::time;
-use crate::api::types::logs_client::LogsClient;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::models::container_of;
 use crate::docker_api::request::Call;
+use crate::services::logbroker::LogReader;
 
 /// The first byte of a frame in Docker's multiplexed stream.
 #[derive(Clone, Copy)]
@@ -32,7 +34,6 @@ pub async fn of_service(client: Client, call: &Call, reference: &str) -> Result<
         selector,
         service.spec.and_then(|spec| spec.task),
     )
-    .await
 }
 
 pub async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Response> {
@@ -41,10 +42,10 @@ pub async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Res
         task_ids: vec![task.id],
         ..Default::default()
     };
-    subscribe(client, call, selector, task.spec).await
+    subscribe(client, call, selector, task.spec)
 }
 
-async fn subscribe(
+fn subscribe(
     client: Client,
     call: &Call,
     selector: LogSelector,
@@ -62,19 +63,14 @@ async fn subscribe(
     } else {
         "application/vnd.docker.raw-stream"
     };
-    let request = SubscribeLogsRequest {
-        selector: Some(selector),
-        options: Some(options(call)?),
-    };
-    let batches = LogsClient::new(client.channel())
-        .subscribe_logs(request)
-        .await?
-        .into_inner();
+    let reader = LogReader::new(client.channel(), selector, options(call)?);
+    let batches = stream::try_unfold(reader, |mut reader| async {
+        reader.next().await.map(|batch| Some((batch?, reader)))
+    });
     let chunks = batches.map(move |batch| {
         let mut out = Vec::new();
         match batch {
             Ok(batch) => batch
-                .messages
                 .iter()
                 .for_each(|message| format.write(&mut out, message)),
             Err(status) => {
@@ -158,7 +154,7 @@ impl Format {
 
 /// Returns sorted `key=value` pairs. The message's origin overrides attributes of the same name.
 fn details(message: &LogMessage) -> String {
-    let mut pairs = std::collections::BTreeMap::new();
+    let mut pairs = BTreeMap::new();
     pairs.extend(
         message
             .attrs

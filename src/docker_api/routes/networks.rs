@@ -1,6 +1,8 @@
 //! Handlers for `/networks`. Only swarm-scoped networks exist here, so a node that is not a manager
 //! has none.
 
+use std::collections::HashSet;
+
 use axum::response::Response;
 use http::StatusCode;
 use regex::RegexSet;
@@ -9,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::needs_engine;
 use super::response::{array, created, json, no_content};
+use crate::api::network::{is_ingress, is_predefined};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
@@ -18,8 +21,6 @@ use crate::docker_api::models::{Input, NetworkResource, network_driver};
 use crate::docker_api::request::Call;
 use crate::docker_api::request::parse_unix_time;
 
-/// Marks the placeholders through which services use each node's `host` and `bridge` networks.
-const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
 
 pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
@@ -51,7 +52,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     let mut networks = client.list_networks(Default::default()).await?;
     networks.retain(|network| {
         let Annotations { name, labels, .. } = annotations(network);
-        !labels.contains_key(PREDEFINED_LABEL)
+        !is_predefined(network)
             && id_matches(&network.id)
             && name_matches(&name)
             && filters.labels_match("label", Some(&labels))
@@ -64,7 +65,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
         let templates = services
             .into_iter()
             .filter_map(|service| service.spec?.task);
-        let used: std::collections::HashSet<_> = templates
+        let used: HashSet<_> = templates
             .flat_map(|t| t.networks)
             .map(|n| n.target)
             .collect();
@@ -191,7 +192,7 @@ pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
                 .and_then(|meta| meta.created_at)
                 .unwrap_or_default();
             let keep = is_ingress(&network)
-                || labels.contains_key(PREDEFINED_LABEL)
+                || is_predefined(&network)
                 || time::timestamp_nanos(&created) > until
                 || !filters.labels_match("label", Some(&labels))
                 || (!filters.get("label!").is_empty()
@@ -233,10 +234,6 @@ fn annotations(network: &Network) -> Annotations {
         .as_ref()
         .and_then(|spec| spec.annotations.clone())
         .unwrap_or_default()
-}
-
-fn is_ingress(network: &Network) -> bool {
-    network.spec.as_ref().is_some_and(|spec| spec.ingress)
 }
 
 fn not_found(reference: &str) -> Error {

@@ -193,8 +193,7 @@ fn write_empty_runtime(w: &mut Writer) {
     }
 }
 
-/// Streams events. A client that falls too far behind is disconnected, so it never misses an event
-/// without noticing.
+/// Streams events. A client that falls too far behind is disconnected.
 pub fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
     let (since, until) = (call.time("since")?, call.time("until")?);

@@ -43,7 +43,9 @@ impl ControlService {
             // One at a time: most tasks of a large table do not match.
             let mut outcome = Ok(());
             let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
-                (By::All | By::DesiredState(_), Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+                (By::All | By::DesiredState(_), Some(stack)) if !stack.is_empty() => {
+                    by_stack(tx, stack)?
+                }
                 (by, _) => by,
             };
             tx.each::<Task>(by, |task| {
@@ -109,8 +111,13 @@ pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
 /// `docker stack rm` polls this list without pause, so it must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
-        let annotations = service.spec.as_ref().and_then(|spec| spec.annotations.as_ref());
-        annotations.and_then(|a| a.labels.get(STACK_LABEL)).is_some_and(|name| name == stack)
+        let annotations = service
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.annotations.as_ref());
+        annotations
+            .and_then(|a| a.labels.get(STACK_LABEL))
+            .is_some_and(|name| name == stack)
     };
     let mut selectors = Vec::new();
     for id in tx.task_service_ids() {

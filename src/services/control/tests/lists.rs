@@ -161,9 +161,16 @@ async fn stack_filter_includes_tasks_of_removed_services() {
         service_annotations: labelled("web", &label(stack)),
         ..task(id, service_id, "n1", TaskState::Running)
     };
-    bed.put([in_stack("t1", &service.id, "live"), in_stack("t2", "gone", "removed")]).await;
+    bed.put([
+        in_stack("t1", &service.id, "live"),
+        in_stack("t2", "gone", "removed"),
+    ])
+    .await;
     for (stack, expected) in [("live", "t1"), ("removed", "t2"), ("other", "")] {
-        assert_eq!(tasks(&bed, |f| f.labels = map(&label(stack))).await, expected);
+        assert_eq!(
+            tasks(&bed, |f| f.labels = map(&label(stack))).await,
+            expected
+        );
     }
 }
 
