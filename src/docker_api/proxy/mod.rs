@@ -36,6 +36,10 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
     let path = path.trim_start_matches('/');
     let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
     match (method.as_str(), resource, rest) {
+        ("POST", "services", _) => {
+            let request = networks::resolve_local_targets(backends, request).await?;
+            Ok(backends.api.handle(request).await)
+        }
         (_, "swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", _) => {
             Ok(backends.api.handle(request).await)
         }

@@ -17,6 +17,8 @@ use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{Error, Result};
 
+const LOCAL_ID_LEN: usize = 64;
+
 /// Serves `/networks/{rest}`.
 pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
@@ -37,6 +39,36 @@ pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<
         }
         _ => backends.engine.forward(request).await,
     }
+}
+
+/// Replaces the Engine's IDs of `host` and `bridge` in a service spec with their names. Clients that
+/// take network IDs from the list send these, but the cluster has its own IDs for both.
+pub async fn resolve_local_targets(backends: &Backends, request: Request) -> Result<Request> {
+    let (head, body) = request.into_parts();
+    let mut spec = Call::read(Request::from_parts(head.clone(), body))
+        .await?
+        .json()?;
+    for path in ["/TaskTemplate/Networks", "/Networks"] {
+        let attachments = spec.pointer_mut(path).and_then(Value::as_array_mut);
+        for attachment in attachments.into_iter().flatten() {
+            let Some(Value::String(target)) = attachment.get_mut("Target") else {
+                continue;
+            };
+            if target.len() == LOCAL_ID_LEN
+                && target.bytes().all(|byte| byte.is_ascii_hexdigit())
+                && let Ok(network) = backends.engine.get(&format!("/networks/{target}")).await
+                && let Some(name @ ("host" | "bridge")) = network["Name"].as_str()
+            {
+                name.clone_into(target);
+            }
+        }
+    }
+    let body = if spec.is_null() {
+        String::new()
+    } else {
+        spec.to_string()
+    };
+    Ok(Request::from_parts(head, body.into()))
 }
 
 async fn list(backends: &Backends, uri: &str) -> Result<Value> {

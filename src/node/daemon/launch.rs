@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 
 use super::settings::Settings;
+use crate::api::network::DEFAULT_SUBNET_SIZE;
 use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
 use crate::docker_api::{Error, Result};
 use crate::identity::JoinToken;
@@ -42,11 +43,30 @@ impl Launch {
         self.set_node_options(node)?;
         self.check_advertise_addr()?;
         self.config.keys.autolock |= cluster.autolock;
-        if !cluster.address_pools.is_empty() || cluster.data_path_port != 0 {
-            return Err(Error::unsupported(
-                "address pools and data path ports are not supported",
-            ));
+        let network = &mut self.config.network;
+        if !cluster.address_pools.is_empty() {
+            let parse = |pool: &String| {
+                pool.parse()
+                    .map_err(|_| Error::internal(format!("invalid base pool {pool:?}")))
+            };
+            network.default_address_pool = cluster
+                .address_pools
+                .iter()
+                .map(parse)
+                .collect::<Result<_>>()?;
         }
+        // The CLI always sends a size; its default must not override the daemon's flag.
+        if !cluster.address_pools.is_empty()
+            || !matches!(cluster.subnet_size, 0 | DEFAULT_SUBNET_SIZE)
+        {
+            network.subnet_size = cluster.subnet_size;
+        }
+        if cluster.data_path_port != 0 {
+            network.data_path_port = cluster.data_path_port;
+        }
+        network
+            .validate()
+            .map_err(|error| Error::internal(error.to_string()))?;
         Ok(self)
     }
 
