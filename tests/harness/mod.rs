@@ -14,6 +14,7 @@ pub mod members;
 pub mod mounts;
 pub mod network;
 pub mod order;
+pub mod pair;
 pub mod recipe;
 pub mod swarmd;
 

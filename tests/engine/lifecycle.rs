@@ -1,0 +1,145 @@
+//! `docker swarm init`, `join`, `leave` and `unlock` against `swarmd --wait-for-init`.
+
+use crate::harness::pair::{api_socket, shell, spawn, wait_for_init, wait_output};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, engine_available, free_port, wait_for};
+
+const STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
+const MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep -c .";
+
+fn inactive_node() -> Swarmd {
+    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    wait_for_init(&mut node);
+    spawn(&mut node);
+    node
+}
+
+#[track_caller]
+fn sh(node: &Swarmd, script: &str) -> String {
+    shell(&api_socket(node), script).expect(script)
+}
+
+#[track_caller]
+fn assert_fails(node: &Swarmd, script: &str, expected: &str) {
+    let error = shell(&api_socket(node), script).expect_err(script);
+    assert!(error.contains(expected), "{script}: {error}");
+}
+
+fn join(node: &Swarmd, manager: &Swarmd, role: &str) {
+    let join = format!(
+        "docker swarm join --token {} {}",
+        manager.token(role),
+        manager.remote()
+    );
+    assert_eq!(
+        sh(node, &join),
+        format!("This node joined a swarm as a {role}.")
+    );
+}
+
+#[test]
+fn init_and_leave_repeat_in_one_process() {
+    if !engine_available("init_and_leave_repeat_in_one_process") {
+        return;
+    }
+    let node = inactive_node();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port_in_use = format!("init --listen-addr {}", taken.local_addr().unwrap());
+    for (command, error) in [
+        ("leave", "This node is not part of a swarm"),
+        ("join-token worker", "This node is not a swarm manager"),
+        ("init --force-new-cluster", "no swarm state to recover"),
+        (
+            "init --advertise-addr 0.0.0.0",
+            "must be a non-zero IP address",
+        ),
+        ("init --data-path-addr 127.0.0.1:1", "without a port number"),
+        ("init --cert-expiry 1s", "minimum certificate expiry"),
+        ("init --data-path-port 80", "invalid data path port"),
+        (&port_in_use, "in use"),
+        ("join --token x 127.0.0.1:1", "invalid join token"),
+    ] {
+        assert_fails(&node, &format!("docker swarm {command}"), error);
+        assert_eq!(sh(&node, STATE), "inactive");
+        assert!(!node.state_dir().join("certificates").exists(), "{command}");
+    }
+    for limit in ["1", "2", "3"] {
+        let output = sh(
+            &node,
+            &format!("docker swarm init --task-history-limit {limit}"),
+        );
+        assert!(
+            output.contains(&format!("{} {}", node.token("worker"), node.remote())),
+            "{output}"
+        );
+        let stored =
+            "docker info -f {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
+        assert_eq!(sh(&node, stored), limit);
+        sh(&node, "echo x | docker secret create same-name -");
+        assert_fails(&node, "docker swarm init", "already part of a swarm");
+        assert_fails(&node, "docker swarm leave", "Removing the last manager");
+        sh(&node, "docker swarm leave --force");
+    }
+}
+
+#[test]
+fn locked_manager_unlocks_with_its_saved_address() {
+    if !engine_available("locked_manager_unlocks_with_its_saved_address") {
+        return;
+    }
+    let mut node = inactive_node();
+    let addr = format!("127.0.0.2:{}", free_port());
+    sh(
+        &node,
+        &format!("docker swarm init --autolock --listen-addr {addr}"),
+    );
+    let key = sh(&node, "docker swarm unlock-key -q");
+    wait_for("the node key is encrypted", SOON, || {
+        let pem = std::fs::read_to_string(node.state_dir().join("certificates/swarm-node.key"));
+        pem.unwrap().find("ENCRYPTED").ok_or_else(String::new)
+    });
+    sh(&node, "docker swarm init --force-new-cluster");
+    node.kill();
+    spawn(&mut node);
+    wait_output(&node, STATE, "locked");
+    assert_fails(&node, "docker node ls", "needs to be unlocked");
+    assert_fails(&node, "docker swarm leave", "encrypted and locked");
+    assert_fails(&node, "echo x | docker swarm unlock", "invalid key string");
+    let wrong = format!("echo SWMKEY-1-{} | docker swarm unlock", "A".repeat(43));
+    assert_fails(&node, &wrong, "invalid key provided");
+    sh(&node, &format!("echo {key} | docker swarm unlock"));
+    assert_eq!(
+        sh(&node, "docker node inspect self -f {{.ManagerStatus.Addr}}"),
+        addr
+    );
+}
+
+#[test]
+fn force_new_cluster_is_checked_and_repeatable() {
+    if !engine_available("force_new_cluster_is_checked_and_repeatable") {
+        return;
+    }
+    const FORCE: &str = "docker swarm init --force-new-cluster";
+    let [first, second, third] = [(); 3].map(|()| inactive_node());
+    sh(
+        &first,
+        "docker swarm init; echo x | docker secret create kept -",
+    );
+    join(&second, &first, "worker");
+    assert_fails(&second, FORCE, "Worker nodes can't be used");
+    sh(&second, "docker swarm leave");
+
+    join(&second, &first, "manager");
+    join(&third, &first, "manager");
+    wait_output(&first, MANAGERS, "3");
+    assert_fails(&third, FORCE, "leader");
+    wait_output(&third, MANAGERS, "3");
+    sh(&third, "docker swarm leave --force");
+    for _ in 0..2 {
+        sh(&second, "docker swarm leave --force");
+        sh(&first, FORCE);
+        assert_eq!(sh(&first, MANAGERS), "1");
+        join(&second, &first, "manager");
+        assert_eq!(sh(&second, "docker secret ls --format {{.Name}}"), "kept");
+    }
+}

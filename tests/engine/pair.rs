@@ -1,0 +1,254 @@
+//! `swarmd --pair-engine` with real Engines.
+
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixListener;
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::engine_available;
+use crate::harness::lan::Lan;
+use crate::harness::pair::{Pair, shell, spawn};
+
+const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
+const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Availability}}:{{.ManagerStatus}}";
+const RUNNING_SERVICES: &str =
+    r#"docker ps --format '{{.Label "com.docker.swarm.service.name"}}' | sort | xargs"#;
+
+fn create_service(pair: &Pair, name: &str, flags: &str) {
+    pair.sh(&format!(
+        "docker service create -d --no-resolve-image --name {name} --stop-grace-period 0s \
+         --restart-delay 0s {flags} {IMAGE} sleep 100000"
+    ));
+}
+
+#[track_caller]
+fn assert_fails(pair: &Pair, script: &str, expected: &str) {
+    let error = pair.try_sh(script).expect_err(script);
+    assert!(error.contains(expected), "{script}: {error}");
+}
+
+#[test]
+fn pair_appears_as_one_manager() {
+    if !engine_available("pair_appears_as_one_manager") {
+        return;
+    }
+    let mut pair = Pair::prepare(&Lan::new().host());
+    spawn(&mut pair.swarmd);
+    pair.engine
+        .docker(&["swarm", "init", "--advertise-addr", "eth0"]);
+    assert_fails(&pair, "docker swarm init", "part of another swarm");
+    pair.engine.docker(&["swarm", "leave", "--force"]);
+
+    let output = pair.sh("docker swarm init");
+    let id = shell(&pair.engine.socket(), NODE_ID).unwrap();
+    assert!(output.contains(&id), "{output}");
+    create_service(
+        &pair,
+        "pinned",
+        &format!("--constraint node.id=={id} --constraint node.role==manager"),
+    );
+    pair.wait_output(RUNNING_SERVICES, "pinned");
+    pair.sh("docker node update --label-add a=b host1");
+    for (script, expected) in [
+        (NODE_ID, id.as_str()),
+        (NODES, "host1:Active:Leader"),
+        ("docker node ls -q --filter role=worker", ""),
+        (
+            "docker node inspect self -f '{{.Status.Addr}} {{.Spec.Labels}}'",
+            "192.0.2.1 map[a:b]",
+        ),
+        (
+            "docker info -f '{{.Swarm.Nodes}} {{.Swarm.Managers}} {{.ContainersRunning}}'",
+            "1 1 1",
+        ),
+        ("docker version -f {{.Server.MinAPIVersion}}", "1.24"),
+        ("echo x | docker exec -i $(docker ps -q) cat", "x"),
+        (
+            "head -c 9000000 /dev/zero | docker exec -i $(docker ps -q) cat | wc -c",
+            "9000000",
+        ),
+    ] {
+        assert_eq!(pair.sh(script), expected, "{script}");
+    }
+
+    check_networks(&pair);
+    check_events(&pair);
+
+    pair.sh("docker swarm leave --force");
+    assert_eq!(shell(&pair.engine.socket(), NODE_ID).unwrap(), "");
+    assert_eq!(pair.sh("docker ps -q"), "");
+    pair.sh("docker swarm init");
+    assert_eq!(pair.sh(NODES), "host1:Active:Leader");
+
+    let socket = pair.socket();
+    drop(pair.engine);
+    shell(&socket, "docker service ls; docker info").unwrap();
+    let error = shell(&socket, "docker ps").unwrap_err();
+    assert!(error.contains("cannot reach the Docker Engine"), "{error}");
+}
+
+fn check_networks(pair: &Pair) {
+    pair.sh("for name in used unused; do docker network create -d overlay $name; done");
+    pair.sh("docker network create plain");
+    create_service(pair, "attached", "--network used");
+    create_service(
+        pair,
+        "onhost",
+        "--network $(docker network inspect host -f {{.Id}})",
+    );
+    pair.wait_output(RUNNING_SERVICES, "attached onhost pinned");
+    let list = "docker network ls --format {{.Name}} | grep -v gwbridge | xargs";
+    assert_eq!(pair.sh(list), "bridge host ingress none plain unused used");
+    assert!(
+        pair.sh("docker network inspect used -f {{.Containers}}")
+            .contains("attached.1.")
+    );
+    assert_fails(pair, "docker network create unused", "already exists");
+    assert_fails(
+        pair,
+        "docker network create -d overlay plain",
+        "already exists",
+    );
+    assert_fails(pair, "docker network rm used", "in use");
+    pair.sh("docker network rm plain unused; docker network create unused");
+    pair.sh("docker network create -d overlay plain; docker network prune -f");
+    assert_eq!(pair.sh(list), "bridge host ingress none used");
+}
+
+fn check_events(pair: &Pair) {
+    let since = pair.sh("date +%s.%N");
+    pair.sh(&format!(
+        "docker service update -d --label-add n=1 pinned; docker run --rm --name once {IMAGE} true
+         docker node update --label-add n=1 host1"
+    ));
+    let events = "docker events -f event=start -f event=update --format {{.Actor.Attributes.name}}";
+    let names = format!("{events} --since {since} --until $(date +%s.%N)");
+    pair.wait_output(&names, "pinned\nonce\nhost1");
+}
+
+#[test]
+fn tasks_follow_the_role_of_swarmd() {
+    if !engine_available("tasks_follow_the_role_of_swarmd") {
+        return;
+    }
+    let lan = Lan::new();
+    let mut first = Pair::start(&lan.host());
+    create_service(&first, "everywhere", "--mode global");
+    create_service(
+        &first,
+        "managers",
+        "--mode global --constraint node.role==manager",
+    );
+    create_service(
+        &first,
+        "workers",
+        "--mode global --constraint node.role==worker",
+    );
+
+    let mut second = Pair::prepare(&lan.host());
+    let id = Engine::join(&second.engine, &first.swarmd);
+    spawn(&mut second.swarmd);
+    second.wait_output(RUNNING_SERVICES, "everywhere workers");
+    let container = second.sh("docker ps -qf name=everywhere");
+    assert_fails(&first, "docker node promote host2", "--pair-engine");
+
+    let (token, addr) = (first.swarmd.token("manager"), first.swarmd.remote());
+    second.sh(&format!("docker swarm join --token {token} {addr}"));
+    second.wait_output(NODES, "host1:Active:Leader\nhost2:Active:Reachable");
+    second.wait_output(RUNNING_SERVICES, "everywhere managers");
+    first.sh("docker node demote host2");
+    second.wait_output(RUNNING_SERVICES, "everywhere workers");
+    second.wait_output("docker info -f {{.Swarm.ControlAvailable}}", "false");
+    first.sh("docker node promote host2");
+    second.wait_output(RUNNING_SERVICES, "everywhere managers");
+    second.wait_output("docker node inspect self -f {{.ID}}", &id);
+
+    // Forwarding needs no quorum.
+    first.swarmd.kill();
+    assert_eq!(second.sh("docker ps -qf name=everywhere"), container);
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn pairing_completes_after_a_crash() {
+    use crate::harness::swarmd::Swarmd;
+
+    if !engine_available("pairing_completes_after_a_crash") {
+        return;
+    }
+    let lan = Lan::new();
+    let leader = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
+    let create = ["service", "create", "--name", "workers", "--image", IMAGE];
+    leader.ctl(
+        &[
+            &create[..],
+            &["--mode", "global", "--constraint", "node.role==worker"],
+        ]
+        .concat(),
+    );
+    let mut pair = Pair::prepare(&lan.host());
+    pair.swarmd
+        .variables
+        .push(("SWARM_TEST_KILL_AT".into(), "pair::joined:1".into()));
+    spawn(&mut pair.swarmd);
+    let join = format!(
+        "docker swarm join --token {} {}",
+        leader.token("manager"),
+        leader.remote()
+    );
+    pair.try_sh(&join).unwrap_err();
+    pair.swarmd.wait_end();
+
+    spawn(&mut pair.swarmd);
+    pair.wait_output(
+        &format!("{NODES} --filter role=manager | cut -d: -f1,2"),
+        "host1:Active\nhost2:Active",
+    );
+    assert_eq!(pair.sh("docker node ls -q | wc -l"), "2");
+    assert_eq!(pair.sh("docker service ps -q workers"), "");
+}
+
+#[test]
+fn mounted_socket_works_after_a_restart() {
+    if !engine_available("mounted_socket_works_after_a_restart") {
+        return;
+    }
+    let mut pair = Pair::prepare(&Lan::new().host());
+    let listener = UnixListener::bind(pair.socket()).unwrap();
+    rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
+    pair.swarmd.variables = vec![
+        ("LISTEN_FDS".into(), "1".into()),
+        (
+            "LISTEN_FDS_FIRST_FD".into(),
+            listener.as_raw_fd().to_string(),
+        ),
+    ];
+    spawn(&mut pair.swarmd);
+    pair.sh("docker swarm init");
+    create_service(
+        &pair,
+        "client",
+        &format!("--mount type=bind,src={},dst=/api", pair.socket().display()),
+    );
+    create_service(&pair, "other", "");
+    pair.wait_output(RUNNING_SERVICES, "client other");
+    let containers = |pair: &Pair| {
+        ["client", "other"].map(|name| pair.sh(&format!("docker ps -qf name={name}")))
+    };
+    let before = containers(&pair);
+    let restart = |pair: &mut Pair| {
+        pair.swarmd.kill();
+        pair.swarmd.restart();
+        let list = "pid=$(docker inspect -f {{.State.Pid}} $(docker ps -qf name=client))
+                    docker -H unix:///proc/$pid/root/api service ls -q | wc -l";
+        pair.wait_output(list, "2");
+        containers(pair)
+    };
+    assert_eq!(restart(&mut pair), before);
+
+    drop(listener);
+    std::fs::remove_file(pair.socket()).unwrap();
+    pair.swarmd.variables.clear();
+    let after = restart(&mut pair);
+    assert_ne!(after[0], before[0]);
+    assert_eq!(after[1], before[1]);
+}
