@@ -8,7 +8,7 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
-	@echo "make demo-engine  the same with a real Docker Engine as the worker (root)"
+	@echo "make demo-engine  deploy a stack on two Docker Engines with the docker CLI (root)"
 	@echo "make test         every test, a tenth of the full counts (root for the Docker Engine tests)"
 	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts"
@@ -31,7 +31,7 @@ demo: build
 	@scripts/demo
 
 demo-engine: deps-test build
-	@scripts/demo --engine
+	@scripts/demo-engine
 
 test: deps-test
 ifeq ($(NEXTEST),yes)

@@ -1,0 +1,96 @@
+# Throwaway hosts with a Docker Engine each, for the demo and the compatibility tests. Needs root.
+# A host has its own network, hostname and /run, so the machine's Docker setup is not touched.
+# Source this file from bash; everything is removed on exit.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+
+[ "$(id -u)" = 0 ] || { echo "$0: must run as root to start Docker Engines" >&2; exit 1; }
+PATH="$(realpath "${CARGO_TARGET_DIR:-target}/debug"):/usr/bin:/usr/sbin:$PATH"
+work=$(mktemp -d -t swarm-hosts.XXXXXX)
+export DOCKER_CONFIG="$work/cli"
+unset DOCKER_HOST DOCKER_CONTEXT http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
+declare -A namespace
+
+cleanup() {
+    local status=$?
+    set +e
+    [ "$status" = 0 ] || tail -n 8 "$work"/*.log | cut -c -250 >&2
+    jobs -p | xargs -r kill 2>/dev/null
+    wait 2>/dev/null
+    rm -rf "$work"
+    exit "$status"
+}
+trap cleanup EXIT
+
+# retry COMMAND...: repeats a command silently until it succeeds, for up to two minutes.
+retry() {
+    local deadline=$((SECONDS + 120))
+    until "$@" >"$work/retry.out" 2>&1; do
+        ((SECONDS < deadline)) || { echo "timed out: $*" | cat - "$work/retry.out" >&2; return 1; }
+        sleep 0.5
+    done
+}
+
+# prints EXPECTED COMMAND...: fails unless the command succeeds with this output.
+prints() {
+    local output
+    output=$("${@:2}") && [ "$output" = "$1" ] && return
+    echo "${*:2}: expected '$1', got '$output'" >&2
+    return 1
+}
+
+# on HOST COMMAND...: runs a command on a host.
+on() { nsenter --target "${namespace[$1]}" --net --uts --mount --wd="$PWD" "${@:2}"; }
+
+# spawn HOST COMMAND...: starts a command in the background and sets $!.
+spawn() {
+    nsenter --target "${namespace[$1]}" --net --uts --mount "${@:2}" \
+        >>"$work/$1-${2##*/}.log" 2>&1 &
+}
+
+add_namespace() {
+    unshare --net --uts --mount sh -ec "mount -t tmpfs run /run; busybox hostname $1
+        ip link set lo up; touch $work/$1.ready; exec sleep infinity" &
+    namespace[$1]=$!
+    retry test -e "$work/$1.ready"
+}
+
+# add_host HOST ADDRESS SOCKET: creates a host whose Engine has the image "busybox".
+add_host() {
+    add_namespace "$1"
+    on switch ip link add "$1" up master lan type veth peer name eth0 netns "${namespace[$1]}"
+    on "$1" ip addr add "$2/24" dev eth0
+    on "$1" ip link set eth0 up
+    spawn "$1" dockerd --config-file "$work/daemon.json" --data-root "$work/$1" -H "unix://$3"
+    retry on "$1" docker -H "unix://$3" version
+    tar -C "$work/image" -c . | on "$1" docker -H "unix://$3" import - busybox >/dev/null
+}
+
+start_swarmd() {
+    spawn manager swarmd --state-dir "$work/swarmd" --wait-for-init \
+        --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
+    swarmd_pid=$!
+    retry on manager docker version
+}
+
+# Creates the host "manager", where swarmd waits for `docker swarm init`.
+add_manager() {
+    add_host manager 192.0.2.1 /run/docker-engine.sock
+    start_swarmd
+}
+
+add_worker() { add_host worker 192.0.2.2 /run/docker.sock; }
+
+start_cluster() {
+    add_manager
+    add_worker
+    on manager docker swarm init >/dev/null
+    on worker docker swarm join --token "$(on manager docker swarm join-token -q worker)" 192.0.2.1
+}
+
+echo '{"storage-driver": "vfs"}' >"$work/daemon.json"
+mkdir -p "$work"/image/{bin,tmp}
+cp "$(command -v busybox)" "$work/image/bin"
+"$work/image/bin/busybox" --install "$work/image/bin"
+add_namespace switch
+on switch ip link add lan up type bridge
