@@ -63,7 +63,8 @@ pub fn kind(entry: &GenericResource) -> &str {
 
 /// Checks what a task limits or reserves: amounts only, and none below zero, which a node would gain.
 pub fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
-    for entry in entries {
+    // Docker accepts a reservation by name, although no node can satisfy it.
+    for entry in entries.iter().filter(|entry| as_named(entry).is_none()) {
         let Some(wanted) = as_discrete(entry) else {
             return Err(Invalid(format!("resources: {}", GenericError::NotDiscrete)));
         };

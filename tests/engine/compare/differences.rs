@@ -39,7 +39,6 @@ const fn differs(row: &'static str, engine: Code, ours: Code, reason: Reason) ->
     }
 }
 
-const GENERIC: Reason = Better("errors of generic resources are swallowed");
 const CONSTRAINT: Reason = Better("a malformed constraint is Unknown");
 const DURATION: Reason = Better("a malformed duration is Unknown");
 const RATIO: Reason = Better("the rollback config is not checked, and NaN passes as a ratio");
@@ -55,7 +54,6 @@ use Code::{AlreadyExists, InvalidArgument, Ok, Unimplemented, Unknown};
 
 #[rustfmt::skip] // One difference per line.
 pub const DIFFERENCES: &[Difference] = &[
-    differs("named generic resource reserved", Ok, InvalidArgument, GENERIC),
     differs("malformed restart delay", Unknown, InvalidArgument, DURATION),
     differs("malformed health check interval", Unknown, InvalidArgument, DURATION),
     differs("malformed update monitor", Unknown, InvalidArgument, DURATION),

@@ -186,11 +186,11 @@ async fn resources_and_policies() {
         ),
         (|s| container_of(s).env = vec!["x".repeat(700_000)], "OK"),
         (
-            |s| limits(s).generic = vec![generic::named("gpu", "g0")],
+            |s| limits(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: ",
         ),
         (
-            |s| reservations(s).generic = vec![generic::named("gpu", "g0")],
+            |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: ",
         ),
         (
