@@ -362,6 +362,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         cluster_id: "cluster".into(),
         node_id: "node".into(),
         raft_id: 1,
+        epoch: 1,
         address: "127.0.0.1:2377".into(),
         term: 1,
         locked: false,

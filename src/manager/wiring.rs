@@ -10,12 +10,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use super::ManagerConfig;
+use super::config::ManagerConfig;
+use super::recovery::monitor::has_leader;
 use crate::api::types::dispatcher_server::DispatcherServer;
 use crate::api::types::log_broker_server::LogBrokerServer;
 use crate::api::types::logs_server::LogsServer;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
-use crate::api::types::{Node, Peer, RaftMember, WeightedPeer};
+use crate::api::types::{Node, Peer, WeightedPeer};
 use crate::identity::SecurityConfig;
 use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities};
@@ -23,6 +24,7 @@ use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
 use crate::raft::{Handle, RaftError};
 use crate::services::admin::backups::Backups;
 use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
+use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
 use crate::services::ca::CaService;
@@ -80,6 +82,7 @@ pub struct Upkeep<'a> {
     pub backups: &'a Backups,
     pub fingerprints: &'a Fingerprints,
     pub liveness: &'a Liveness,
+    pub diagnostics: &'a Diagnostics,
 }
 
 impl Parts {
@@ -115,6 +118,7 @@ impl Parts {
                 root_key: root_key.clone(),
                 consistency: consistency.clone(),
                 liveness: upkeep.liveness.clone(),
+                diagnostics: upkeep.diagnostics.clone(),
             }),
             consistency,
             ca: CaService::new(store.clone(), config.security.clone()),
@@ -134,6 +138,7 @@ impl Parts {
                 Arc::new(SecureDialBack(config.security.clone())),
                 Some(incoming),
             )
+            .with_directory(upkeep.diagnostics.directory.clone())
             .only_for(known_nodes(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
@@ -142,14 +147,6 @@ impl Parts {
             root_key,
             explainer: Explainer::new(store.clone(), scheduler.knowledge()),
             scheduler,
-        }
-    }
-
-    /// The same for a member that was told of these when it was let in, see [`RaftRpc::told_of`].
-    pub fn told_of(self, members: &[RaftMember]) -> Parts {
-        Parts {
-            raft: self.raft.told_of(members),
-            ..self
         }
     }
 
@@ -188,7 +185,10 @@ impl Parts {
             let status = member.status();
             let own = handshake::own(&node_id, member.raft_id(), status.last, member.tick());
             Capabilities {
-                leader: status.leader.unwrap_or_default(),
+                leader: status
+                    .leader
+                    .filter(|_| has_leader(&status))
+                    .unwrap_or_default(),
                 ..own
             }
         };

@@ -7,7 +7,6 @@
 //!
 //! The node's object stays in the cluster, as *down*, until somebody removes it.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +29,8 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{self, Listener, ServeError};
-use crate::storage::files;
-use crate::storage::state_dir::{self, StateDir, StateDirError};
+use crate::storage::quarantine;
+use crate::storage::state_dir::{StateDir, StateDirError};
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
@@ -68,8 +67,6 @@ pub enum LeaveError {
     Locked,
     #[error(transparent)]
     Aside(StateDirError),
-    #[error("cannot remove {path}: {error}; remove it by hand", path = .path.display())]
-    Files { path: PathBuf, error: io::Error },
 }
 
 /// Path of the node's socket.
@@ -191,34 +188,7 @@ fn is_stale(status: &Status) -> bool {
     status.metadata().contains_key(METADATA_VERSION_STORED)
 }
 
-/// Removes everything that a node keeps, its identity last: what is left of an interrupted removal can be
-/// started as the same node. A locked node that was moved aside here is another one, and stays. Blocks.
+/// Erases the state of a node that has left; see [`quarantine::erase_node`]. Blocks.
 pub fn wipe(state_dir: &StateDir) -> Result<(), LeaveError> {
-    state_dir::remove_raft_data(state_dir).map_err(LeaveError::Aside)?;
-    let root = state_dir.path();
-    let parts = [
-        root.join("raft"),
-        root.join("raft.discarded"),
-        state_dir.worker(),
-        state_dir.state_json(),
-        state_dir.certificates(),
-        state_dir.node_json(),
-    ];
-    for path in parts {
-        let removed = match std::fs::symlink_metadata(&path) {
-            Ok(found) if found.is_dir() => std::fs::remove_dir_all(&path),
-            Ok(_) => std::fs::remove_file(&path),
-            Err(error) => Err(error),
-        };
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(LeaveError::Files { path, error });
-            }
-            _ => {}
-        }
-    }
-    files::sync_directory(root).map_err(|error| LeaveError::Files {
-        path: root.to_owned(),
-        error,
-    })
+    quarantine::erase_node(state_dir).map_err(LeaveError::Aside)
 }

@@ -10,7 +10,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -21,13 +21,13 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
+use crate::storage::quarantine::{self, Kind};
 use super::leave::{self, LeaveError};
 use super::{NodeConfig, NodeError};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
 use crate::api::ids::new_id;
 use crate::api::roles::Role;
-use crate::api::time;
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
 use crate::identity::keys::key_file::NoKeyFits;
@@ -41,7 +41,7 @@ use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
 use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::{self, Listener, ServeError};
-use crate::storage::state_dir::{self, StateDir};
+use crate::storage::state_dir::StateDir;
 
 /// What everybody is told who wants something from a locked node.
 const REFUSAL: &str =
@@ -62,7 +62,7 @@ pub struct WrongKey {
 /// Returns whether the directory holds any part of a node. A key may exist without its certificate
 /// after a crash.
 pub(super) fn has_node(dir: &StateDir) -> bool {
-    has_certificate(dir.path()) || key_path(dir.path()).exists() || dir.raft().exists()
+    has_certificate(dir.path()) || key_path(dir.path()).exists() || dir.has_raft_data()
 }
 
 /// Returns whether the node key is encrypted.
@@ -108,10 +108,7 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
     if !is_locked(dir) {
         return leave::wipe(dir).map(|()| None);
     }
-    let now = time::to_system(&time::now()).unwrap_or_else(SystemTime::now);
-    let path = state_dir::set_node_aside(dir, now).map_err(LeaveError::Aside)?;
-    tracing::warn!(path = %path.display(), "quarantined locked node");
-    Ok(Some(path))
+    quarantine::create(dir, Kind::Node).map(Some).map_err(LeaveError::Aside)
 }
 
 /// Reads the node's identity from its certificate, which is never encrypted.

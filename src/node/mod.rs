@@ -8,9 +8,9 @@
 pub mod addresses;
 mod changes;
 pub mod daemon;
-mod erase;
 pub mod leave;
 pub mod locked;
+mod preflight;
 mod remotes;
 pub mod simulated;
 mod supervisor;
@@ -37,17 +37,20 @@ use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
+use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::ConnectError;
-use crate::identity::{CaPassphrases, SecurityConfig, UnlockKey};
+use crate::identity::{CaPassphrases, JoinToken, SecurityConfig, UnlockKey};
 use crate::manager::ManagerError;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::ServeError;
+use crate::storage::quarantine;
+use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::{StateDir, StateDirError, create_dir};
 use addresses::AddressError;
 use changes::Changes;
-use erase::EraseError;
 use leave::LeaveError;
 use locked::WrongKey;
+use preflight::{IdentityState, PreflightError};
 use remotes::{NodeDialer, NodeManagers};
 use supervisor::{ManagerSettings, Supervisor};
 
@@ -149,22 +152,11 @@ pub enum NodeError {
     #[error("the node is locked, and cannot be asked for its unlock key: {0}")]
     Locked(String),
     #[error(transparent)]
-    Erase(#[from] EraseError),
+    Preflight(#[from] PreflightError),
+    #[error("cannot drop the data key of the erased raft data: {0}")]
+    DataKey(KeyFileError),
     #[error(transparent)]
     Leave(#[from] LeaveError),
-    #[error(
-        "--rejoin is for a manager that keeps its certificates, and there are none in {}; to join as a new \
-         node give --join-addr and --join-token", .0.display()
-    )]
-    RejoinWithoutIdentity(PathBuf),
-    #[error(
-        "there is nothing to recover in {}: --force-new-cluster is for the last manager of a cluster, and this \
-         directory holds no node. Is it the right --state-dir, and is its disk there? To found a new cluster start \
-         without the flag", .0.display()
-    )]
-    NothingToRecover(PathBuf),
-    #[error("--rejoin is for a manager, and this node is a worker: start it without the flag")]
-    RejoinWorker,
     #[error("the node was interrupted")]
     Interrupted,
     #[error("{0}")]
@@ -201,21 +193,7 @@ impl Node {
         state_dir: Arc<StateDir>,
         cancel: CancellationToken,
     ) -> Result<Node, NodeError> {
-        let is_new = !has_certificate(state_dir.path());
-        if config.rejoin && is_new {
-            return Err(NodeError::RejoinWithoutIdentity(config.state_dir));
-        }
-        if config.force_new_cluster && is_new {
-            return Err(NodeError::NothingToRecover(config.state_dir));
-        }
-        let security = cancel
-            .run_until_cancelled(identity(&config, &state_dir))
-            .await
-            .ok_or(NodeError::Interrupted)??;
-        if config.rejoin && security.current().role() == Role::Worker {
-            return Err(NodeError::RejoinWorker);
-        }
-        let worker_key = open_worker_key(&state_dir, &security)?;
+        let (security, is_new) = cancel.run_until_cancelled(checked_identity(&config, &state_dir)).await.ok_or(NodeError::Interrupted)??;let worker_key = open_worker_key(&state_dir, &security)?;
         let remotes = known_managers(&config, &state_dir, is_new)?;
         let settings = ManagerSettings::from(&config);
         // Before the manager: a group that counts on it would lose its quorum to a wrong flag.
@@ -388,6 +366,47 @@ fn own_channel(
     receiver
 }
 
+/// Loads or obtains the node's identity and checks the flags against it. Also returns whether the
+/// identity is new.
+async fn checked_identity(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+) -> Result<(Arc<SecurityConfig>, bool), NodeError> {
+    quarantine::resume(state_dir)?;
+    let flags = [
+        (OneShotFlag::ForceNewCluster, config.force_new_cluster),
+        (OneShotFlag::Rejoin, config.rejoin),
+        (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
+    ];
+    let pending = preflight::pending_flag(state_dir, flags)?;
+    if !has_certificate(state_dir.path()) {
+        if let Some(flag) = pending
+            && !state_dir.has_raft_data()
+        {
+            let dir = config.state_dir.clone();
+            return Err(PreflightError::NoIdentity { flag, dir }.into());
+        }
+        return Ok((identity(config, state_dir).await?, true));
+    }
+    let security = identity(config, state_dir).await?;
+    if let Some(flag) = pending
+        && security.current().role() == Role::Worker
+    {
+        return Err(PreflightError::Worker(flag).into());
+    }
+    if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
+        let (addr, token) = (
+            addresses::with_default_port(addr),
+            JoinToken::parse(token).map_err(StartError::Token)?,
+        );
+        let state = preflight::check_token(state_dir, &security, &addr, &token, pending.is_none());
+        if state.await? == IdentityState::Quarantined {
+            return Ok((identity(config, state_dir).await?, true));
+        }
+    }
+    Ok((security, false))
+}
+
 async fn identity(
     config: &NodeConfig,
     state_dir: &StateDir,
@@ -416,10 +435,9 @@ fn known_managers(
 ) -> Result<SharedRemotes, NodeError> {
     let remembered = || load(&state_dir.state_json());
     let Some(addr) = &config.join_addr else {
-        // They are lost, and would only be asked in vain.
-        let initial = match config.force_new_cluster {
-            true => Vec::new(),
-            false => remembered().map_err(NodeError::Remotes)?,
+        let initial = match remembered() {
+            Err(_) if config.force_new_cluster => Vec::new(),
+            list => list.map_err(NodeError::Remotes)?,
         };
         return Ok(SharedRemotes::new(initial));
     };
@@ -427,7 +445,7 @@ fn known_managers(
         node_id: String::new(),
         addr: addresses::with_default_port(addr),
     }]);
-    if !is_new && !config.rejoin && !config.force_new_cluster {
+    if !is_new {
         // A list that cannot be read is one reason to name a manager.
         given.add_spare(remembered().unwrap_or_default());
     }

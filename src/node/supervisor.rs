@@ -12,32 +12,35 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use super::{NodeConfig, NodeError, addresses, erase};
+use super::{NodeConfig, NodeError, addresses};
 use crate::agent::remotes::SharedRemotes;
 use crate::api::network::NetworkConfig;
 use crate::api::roles::Role;
-use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewNow, Renewal};
 use crate::identity::tls::connect::connect_control;
-use crate::manager::{Manager, ManagerConfig, ManagerError, StartMode};
+use crate::manager::{Manager, ManagerConfig, ManagerError};
+use crate::raft::membership::start_mode::StartError;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
-use crate::storage::state_dir::{self, StateDir};
+use crate::storage::quarantine::{self, Kind};
+use crate::storage::state_dir::StateDir;
 
 /// Longest wait for another certificate after a manager was taken out of the group; waited for twice, with
 /// a renewal asked for in between.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
 /// After a renewal with the old role: the role manager may be about to write the new one.
 const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);
+/// The time the group has to confirm a removal after the worker certificate has arrived.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the first start that failed while the node runs; doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// Longest pause between two tries: whoever looks finds the reason in the log every minute.
@@ -70,7 +73,7 @@ pub struct ManagerSettings {
 impl From<&NodeConfig> for ManagerSettings {
     fn from(config: &NodeConfig) -> ManagerSettings {
         ManagerSettings {
-            join_addr: config.join_addr.clone(),
+            join_addr: config.join_addr.as_deref().map(addresses::with_default_port),
             listen_remote: config.listen_remote,
             advertise_remote: config.advertise_remote.clone(),
             control_socket: config.control_socket.clone(),
@@ -141,43 +144,50 @@ enum StopReason {
 }
 
 impl Supervisor {
-    /// What is due before the first manager may start: leftovers of an erasure, and raft data of a node that
-    /// was demoted while it was down.
+    /// Clears a worker's directory of raft data and drops its data key. Does nothing on a manager.
+    ///
+    /// Data that is still in place was not released by its group, so it is quarantined.
     pub async fn tidy(&self) -> Result<(), NodeError> {
-        let state_dir = self.state_dir.clone();
-        let is_worker = self.security.current().role() == Role::Worker;
-        let key_file = self.security.key_file().clone();
-        let tidied = tokio::task::spawn_blocking(move || {
-            let is_aside = !state_dir::kept(&state_dir)?.is_empty();
-            if is_worker && (state_dir.raft().exists() || is_aside) {
-                tracing::info!("this node is a worker now; erasing its raft data");
-                return erase::raft_data(&state_dir, &key_file);
+        if self.security.current().role() != Role::Worker {
+            return Ok(());
+        }
+        let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
+        tokio::task::spawn_blocking(move || {
+            if state_dir.has_raft_data() {
+                quarantine::create(&state_dir, Kind::Raft)?;
             }
-            erase::sweep(&state_dir)
-        });
-        tidied.await.map_err(|_| NodeError::Interrupted)??;
-        Ok(())
+            if key_file.dek().is_some() {
+                key_file.release().map_err(NodeError::DataKey)?;
+            }
+            Ok(quarantine::erase_superseded(&state_dir)?)
+        })
+        .await
+        .map_err(|_| NodeError::Interrupted)?
     }
 
     /// Starts the manager when the node starts.
     pub async fn start_first(&self) -> Result<Manager, NodeError> {
-        self.start_or_join_anew(true).await
+        self.start_or_join_anew(true, None).await
     }
 
     /// Starts the manager. One that was removed and did not hear of it before it stopped begins anew.
-    async fn start_or_join_anew(&self, is_first: bool) -> Result<Manager, NodeError> {
-        match self.start(is_first).await {
+    async fn start_or_join_anew(
+        &self,
+        is_first: bool,
+        successor: Option<String>,
+    ) -> Result<Manager, NodeError> {
+        match self.start(is_first, successor).await {
             Err(NodeError::Manager(ManagerError::Removed)) => {
                 tracing::info!("this manager was taken out of the raft group; joining it again");
                 self.set_aside().await?;
-                self.start(false).await
+                self.start(false, None).await
             }
             result => result,
         }
     }
 
     /// Starts the manager. Only the first start of a process may found a group.
-    async fn start(&self, is_first: bool) -> Result<Manager, NodeError> {
+    async fn start(&self, is_first: bool, successor: Option<String>) -> Result<Manager, NodeError> {
         let settings = &self.settings;
         // Checked before anything is bound: with several addresses the operator has to choose.
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
@@ -190,6 +200,11 @@ impl Supervisor {
         if let Some(hint) = addresses::foreign_hint(advertise.ip(), &all) {
             tracing::warn!("{hint}");
         }
+        let mut managers = self.other_managers();
+        managers.extend(successor);
+        // The node that created the cluster holds the CA key until the cluster object is stored.
+        let can_bootstrap =
+            is_first && managers.is_empty() && self.security.current().root().can_sign();
         let manager = Manager::start(ManagerConfig {
             state_dir: self.state_dir.clone(),
             security: self.security.clone(),
@@ -203,7 +218,9 @@ impl Supervisor {
             election_ticks: settings.election_ticks,
             availability: settings.availability,
             network: settings.network.clone(),
-            entry: self.entry(is_first),
+            
+            can_bootstrap,
+            managers,
             join_addr: settings.join_addr.clone().filter(|_| is_first),
             accept_log_loss: settings.accept_log_loss && is_first,
             allow_engine_managers: settings.allow_engine_managers,
@@ -233,39 +250,43 @@ impl Supervisor {
         Ok(manager)
     }
 
-    /// How a manager without raft data gets into its group. The node that founded the cluster holds the CA
-    /// key until the cluster object is stored, and knows no other manager.
-    fn entry(&self, is_first: bool) -> StartMode {
+    /// Returns the addresses of the other known managers.
+    fn other_managers(&self) -> Vec<String> {
         let credentials = self.security.current();
         let known = self.remotes.watch().borrow().clone();
-        let others: Vec<String> = known
+        known
             .into_iter()
             .filter(|remote| remote.node_id != credentials.node_id() && !remote.addr.is_empty())
             .map(|remote| remote.addr)
-            .collect();
-        let may_found = is_first && !self.settings.rejoin;
-        match may_found && others.is_empty() && credentials.root().can_sign() {
-            true => StartMode::Bootstrap,
-            false => StartMode::Join(others),
-        }
+            .collect()
     }
 
     /// Follows the node's role until the node stops. An error is one that a running manager met.
     pub async fn run(self, mut first: Option<Manager>) -> Result<(), NodeError> {
         let mut retry = RETRY_MIN;
+        let mut successor = None;
         while self.has_role(Role::Manager).await {
             let manager = match first.take() {
                 Some(manager) => manager,
-                None => match self.start_or_join_anew(false).await {
+                None => match self.start_or_join_anew(false, successor.take()).await {
                     Ok(manager) => manager,
                     Err(_) if self.cancel.is_cancelled() => return Ok(()),
+                    Err(
+                        error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
+                    ) => return Err(error),
                     Err(error) => {
                         tracing::error!(%error, again_in = ?retry, "this node is to be a manager, but cannot");
                         tokio::select! {
                             () = tokio::time::sleep(retry) => {}
                             () = self.cancel.cancelled() => return Ok(()),
                         }
-                        retry = (retry * 2).min(RETRY_MAX);
+                        let disk_full =
+                            matches!(&error, NodeError::Manager(error) if error.is_disk_full());
+                        retry = if disk_full {
+                            RETRY_MIN
+                        } else {
+                            (retry * 2).min(RETRY_MAX)
+                        };
                         continue;
                     }
                 },
@@ -276,6 +297,7 @@ impl Supervisor {
             let stopped = manager.stop().await;
             match why {
                 StopReason::Stopping => return Ok(stopped?),
+                StopReason::Failed(ManagerError::Superseded(addr)) => successor = Some(addr),
                 StopReason::Failed(error) => {
                     if let Err(error) = stopped {
                         tracing::warn!(%error, "the manager that failed did not stop in order");
@@ -285,16 +307,13 @@ impl Supervisor {
                 StopReason::Again => {}
                 StopReason::Demoted => {
                     tracing::info!("this node is a worker now");
-                    self.erase().await?;
+                    self.tidy().await?;
                 }
                 StopReason::Removed => {
-                    tracing::warn!(
-                        "this manager was taken out of the raft group: it was demoted or removed, or \
-                         --force-new-cluster on another manager has struck it off"
-                    );
+                    tracing::warn!("removed from the raft group");
                     self.set_aside().await?;
                     if self.await_worker().await {
-                        self.erase().await?;
+                        self.tidy().await?;
                     }
                 }
             }
@@ -306,10 +325,15 @@ impl Supervisor {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => StopReason::Stopping,
-            is_worker = self.has_role(Role::Worker) => match is_worker {
-                true => StopReason::Demoted,
-                false => StopReason::Stopping,
-            },
+            is_worker = self.has_role(Role::Worker) => {
+                if !is_worker {
+                    return StopReason::Stopping;
+                }
+                match tokio::time::timeout(REMOVAL_TIMEOUT, manager.ended()).await {
+                    Ok(ManagerError::Removed) => StopReason::Removed,
+                    _ => StopReason::Demoted,
+                }
+            }
             error = manager.ended() => match error {
                 ManagerError::Removed => StopReason::Removed,
                 ManagerError::RestartRequired => StopReason::Again,
@@ -357,27 +381,12 @@ impl Supervisor {
         false
     }
 
-    /// Moves the raft data aside: whoever was struck off by a recovery may hold what the others have lost.
+    /// Quarantines the raft data of a member that its group has removed.
     async fn set_aside(&self) -> Result<(), NodeError> {
         let state_dir = self.state_dir.clone();
-        let moved = tokio::task::spawn_blocking(move || {
-            let now = time::to_system(&time::now()).unwrap_or_else(SystemTime::now);
-            state_dir::set_aside(&state_dir, now)
-        });
-        let moved = moved.await.map_err(|_| NodeError::Interrupted)?;
-        if let Some(path) = moved? {
-            tracing::warn!(
-                path = %path.display(),
-                "the old raft data was moved aside; a worker drops it, a manager keeps it until it is removed \
-                 by hand"
-            );
-        }
+        tokio::task::spawn_blocking(move || quarantine::create(&state_dir, Kind::Superseded))
+            .await
+            .map_err(|_| NodeError::Interrupted)??;
         Ok(())
-    }
-
-    async fn erase(&self) -> Result<(), NodeError> {
-        let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
-        let erased = tokio::task::spawn_blocking(move || erase::raft_data(&state_dir, &key_file));
-        Ok(erased.await.map_err(|_| NodeError::Interrupted)??)
     }
 }

@@ -57,7 +57,7 @@ impl Leadership {
 }
 
 /// The local view of one member.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct MemberView {
     pub raft_id: u64,
     pub node_id: String,
@@ -78,7 +78,7 @@ pub struct MemberView {
 }
 
 /// A member's state, at most one tick old. The indexes are not read atomically.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Status {
     pub raft_id: u64,
     pub term: u64,

@@ -45,10 +45,8 @@ pub use handle::{End, Handle, Leadership, MemberView, Status};
 pub use membership::bootstrap::bootstrap;
 pub use membership::bootstrap::new_raft_id;
 pub use membership::learners::CatchUp;
-pub use membership::recovery::{
-    ForceError, ForceOptions, ForcePlan, Forced, PlanError, RecoveryPlan, Survivor,
-    force_new_cluster, plan_force,
-};
+pub use membership::recovery::{ForceError, ForcePlan};
+pub use membership::survivors::{PlanError, RecoveryPlan, Survivor};
 pub use membership::{QuorumStatus, Shortage, check_removal, quorum};
 pub use node::start::start;
 pub use node::watchdog::HAND_OVER_PAUSE;

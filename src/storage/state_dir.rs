@@ -9,6 +9,7 @@
 //! raft/db/ACTIVE  number of the database in use                raft/db/<n>/
 //! raft/checkpoints/<index>/   earlier states that are kept
 //! worker/         key and tasks of the agent
+//! safety/         one-shot flags that have been used
 //! quarantine/     raft data that was given up
 //! ```
 //!
@@ -16,21 +17,12 @@
 //! only read take it shared if it exists and never create it. The kernel drops the lock with the
 //! process, however it ends. The directory is accessible to its owner only (mode 0700), which covers
 //! every file below it whatever its own mode.
-//!
-//! Raft data that was set aside instead of being thrown away.
-//!
-//! A member that joins its group again gets a copy of everything, so its old data is not needed; but whoever
-//! was in need of that may be glad to have it still. It is moved to `quarantine/raft-<time>` in the state
-//! directory, as it is, sealed with the data key of that time. Only the newest [`KEPT_MAX`] are kept.
-//!
-//! A node that leaves although it is locked is moved to `quarantine/node-<time>` as a whole, its keys included: with
-//! the unlock key it can be opened even then.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -48,14 +40,15 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// Longest text of `LOCK`, in bytes: a process ID.
 const LOCK_TEXT_BYTES_MAX: u64 = 32;
 /// What a directory may already contain when a node is first started in it.
-const KNOWN_NAMES: [&str; 8] = [
+const KNOWN_NAMES: [&str; 9] = [
     "LOCK",
     "certificates",
     "state.json",
     "node.json",
     "raft",
     "worker",
-    QUARANTINE,
+    "quarantine",
+    "safety",
     "lost+found",
 ];
 
@@ -195,6 +188,21 @@ impl StateDir {
 
     pub fn worker(&self) -> PathBuf {
         self.path.join("worker")
+    }
+
+    /// Returns the directory of [quarantined](super::quarantine) state.
+    pub fn quarantine(&self) -> PathBuf {
+        self.path.join("quarantine")
+    }
+
+    /// Returns the directory of the [safety state](super::safety).
+    pub fn safety(&self) -> PathBuf {
+        self.path.join("safety")
+    }
+
+    /// Returns whether a manager has stored raft data here.
+    pub fn has_raft_data(&self) -> bool {
+        self.raft_format().exists() || self.raft_mark().exists()
     }
 
     pub fn raft(&self) -> PathBuf {
@@ -359,92 +367,6 @@ pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), StateD
     files::replace(path, content, mode).map_err(|error| StateDirError::io("write", path, error))
 }
 
-/// Directory under the state directory.
-pub const QUARANTINE: &str = "quarantine";
-/// Copies of raft data that are kept, the newest ones.
-pub const KEPT_MAX: usize = 3;
-/// In front of the time in a name. Names sort by time.
-const PREFIX: &str = "raft-";
-const NODE_PREFIX: &str = "node-";
-
-/// Moves the raft data out of the way, if there is any; says where it is then. Killed at any step, the data is
-/// whole at its old or its new place. Blocks.
-pub fn set_aside(dir: &StateDir, now: SystemTime) -> Result<Option<PathBuf>, StateDirError> {
-    let raft = dir.raft();
-    if !raft.exists() {
-        return Ok(None);
-    }
-    let quarantine = dir.path().join(QUARANTINE);
-    create_dir(&quarantine)?;
-    for old in kept(dir)?.iter().rev().skip(KEPT_MAX - 1) {
-        files::remove_directory(old).map_err(|error| StateDirError::io("remove", old, error))?;
-    }
-    // Milliseconds, so that no two moves share a name.
-    let time = humantime::format_rfc3339_millis(now).to_string();
-    let target = quarantine.join(format!("{PREFIX}{}", time.replace(':', "")));
-    fs::rename(&raft, &target).map_err(|error| StateDirError::io("move aside", &raft, error))?;
-    sync_dir(&quarantine)?;
-    sync_dir(dir.path())?;
-    Ok(Some(target))
-}
-
-/// Moves everything that makes a node out of the way, its identity first: what is left after a kill starts as
-/// another node, and is never taken for half of this one. Says where it is then. Blocks.
-pub fn set_node_aside(dir: &StateDir, now: SystemTime) -> Result<PathBuf, StateDirError> {
-    let quarantine = dir.path().join(QUARANTINE);
-    create_dir(&quarantine)?;
-    let time = humantime::format_rfc3339_millis(now).to_string();
-    let target = quarantine.join(format!("{NODE_PREFIX}{}", time.replace(':', "")));
-    create_dir(&target)?;
-    for part in [
-        dir.certificates(),
-        dir.raft(),
-        dir.worker(),
-        dir.state_json(),
-        dir.node_json(),
-    ] {
-        let Some(name) = part.file_name().filter(|_| part.exists()) else {
-            continue;
-        };
-        let moved = fs::rename(&part, target.join(name));
-        moved.map_err(|error| StateDirError::io("move aside", &part, error))?;
-    }
-    sync_dir(&target)?;
-    sync_dir(dir.path())?;
-    Ok(target)
-}
-
-/// Removes the raft data that was set aside. Nodes that were moved here as a whole have their own keys, and stay.
-/// Blocks.
-pub fn remove_raft_data(dir: &StateDir) -> Result<(), StateDirError> {
-    for old in kept(dir)? {
-        files::remove_directory(&old).map_err(|error| StateDirError::io("remove", &old, error))?;
-    }
-    // Only an empty one goes.
-    let _ = fs::remove_dir(dir.path().join(QUARANTINE));
-    Ok(())
-}
-
-/// The directories with raft data that was set aside, oldest first.
-pub fn kept(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
-    let quarantine = dir.path().join(QUARANTINE);
-    let failed = |error| StateDirError::read(&quarantine, error);
-    let entries = match fs::read_dir(&quarantine) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(failed(error)),
-    };
-    let mut found = Vec::new();
-    for entry in entries {
-        let entry = entry.map_err(failed)?;
-        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
-            found.push(entry.path());
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -544,30 +466,5 @@ mod tests {
             Err(StateDirError::Missing { .. })
         ));
         assert!(!missing.exists());
-    }
-
-    #[test]
-    fn the_newest_are_kept() {
-        let root = tempfile::tempdir().unwrap();
-        let dir = StateDir::open(root.path()).unwrap();
-        let at = |second| SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-        assert_eq!(set_aside(&dir, at(0)).unwrap(), None);
-        assert!(kept(&dir).unwrap().is_empty());
-        let mut moved = Vec::new();
-        for second in 1..=5 {
-            fs::create_dir(dir.raft()).unwrap();
-            fs::write(dir.raft_format(), second.to_string()).unwrap();
-            moved.push(set_aside(&dir, at(second)).unwrap().unwrap());
-            assert!(!dir.raft().exists());
-        }
-        let kept = kept(&dir).unwrap();
-        assert_eq!(kept, moved[5 - KEPT_MAX..]);
-        let newest = fs::read_to_string(kept.last().unwrap().join("FORMAT")).unwrap();
-        assert_eq!(newest, "5");
-        assert!(kept[0].ends_with("quarantine/raft-1970-01-01T000003.000Z"));
-        // The directory is still taken for a state directory.
-        drop(dir);
-        fs::remove_file(root.path().join("LOCK")).unwrap();
-        StateDir::open(root.path()).unwrap();
     }
 }

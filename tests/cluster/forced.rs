@@ -98,7 +98,7 @@ async fn the_last_survivor_goes_on_whatever_happens() {
     }
     let mut survivor = nodes.pop().expect("a survivor");
     let text = dry_run(&survivor, &[]);
-    assert!(text.contains("2 managers would be struck off"), "{text}");
+    assert!(text.contains("Managers to remove: 2"), "{text}");
     assert!(gone.iter().all(|id| text.contains(id.as_str())), "{text}");
     // Another address than the lost group knew.
     survivor.port = free_port();
@@ -124,7 +124,7 @@ async fn the_last_survivor_goes_on_whatever_happens() {
 
     survivor.stop();
     survivor.extra.retain(|flag| flag != FORCE);
-    assert!(dry_run(&survivor, &[]).contains("done already"));
+    assert!(dry_run(&survivor, &[]).contains("already used"));
     survivor.extra.push(FORCE.to_owned());
     for _ in 0..2 {
         survivor.restart();
@@ -175,7 +175,7 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
     let mut survivor = nodes.remove(leader);
     let text = dry_run(&survivor, &[]);
     assert!(
-        text.contains("is not known") && text.contains("are kept"),
+        text.contains("unknown outcome") && text.contains("are kept"),
         "{text}"
     );
     let text = dry_run(&survivor, &["--discard-uncommitted"]);
@@ -192,7 +192,7 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
         create(node, "after").await;
         node.kill();
         node.restart();
-        assert_eq!(config_count(node).await, configs + 1);
+        assert_eq!(config_count(node).await, configs + 1); node.kill();
     }
 }
 
@@ -288,13 +288,13 @@ async fn a_second_recovery_is_refused_or_told() {
     create(&nodes[1], "elsewhere").await;
     nodes[0].thaw();
     for node in &mut nodes[..2] {
-        node.wait_line("leads a cluster of its own");
+        node.wait_line("split brain detected");
     }
 
     let log = nodes[2].state_dir().join("raft/log");
     let before = content(&log).len();
     let said = refused(&mut nodes[2]);
-    assert!(said.contains("the other managers are not lost"), "{said}");
+    assert!(said.contains("has a leader"), "{said}");
     assert_eq!(content(&log).len(), before);
 
     create(&nodes[0], "after").await;
@@ -330,14 +330,14 @@ async fn former_members_come_back_as_new_ones() {
         node.spawn();
     }
     for node in &mut nodes[1..] {
-        node.wait_line("has struck it off");
-        node.wait_line("was moved aside");
+        
+        node.wait_line("state quarantined");
     }
     wait_whole(&nodes);
     assert_eq!(status(&nodes[0])["isLeader"], true);
     let after = raft_ids(&nodes[0]);
     for (at, id) in ids.iter().enumerate() {
-        assert_eq!(after[id] != before[id], at > 0, "node {at}");
+        assert_ne!(after[id], before[id], "node {at}");
         assert_eq!(config_count(&nodes[at]).await, 2, "node {at}");
         let aside = nodes[at].state_dir().join("quarantine").exists();
         assert_eq!(aside, at > 0, "node {at}");
@@ -345,7 +345,7 @@ async fn former_members_come_back_as_new_ones() {
     // The supervisor of the first one still has the flag in its unit file.
     nodes[0].kill();
     nodes[0].spawn();
-    nodes[0].wait_line("--force-new-cluster was done already at 2");
+    nodes[0].wait_line("flag was already used");
     wait_whole(&nodes);
     assert_eq!(raft_ids(&nodes[1]), after);
 }

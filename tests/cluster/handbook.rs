@@ -105,7 +105,7 @@ async fn a_lost_majority_is_recovered_by_the_book() {
     survivor.stop();
     let ran = follow("lost-majority", &survivor, &[]);
     assert!(
-        ran.output.contains("2 managers would be struck off"),
+        ran.output.contains("Managers to remove: 2"),
         "{}",
         ran.output
     );

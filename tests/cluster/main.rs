@@ -42,6 +42,7 @@ mod orchestrate;
 mod partitions;
 mod process;
 mod promotions;
+mod recovery;
 mod refusals;
 mod rejoin;
 mod rekey;

@@ -238,7 +238,7 @@ async fn a_disk_that_is_put_back_disturbs_nobody() {
     let writer = Writer::start(&nodes[0], "w", begin);
     nodes[2].spawn();
     // As long as it does not know better it takes itself for a member.
-    nodes[2].wait_line("was moved aside");
+    nodes[2].wait_line("state quarantined");
     wait_for("it is another member", SOON, || {
         match raft_ids(&nodes[0]).get(&id) {
             Some(now) if *now != raft_id => Ok(()),

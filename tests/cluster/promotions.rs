@@ -139,6 +139,6 @@ async fn a_leader_that_came_while_a_member_was_away_is_found() {
         }
     });
     let found = nodes[3].drain();
-    let found = found.iter().any(|line| line.contains("has come meanwhile"));
+    let found = found.iter().any(|line| line.contains("unlisted peer"));
     assert!(found, "it knew its leader already");
 }

@@ -36,6 +36,8 @@ pub struct Authorizer {
     security: Arc<SecurityConfig>,
     removed: Box<RemovedNodes>,
     audit: Audit,
+    /// The recovery epoch that the list of removed nodes belongs to.
+    epoch: u64,
 }
 
 impl Authorizer {
@@ -48,7 +50,14 @@ impl Authorizer {
             security,
             removed: Box::new(removed),
             audit: Audit::default(),
+            epoch: 0,
         }
+    }
+
+    /// Sets the recovery epoch that is reported to removed nodes; see [`removal_epoch`].
+    #[must_use]
+    pub fn with_epoch(self, epoch: u64) -> Authorizer {
+        Authorizer { epoch, ..self }
     }
 
     /// Judges one request, and puts a refusal on record.
@@ -58,7 +67,14 @@ impl Authorizer {
         connection: &Connection,
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
-        let verdict = self.authorize(path, connection, headers);
+        let mut verdict = self.authorize(path, connection, headers);
+        if let Err(status) = &mut verdict
+            && is_removal(status)
+        {
+            status
+                .metadata_mut()
+                .insert(METADATA_EPOCH, self.epoch.into());
+        }
         if let Err(status) = &verdict
             && status.code() == Code::PermissionDenied
         {
@@ -226,7 +242,25 @@ fn denied(text: impl AsRef<str>) -> Status {
 }
 
 fn removed(node_id: &str) -> Status {
-    denied(format!("node {node_id} was removed from swarm"))
+    denied(format!("node {node_id} {REMOVED}"))
+}
+
+/// The end of SwarmKit's error text for a removed node.
+const REMOVED: &str = "was removed from swarm";
+/// The metadata key of the epoch in which a node was removed.
+const METADATA_EPOCH: &str = "swarm-epoch";
+
+fn is_removal(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied && status.message().ends_with(REMOVED)
+}
+
+/// Returns the recovery epoch in which the caller was removed, if `status` reports a removal.
+pub fn removal_epoch(status: &Status) -> Option<u64> {
+    let epoch = status
+        .metadata()
+        .get(METADATA_EPOCH)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    is_removal(status).then_some(epoch.unwrap_or_default())
 }
 
 /// A status inside the text of another, as Go clients know it.

@@ -189,11 +189,12 @@ async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartE
         }
         _ => {}
     }
+    // A new identity would overwrite the key that opens the raft data.
+    if options.state_dir.join(RAFT_FORMAT).exists() {
+        return Err(StartError::RaftWithoutIdentity(options.state_dir.clone()));
+    }
     match &options.join_addr {
         Some(address) => join_cluster(options, key_file, root, address).await,
-        None if options.state_dir.join(RAFT_FORMAT).exists() => {
-            Err(StartError::RaftWithoutIdentity(options.state_dir.clone()))
-        }
         None => create_cluster(options, &dir),
     }
 }

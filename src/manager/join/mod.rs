@@ -12,38 +12,34 @@
 //! The unlock key of a manager that founds a cluster, or joins one.
 
 pub(super) mod progress;
-pub(super) mod rejoin;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
-use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ManagerConfig, ManagerError};
+use super::config::ManagerConfig;
 use crate::api::types::raft_membership_client::RaftMembershipClient;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
-    JoinRequest, JoinResponse, ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember,
+    JoinRequest, ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember,
     ResolveAddressRequest, ResolveAddressResponse, StreamRaftMessageRequest,
     StreamRaftMessageResponse,
 };
 use crate::identity::auth::authorize::Authorizer;
-use crate::identity::enroll::join::ask_kek;
+use crate::identity::enroll::join::{JoinStage, ask_kek};
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
-use crate::raft::transport::handshake::{self, Capabilities};
+use crate::raft::membership::epoch::Epoch;
+use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
 use crate::raft::{Handle, RaftError};
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
-use crate::storage::Store;
-use crate::storage::log::{LogError, RaftLog};
 
 /// Rounds over all known managers before joining is given up.
 pub(super) const ROUNDS_MAX: usize = 5;
@@ -54,29 +50,11 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// Longest wait for the stand-in to let go of its connections.
 const STAND_IN_END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// In the log: the leader's answer, until the state of the group is there.
-const ADMISSION_MARKER: &str = "admission";
-
-/// What the leader has answered when it let this member in, if the state of the group has not come since.
-pub(super) fn admission(log: &RaftLog) -> Result<Option<JoinResponse>, LogError> {
-    let text = log.marker(ADMISSION_MARKER)?;
-    let bytes = text.and_then(|text| HEXLOWER.decode(text.as_bytes()).ok());
-    Ok(bytes.and_then(|bytes| JoinResponse::decode(&*bytes).ok()))
-}
-
-/// Keeps the answer for the next start, or forgets the last one.
-pub(super) fn remember(log: &mut RaftLog, answer: Option<&JoinResponse>) -> Result<(), LogError> {
-    let text = answer.map(|answer| HEXLOWER.encode(&answer.encode_to_vec()));
-    match log.marker(ADMISSION_MARKER)? == text {
-        true => Ok(()),
-        false => log.set_marker(ADMISSION_MARKER, text.as_deref()),
-    }
-}
-
-/// Whether a member has nobody to hear from. After a power loss the tables may be behind all of a short log; what is
-/// committed there names members, and is applied as soon as this one runs.
-pub(super) fn knows_nobody(log: &RaftLog, store: &Store) -> bool {
-    store.membership().members.is_empty() && log.hard_state().commit == 0
+/// The group's response to a successful join.
+pub struct Admission {
+    pub raft_id: u64,
+    pub members: Vec<RaftMember>,
+    pub epoch: Epoch,
 }
 
 /// Why a manager did not get into the group.
@@ -87,11 +65,6 @@ pub enum JoinGroupError {
          through: start it with --join-addr and the address of a manager of its cluster"
     )]
     NoManager,
-    #[error(
-        "cannot join as a manager: {0} is a Docker Engine, and mixed raft groups are meant for \
-         migrations only; pass --allow-engine-managers to proceed"
-    )]
-    EngineManager(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("manager {address} did not let this node into the raft group: {status}", status = .status.message())]
@@ -123,7 +96,7 @@ impl JoinGroupError {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
             }
-            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) => true,
+            JoinGroupError::Stopped => true,
             _ => false,
         }
     }
@@ -136,9 +109,7 @@ pub struct Joiner<'a> {
     pub remote: &'a Listener,
     pub advertise: SocketAddr,
     /// What it tells the leader, who asks at that address: its raft ID, 0 without raft data, most of all.
-    pub about: Capabilities,
-    /// Allows joining through a Docker Engine.
-    pub allow_engine_managers: bool,
+    pub capabilities: Capabilities,
     /// Ends the attempt, which may take minutes while nobody leads.
     pub stop: &'a CancellationToken,
 }
@@ -149,28 +120,28 @@ pub async fn join(
     newcomer: Joiner<'_>,
     managers: &[String],
     rounds: usize,
-) -> Result<JoinResponse, JoinGroupError> {
+) -> Result<Admission, JoinGroupError> {
     let Joiner {
         security,
         remote,
         advertise,
-        about,
-        allow_engine_managers,
+        capabilities,
         stop: stopping,
     } = newcomer;
     if managers.is_empty() {
         return Err(JoinGroupError::NoManager);
     }
+    JoinStage::RaftJoin.begin();
     let stop = CancellationToken::new();
     let stand_in = tokio::spawn(server::serve(
         remote.duplicate()?,
         security.clone(),
         Arc::new(Authorizer::new(security.clone(), |_| false)),
         None,
-        stand_in_routes(about, stop.clone()),
+        stand_in_routes(capabilities, stop.clone()),
         stop.clone(),
     ));
-    let asking = ask_all(security, advertise, managers, rounds, allow_engine_managers);
+    let asking = ask_all(security, advertise, None, managers, rounds);
     let result = stopping.run_until_cancelled(asking).await;
     server::end(stand_in, &stop, STAND_IN_END_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
@@ -182,6 +153,7 @@ pub async fn join(
 pub async fn keep_address(
     member: Handle,
     security: Arc<SecurityConfig>,
+    directory: Arc<PeerDirectory>,
     advertise: SocketAddr,
     stop: CancellationToken,
 ) -> Result<(), JoinGroupError> {
@@ -197,7 +169,11 @@ pub async fn keep_address(
                 let others: Vec<String> = book
                     .members()
                     .filter(|other| other.raft_id != own.raft_id)
-                    .map(|other| other.addr.clone())
+                    .map(|other| {
+                        directory
+                            .announced(other.raft_id)
+                            .unwrap_or_else(|| other.addr.clone())
+                    })
                     .collect();
                 tracing::info!(
                     from = own.addr,
@@ -226,9 +202,15 @@ pub async fn keep_address(
                             let moved = member.update_member(moved).await;
                             moved.map_err(JoinGroupError::Change)
                         }
-                        false => ask_all(&security, advertise, &others, ROUNDS_MAX, true)
-                            .await
-                            .map(drop),
+                        false => ask_all(
+                            &security,
+                            advertise,
+                            Some(directory.hello()),
+                            &others,
+                            ROUNDS_MAX,
+                        )
+                        .await
+                        .map(drop),
                     }
                 };
                 match stop.run_until_cancelled(told).await {
@@ -250,17 +232,17 @@ pub async fn keep_address(
 async fn ask_all(
     security: &SecurityConfig,
     advertise: SocketAddr,
+    hello: Option<&Hello>,
     managers: &[String],
     rounds: usize,
-    allow_engine_managers: bool,
-) -> Result<JoinResponse, JoinGroupError> {
+) -> Result<Admission, JoinGroupError> {
     let mut last = JoinGroupError::NoManager;
     for round in 0..rounds {
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
         }
         for address in managers {
-            match ask(security, advertise, address, allow_engine_managers).await {
+            match ask(security, advertise, hello, address).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.is_final() => return Err(error),
                 Err(error) => {
@@ -276,42 +258,45 @@ async fn ask_all(
 async fn ask(
     security: &SecurityConfig,
     advertise: SocketAddr,
+    hello: Option<&Hello>,
     address: &str,
-    allow_engine_managers: bool,
-) -> Result<JoinResponse, JoinGroupError> {
+) -> Result<Admission, JoinGroupError> {
     let channel = connect_manager(security, address).await?;
+    let message = JoinRequest {
+        addr: advertise.to_string(),
+    };
+    let mut request = match hello {
+        Some(hello) => hello.request(message),
+        None => Request::new(message),
+    };
+    request.set_timeout(JOIN_TIMEOUT);
     let refused = |status| JoinGroupError::Refused {
         address: address.to_owned(),
         status: Box::new(status),
     };
-    if !allow_engine_managers {
-        let asked = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel.clone())).await;
-        let asked = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
-        asked
-            .map_err(refused)?
-            .ok_or_else(|| JoinGroupError::EngineManager(address.to_owned()))?;
+    let mut client =
+        RaftMembershipClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let response = client.join(request).await.map_err(refused)?.into_inner();
+    if response.raft_id == 0 {
+        return Err(JoinGroupError::NoRaftId(address.to_owned()));
     }
-    let mut request = Request::new(JoinRequest {
-        addr: advertise.to_string(),
-    });
-    request.set_timeout(JOIN_TIMEOUT);
-    let answer = RaftMembershipClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .join(request)
+    // SwarmKit's response has no field for the epoch.
+    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel))
         .await
-        .map_err(refused)?
-        .into_inner();
-    match answer.raft_id {
-        0 => Err(JoinGroupError::NoRaftId(address.to_owned())),
-        _ => Ok(answer),
-    }
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+        .map_err(refused)?;
+    Ok(Admission {
+        raft_id: response.raft_id,
+        members: response.members,
+        epoch: peer.and_then(|peer| peer.epoch).unwrap_or_default(),
+    })
 }
 
-fn stand_in_routes(about: Capabilities, stop: CancellationToken) -> Routes {
+fn stand_in_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {
     let health = HealthService::default();
     health.set_serving(RAFT, true);
     Routes::new(health.server())
-        .add_service(PeerService::new(move || about.clone(), None, stop).server())
+        .add_service(PeerService::new(move || capabilities.clone(), None, stop).server())
         .add_service(RaftServer::new(StandIn).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
@@ -347,7 +332,7 @@ impl Raft for StandIn {
 /// The key that a cluster founded by this manager locks its managers with, if it is to. One that was given is in
 /// the key file already. Without one the key file is in clear until the key is safely stored: it would be lost
 /// for ever with a kill before that.
-pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, ManagerError> {
+pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, String> {
     if !config.autolock {
         return Ok(None);
     }
@@ -356,7 +341,7 @@ pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, 
         Some(given) => Ok(Some(given)),
         None => UnlockKey::generate()
             .map(Some)
-            .map_err(|error| ManagerError::Key(error.to_string())),
+            .map_err(|error| error.to_string()),
     }
 }
 
@@ -366,12 +351,9 @@ pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, 
 pub(super) async fn adopt_unlock_key(
     security: &SecurityConfig,
     managers: &[String],
-    members: usize,
 ) -> Result<(), JoinGroupError> {
-    let is_second = members == 2;
-    let rounds = if is_second { 1 } else { ROUNDS_MAX };
     let mut last = JoinGroupError::NoManager;
-    for round in 0..rounds {
+    for round in 0..ROUNDS_MAX {
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
         }
@@ -385,13 +367,7 @@ pub(super) async fn adopt_unlock_key(
             }
         }
     }
-    if !is_second {
-        return Err(last);
-    }
-    tracing::warn!(
-        "going on with the unlock key of this node; that of the group comes with its state"
-    );
-    Ok(())
+    Err(last)
 }
 
 async fn request_unlock_key(
@@ -419,66 +395,6 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::storage::crypto::seal::{Dek, DekRing};
-    use crate::storage::log::Identity;
-    use crate::storage::recovery::{EngineOptions, Engines};
-    use crate::storage::state_dir::StateDir;
-
-    fn open(dir: &StateDir) -> (RaftLog, Store) {
-        let ring = DekRing::single(Dek::from_bytes(&[7; 32]).unwrap());
-        let Engines { db, log, .. } = Engines::open(dir, &ring, &EngineOptions::default()).unwrap();
-        (log, Store::open(db).unwrap())
-    }
-
-    // The tables hold nothing yet, as after a power loss soon after the founding.
-    #[test]
-    fn who_has_founded_a_group_asks_nobody() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = StateDir::open(temp.path()).unwrap();
-        let (mut log, store) = open(&dir);
-        crate::raft::bootstrap(&mut log, "node", "cluster", "10.0.0.1:2377").unwrap();
-        drop((log, store));
-        let (log, store) = open(&dir);
-        assert_eq!(store.applied(), 0);
-        assert!(!knows_nobody(&log, &store));
-    }
-
-    #[test]
-    fn who_was_let_in_and_has_heard_nothing_asks_again() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = StateDir::open(temp.path()).unwrap();
-        let (mut log, store) = open(&dir);
-        let identity = Identity {
-            raft_id: 2,
-            node_id: "node".into(),
-            cluster_id: "cluster".into(),
-            address: "10.0.0.2:2377".into(),
-            created_unix_s: 1,
-        };
-        log.claim(identity, &Default::default(), &[]).unwrap();
-        assert!(knows_nobody(&log, &store));
-    }
-
-    #[test]
-    fn the_answer_of_a_large_group_is_remembered() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = StateDir::open(temp.path()).unwrap();
-        let (mut log, store) = open(&dir);
-        let members = (1..=50).map(|at| RaftMember {
-            raft_id: u64::MAX - at,
-            node_id: "n".repeat(25),
-            addr: format!("[2001:db8:1234:5678:216:3eff:fe12:34{at}]:2377"),
-            status: None,
-        });
-        let answer = JoinResponse {
-            raft_id: u64::MAX - 50,
-            members: members.collect(),
-            ..Default::default()
-        };
-        remember(&mut log, Some(&answer)).unwrap();
-        drop((log, store));
-        assert_eq!(admission(&open(&dir).0).unwrap(), Some(answer));
-    }
 
     #[tokio::test]
     async fn who_is_stopped_waits_for_no_manager() {
@@ -490,11 +406,10 @@ mod tests {
         let managers = [silent.local_addr().unwrap().to_string()];
         let stop = CancellationToken::new();
         let newcomer = Joiner {
-            allow_engine_managers: false,
             security: &node.security,
             remote: &remote,
             advertise: remote.local_addr().unwrap(),
-            about: Capabilities::default(),
+            capabilities: Capabilities::default(),
             stop: &stop,
         };
         let joining = join(newcomer, &managers, ROUNDS_MAX);

@@ -1,80 +1,79 @@
-//! What surrounds `--force-new-cluster`: showing beforehand what it would do, and making sure afterwards that
-//! it did. The step itself is one durable write (`raft/force.rs`).
+//! Support for forced recovery: the dry run, and split-brain detection.
 
-pub(super) mod duplicate_member;
-pub(super) mod split_brain;
+pub(super) mod monitor;
+pub(super) mod probe;
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::SystemTime;
 
 use zeroize::Zeroizing;
 
-use super::{ManagerConfig, ManagerError, blocking};
+use super::error::ManagerError;
 use crate::api::types::{Node, RaftMember};
 use crate::identity::{Kek, KeyFile, KeyText, UnlockKey};
-use crate::raft::{self, ForceOptions, ForcePlan, Handle};
-use crate::storage::Store;
+use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::log::{FORCED_MARKER, RESTORED_MARKER, RaftLog};
-use crate::storage::recovery::{EngineOptions, OpenError, ReadOnlyEngines};
+use crate::storage::log::FORCED_MARKER;
+use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
+use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDir;
+use crate::storage::{Store, Table};
 
-/// Longest wait until a group of one leads itself: it applies what its log holds, and nobody else is asked.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// What `--force-new-cluster` would do.
+/// The result of `--force-new-cluster --dry-run`.
 #[derive(Debug)]
 pub struct Preview {
+    /// The planned change of the log.
     pub plan: ForcePlan,
-    /// It was done already, so that the flag would do nothing.
-    pub done: bool,
-    /// The members that would be struck off, with their host names as far as they are known.
-    pub lost: Vec<(RaftMember, Option<String>)>,
-    /// The last entry that is applied, and the last one of the log.
+    /// Whether the flag has already been used and would have no effect.
+    pub already_used: bool,
+    /// The other members, with their hostnames where known.
+    pub removed: Vec<(RaftMember, Option<String>)>,
+    /// The applied index.
     pub applied: u64,
+    /// The last index of the log.
     pub last: u64,
+    /// The approximate time of the last entry: the modification time of the watermark.
+    pub last_write: Option<SystemTime>,
+    /// The number of objects in each table at the applied index.
+    pub objects: Vec<(Table, u64)>,
 }
 
-/// Looks at a stopped manager's state directory and changes nothing. One of the keys has to fit if it is locked.
-/// Blocks.
+/// Plans a forced recovery of a stopped manager without changing its directory. A locked manager
+/// needs one of `keys`. Blocks.
 pub fn preview(
     dir: &Path,
     discard_uncommitted: bool,
     keys: &[UnlockKey],
 ) -> Result<Preview, ManagerError> {
-    let dir = StateDir::open_shared(dir).map_err(OpenError::from)?;
+    let dir = StateDir::open_shared(dir)?;
     let ring = data_keys(&dir, keys)?;
     let engines = ReadOnlyEngines::open(&dir, &ring, &EngineOptions::default())?;
     let (log, db) = (engines.log?, engines.db?);
     let applied = engines.verdict?.index;
     let store = Store::open(db)?;
-    let membership = store.membership();
-    // Another address than the present one would only add an entry.
-    let own = log.identity().map_or(0, |own| own.raft_id);
-    let own = membership.members.iter().find(|known| known.raft_id == own);
-    let options = ForceOptions {
-        addr: own.map_or("", |own| own.addr.as_str()),
-        discard_uncommitted,
-    };
-    let plan = raft::plan_force(&log, &membership, applied, options)?;
+    let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
     let hostname = |member: &RaftMember| -> Option<String> {
         let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
         Some(node.description.as_ref()?.hostname.clone())
     };
-    let lost = plan.forced.removed.iter().map(|raft_id| {
-        let member = plan.members.get(raft_id).cloned();
-        let member = member.unwrap_or_else(|| RaftMember {
-            raft_id: *raft_id,
-            ..Default::default()
-        });
-        let hostname = hostname(&member);
-        (member, hostname)
-    });
+    let others = plan
+        .members
+        .iter()
+        .filter(|member| member.node_id != plan.identity.node_id);
     Ok(Preview {
-        lost: lost.collect(),
-        done: log.marker(FORCED_MARKER)?.is_some(),
+        removed: others
+            .map(|member| (member.clone(), hostname(member)))
+            .collect(),
+        already_used: OneShotFlag::ForceNewCluster.is_used(&dir)?
+            || log.marker(FORCED_MARKER)?.is_some(),
         applied,
         last: log.last_index(),
+        last_write: dir
+            .raft_mark()
+            .metadata()
+            .and_then(|file| file.modified())
+            .ok(),
+        objects: Table::ALL.map(|table| (table, store.len(table))).into(),
         plan,
     })
 }
@@ -101,86 +100,4 @@ pub(super) fn opened_key(
     let kek = text.fitting(keys);
     let kek = kek.map_err(|error| wrong(format!("{error}; give it with --unlock-key-file")))?;
     Ok((text, kek))
-}
-
-/// Strikes the other members off, if that was asked for and has not been done. Asking is remembered, so that
-/// a flag that is left in place strikes nobody off who joins later; a start without it forgets. Says whether it
-/// was done just now.
-pub(super) async fn force(
-    config: &ManagerConfig,
-    mut log: RaftLog,
-    store: &Store,
-    addr: &str,
-) -> Result<(RaftLog, bool), ManagerError> {
-    let discard_uncommitted = config.discard_uncommitted;
-    let (wanted, addr) = (config.force_new_cluster, addr.to_owned());
-    let (membership, applied) = (store.membership(), store.applied());
-    blocking(move || {
-        if log.identity().is_none() {
-            return match wanted {
-                true => Err(ManagerError::NothingToRecover),
-                false => Ok((log, false)),
-            };
-        }
-        match log.marker(RESTORED_MARKER)? {
-            Some(origin) if !wanted => return Err(ManagerError::Restored(origin)),
-            _ => {}
-        }
-        let done = log.marker(FORCED_MARKER)?;
-        let is_due = wanted && done.is_none();
-        match (wanted, done) {
-            (true, Some(at)) => tracing::warn!(
-                "--force-new-cluster was done already at {at}; this is an ordinary start. Start once \
-                 without the flag before it is needed again"
-            ),
-            (true, None) => {
-                let forced = raft::force_new_cluster(
-                    &mut log,
-                    &membership,
-                    applied,
-                    ForceOptions {
-                        addr: &addr,
-                        discard_uncommitted,
-                    },
-                )?;
-                tracing::warn!(
-                    removed = forced.removed.len(),
-                    entries_of_unknown_outcome = forced.uncertain,
-                    discarded = discard_uncommitted,
-                    "this manager is a group of its own now"
-                );
-            }
-            (false, Some(_)) => log.set_marker(FORCED_MARKER, None)?,
-            (false, None) => {}
-        }
-        Ok((log, is_due))
-    })
-    .await
-}
-
-/// Waits until the member leads, and makes sure that it is the only one.
-pub(super) async fn confirm(member: &Handle) -> Result<(), ManagerError> {
-    let mut leadership = member.leadership();
-    let leads = leadership.wait_for(|state| state.term().is_some());
-    let ended = member.ended();
-    let wrong = |reason: String| ManagerError::NotForced(reason);
-    tokio::select! {
-        leads = tokio::time::timeout(LEAD_TIMEOUT, leads) => match leads {
-            Ok(Ok(_)) => {}
-            _ => return Err(wrong(format!("it does not lead after {} s", LEAD_TIMEOUT.as_secs()))),
-        },
-        end = ended => {
-            end?;
-            return Err(wrong("its raft member ended".to_owned()));
-        }
-    }
-    let book = member.book();
-    if !book.is_sole_voter(member.raft_id()) {
-        return Err(wrong(format!("the group has {} members", book.len())));
-    }
-    tracing::warn!(
-        raft_id = format!("{:x}", member.raft_id()),
-        "this manager is the only one of its cluster now: it leads and takes writes. Let others join it"
-    );
-    Ok(())
 }

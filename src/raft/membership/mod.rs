@@ -2,9 +2,12 @@
 
 pub mod bootstrap;
 pub(super) mod conf_change;
+pub mod epoch;
 pub(super) mod learners;
-pub(super) mod recovery;
+pub mod recovery;
 pub(super) mod service;
+pub mod start_mode;
+pub(super) mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -258,6 +258,7 @@ impl RaftMembership for RaftRpc {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         self.check_leads().map_err(refusal)?;
         let caller = Caller::of(&request)?;
+        self.check_epoch(&request)?;
         if !(self.is_known)(&caller.node_id) {
             return Err(final_refusal(format!(
                 "the cluster has no node {}: it was removed. It can join as a new one, with an empty state directory and \

@@ -1,39 +1,213 @@
-//! What managers that run this product tell each other of themselves.
+//! The peer handshake, and the capability and health probes.
 //!
-//! A Docker Engine does not know the question; that is how it is told apart.
-//!
-//! Asking another manager whether its raft member serves: before a newcomer is admitted, before a candidate
-//! gets a vote, and when nothing else has been said for a while.
+//! Every peer RPC carries a [`Hello`] with the caller's epoch, raft ID and advertised address. A
+//! caller that passes [`admit`] is answered at that address even if the local member list is out
+//! of date. Otherwise a member that missed a configuration change could never learn of it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use prost::Message as _;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
-use crate::api::admin::CapabilitiesRequest;
 use crate::api::admin::peer_client::PeerClient;
+use crate::api::admin::{CapabilitiesRequest, Epoch, SplitBrainPeer};
 use crate::api::types::HealthCheckRequest;
 use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_client::HealthClient;
+use crate::raft::error::RaftError;
+use crate::raft::membership::Members;
 
-pub use crate::api::admin::CapabilitiesResponse as Capabilities;
+pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
-/// What this program understands. It rises with whatever managers may only do once all of them understand it.
+/// The feature level of this release. It rises with features that all managers must support.
 pub const FEATURE_LEVEL: u32 = 2;
-/// What every manager of this product understands.
+/// The feature level that every release supports.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
+/// The name of the raft member in the health service.
+pub const HEALTH_SERVICE: &str = "Raft";
+/// The error text for a manager whose raft member is unhealthy.
+pub const NOT_SERVING: &str = "its raft member does not serve";
 
-/// A release: its version, and the feature level that it understands.
+/// The metadata key of the encoded [`Hello`].
+const METADATA_HELLO: &str = "swarm-hello-bin";
+/// Addresses remembered from handshakes. Far more than a group has members.
+const ADDRESSES_MAX: usize = 64;
+
+impl Hello {
+    /// Wraps `message` in a request that carries this handshake.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let value = MetadataValue::from_bytes(&self.encode_to_vec());
+        request.metadata_mut().insert_bin(METADATA_HELLO, value);
+        request
+    }
+
+    /// Returns the handshake of a request. Version 0.1 and joining managers send none.
+    pub fn of<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
+        let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
+            return Ok(None);
+        };
+        let hello = value
+            .to_bytes()
+            .ok()
+            .and_then(|bytes| Hello::decode(bytes).ok());
+        hello
+            .map(Some)
+            .ok_or_else(|| Status::invalid_argument("malformed peer handshake"))
+    }
+}
+
+/// The reason for rejecting a handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rejection {
+    /// The caller belongs to another epoch.
+    OtherEpoch,
+    /// The caller's raft ID was removed from the group.
+    Removed,
+    /// The raft ID belongs to a node other than the one in the caller's certificate.
+    WrongNode,
+}
+
+impl From<Rejection> for Status {
+    fn from(rejection: Rejection) -> Status {
+        match rejection {
+            Rejection::OtherEpoch => Status::failed_precondition("recovery epoch mismatch"),
+            Rejection::Removed => Status::not_found(RaftError::MemberRemoved.to_string()),
+            Rejection::WrongNode => Status::permission_denied("raft ID belongs to another node"),
+        }
+    }
+}
+
+/// Decides whether to accept raft messages from the authenticated manager `node_id`.
+///
+/// The epoch is checked first. A forced recovery lists all former members as removed, and they
+/// would give up their data if they were told so.
+pub fn admit(epoch: u64, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
+    if hello.epoch != epoch {
+        return Err(Rejection::OtherEpoch);
+    }
+    if members.is_removed(hello.raft_id) {
+        return Err(Rejection::Removed);
+    }
+    match members.member(hello.raft_id) {
+        Some(member) if member.node_id != node_id => Err(Rejection::WrongNode),
+        _ => Ok(()),
+    }
+}
+
+/// A member's own side of the handshake, and the peers that it has met in handshakes.
+#[derive(Debug, Default)]
+pub struct PeerDirectory {
+    epoch: Epoch,
+    hello: Hello,
+    /// Advertised addresses of peers in this epoch, by raft ID.
+    announced: Mutex<BTreeMap<u64, String>>,
+    /// Addresses of callers from other epochs that have not been probed yet.
+    foreign: Mutex<BTreeSet<String>>,
+    split_brain: Mutex<Vec<SplitBrainPeer>>,
+}
+
+impl PeerDirectory {
+    /// Creates the directory of member `raft_id`, which advertises `addr`.
+    pub fn new(epoch: Epoch, raft_id: u64, addr: String) -> PeerDirectory {
+        PeerDirectory {
+            hello: Hello {
+                epoch: epoch.id,
+                raft_id,
+                addr,
+            },
+            epoch,
+            ..PeerDirectory::default()
+        }
+    }
+
+    /// Returns the local epoch.
+    pub fn epoch(&self) -> &Epoch {
+        &self.epoch
+    }
+
+    /// Returns the local handshake.
+    pub fn hello(&self) -> &Hello {
+        &self.hello
+    }
+
+    /// Wraps `message` in a request that carries the local handshake.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        self.hello.request(message)
+    }
+
+    /// Checks a handshake with [`admit`] and remembers the caller's address.
+    pub fn accept(&self, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
+        let result = admit(self.epoch.id, members, hello, node_id);
+        match result {
+            Ok(()) => self.announce(hello.raft_id, &hello.addr),
+            Err(Rejection::OtherEpoch) => {
+                let mut foreign = self.foreign.lock();
+                if foreign.len() < ADDRESSES_MAX {
+                    foreign.insert(hello.addr.clone());
+                }
+            }
+            Err(Rejection::Removed | Rejection::WrongNode) => {}
+        }
+        result
+    }
+
+    /// Records the address of a peer in this epoch.
+    pub fn announce(&self, raft_id: u64, addr: &str) {
+        if raft_id == 0 || raft_id == self.hello.raft_id || addr.is_empty() {
+            return;
+        }
+        let mut announced = self.announced.lock();
+        if announced.len() < ADDRESSES_MAX || announced.contains_key(&raft_id) {
+            announced.insert(raft_id, addr.to_owned());
+        }
+    }
+
+    /// Returns the address that a peer last announced.
+    pub fn announced(&self, raft_id: u64) -> Option<String> {
+        self.announced.lock().get(&raft_id).cloned()
+    }
+
+    /// Forgets the addresses of removed members.
+    pub fn prune(&self, members: &Members) {
+        self.announced
+            .lock()
+            .retain(|id, _| !members.is_removed(*id));
+    }
+
+    /// Returns the addresses of callers from other epochs since the last call.
+    pub fn take_foreign(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.foreign.lock())
+    }
+
+    /// Returns the managers that are known to run in another epoch.
+    pub fn split_brain(&self) -> Vec<SplitBrainPeer> {
+        self.split_brain.lock().clone()
+    }
+
+    /// Raises the split-brain alarm, or clears it if `peers` is empty.
+    pub fn set_split_brain(&self, peers: Vec<SplitBrainPeer>) {
+        *self.split_brain.lock() = peers;
+    }
+}
+
+/// The version and feature level of a release.
 pub struct Release {
+    /// The package version.
     pub version: String,
+    /// The highest supported feature level.
     pub feature_level: u32,
 }
 
-/// This program's.
+/// Returns the running release.
 pub fn release() -> Release {
     #[cfg(feature = "failpoints")]
-    if let Some(other) = posed_as() {
+    if let Some(other) = release_override() {
         return other;
     }
     Release {
@@ -42,9 +216,9 @@ pub fn release() -> Release {
     }
 }
 
-/// In builds for crash tests only: `version:level` in the environment has a manager pose as another release.
+/// Reads `version:level` from the environment, for upgrade tests.
 #[cfg(feature = "failpoints")]
-fn posed_as() -> Option<Release> {
+fn release_override() -> Option<Release> {
     let text = std::env::var("SWARM_TEST_RELEASE").ok()?;
     let (version, level) = text.rsplit_once(':')?;
     Some(Release {
@@ -53,13 +227,13 @@ fn posed_as() -> Option<Release> {
     })
 }
 
-/// Tells this process from every other one: two of them with copies of one state directory bear the same names.
+/// Returns the random ID of this process, which distinguishes copies of one state directory.
 pub fn instance() -> u64 {
     static INSTANCE: OnceLock<u64> = OnceLock::new();
     *INSTANCE.get_or_init(rand::random)
 }
 
-/// What a manager of this program says of itself, apart from its leader. `raft_id` is 0 as long as it has no raft data.
+/// Returns this manager's capabilities, without the fields that need a running member.
 pub fn own(node_id: &str, raft_id: u64, last_index: u64, tick: Duration) -> Capabilities {
     let release = release();
     Capabilities {
@@ -70,32 +244,61 @@ pub fn own(node_id: &str, raft_id: u64, last_index: u64, tick: Duration) -> Capa
         raft_id,
         last_index,
         instance: instance(),
-        leader: 0,
+        ..Capabilities::default()
     }
 }
 
-/// Asks the manager at the other end; nothing from one that is not ours.
+/// Fetches a manager's capabilities. Returns `None` for a Docker Engine, which lacks the RPC.
 pub async fn ask(channel: Channel) -> Result<Option<Capabilities>, Status> {
     match PeerClient::new(channel)
         .capabilities(CapabilitiesRequest {})
         .await
     {
-        Ok(answer) => Ok(Some(answer.into_inner())),
+        Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
         Err(status) => Err(status),
     }
 }
 
-/// Name of the raft member in the health service.
-pub const HEALTH_SERVICE: &str = "Raft";
-/// What is wrong when it does not serve.
-pub const NOT_SERVING: &str = "its raft member does not serve";
-
-/// Whether the raft member of the manager at the other end serves.
+/// Returns whether a manager's raft member is healthy.
 pub async fn serves(channel: Channel) -> Result<bool, Status> {
     let request = HealthCheckRequest {
         service: HEALTH_SERVICE.to_owned(),
     };
-    let answer = HealthClient::new(channel).check(request).await?;
-    Ok(answer.into_inner().status() == ServingStatus::Serving)
+    let response = HealthClient::new(channel).check(request).await?;
+    Ok(response.into_inner().status() == ServingStatus::Serving)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::RaftMember;
+
+    #[test]
+    fn only_admitted_peers_announce_an_address() {
+        let known = RaftMember {
+            raft_id: 2,
+            node_id: "two".into(),
+            ..Default::default()
+        };
+        let members = Members::new(vec![known], vec![3]);
+        for (epoch, raft_id, node_id, expected) in [
+            (7, 2, "two", Ok(())),
+            (7, 4, "unknown", Ok(())),
+            (7, 2, "other", Err(Rejection::WrongNode)),
+            (7, 3, "three", Err(Rejection::Removed)),
+            (8, 2, "two", Err(Rejection::OtherEpoch)),
+            (8, 3, "three", Err(Rejection::OtherEpoch)),
+        ] {
+            let directory = PeerDirectory::new(Epoch::new(7), 1, "one:1".into());
+            let sent = Hello {
+                epoch,
+                raft_id,
+                addr: "new:1".into(),
+            };
+            let hello = Hello::of(&sent.request(())).unwrap().unwrap();
+            assert_eq!(directory.accept(&members, &hello, node_id), expected);
+            assert_eq!(directory.announced(raft_id).is_some(), expected.is_ok());
+        }
+    }
 }

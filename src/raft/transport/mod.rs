@@ -17,7 +17,7 @@
 
 pub mod handshake;
 mod peer;
-mod resolver;
+
 mod send_queue;
 pub mod server;
 mod snapshot;
@@ -26,24 +26,32 @@ mod testutil;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::handle::Handle;
 use super::membership::Members;
-use crate::api::raftpb::{self, MessageType};
-use crate::api::types::RaftMember;
+use crate::api::raftpb;
+
 use crate::identity::SecurityConfig;
 use crate::storage::Store;
-use handshake::Capabilities;
+use handshake::{Capabilities, PeerDirectory};
+
 use peer::Peer;
+
+/// The shortest interval between attempts to reach a peer at its other address.
+const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
 pub struct Transport {
     shared: Arc<Shared>,
     own: u64,
     peers: BTreeMap<u64, Peer>,
+    /// Addresses from the committed configuration.
+    listed: BTreeMap<u64, String>,
+    next_reroute: Instant,
 }
 
 /// What the peers' tasks share.
@@ -59,9 +67,7 @@ struct Shared {
     active: Mutex<BTreeMap<u64, bool>>,
     /// What members have said of themselves.
     about: Mutex<BTreeMap<u64, Arc<Capabilities>>>,
-    /// Held while the address of a member is looked for, and the one that was found last.
-    finding: Arc<Semaphore>,
-    found: Mutex<Option<(u64, String)>>,
+    directory: Arc<PeerDirectory>,
 }
 
 impl Shared {
@@ -83,6 +89,15 @@ impl Shared {
     /// A member has told what it is able to do.
     fn learn(&self, raft_id: u64, about: Capabilities) {
         self.about.lock().insert(raft_id, Arc::new(about));
+    }
+
+    /// Records the fault that a peer reported in an acknowledgement.
+    fn set_fault(&self, raft_id: u64, fault: String) {
+        if let Some(about) = self.about.lock().get_mut(&raft_id)
+            && about.fault != fault
+        {
+            Arc::make_mut(about).fault = fault;
+        }
     }
 
     /// Reports what became of a snapshot.
@@ -117,14 +132,13 @@ impl Attach {
 }
 
 impl Transport {
-    /// A transport for the member `own`. `known` are members that it was told of, for as long as it does not
-    /// find itself in the group's configuration. Must be called within the runtime.
+    /// Creates the transport of the member that `directory` belongs to. Requires a tokio runtime.
     pub fn new(
-        own: u64,
+        directory: Arc<PeerDirectory>,
         security: Arc<SecurityConfig>,
         store: Store,
-        known: &[RaftMember],
     ) -> (Transport, Attach) {
+        let own = directory.hello().raft_id;
         let shared = Arc::new(Shared {
             security,
             runtime: tokio::runtime::Handle::current(),
@@ -133,81 +147,61 @@ impl Transport {
             member: OnceLock::new(),
             active: Mutex::default(),
             about: Mutex::default(),
-            finding: Arc::new(Semaphore::new(1)),
-            found: Mutex::default(),
+            directory,
         });
-        let mut transport = Transport {
+        let transport = Transport {
             shared: shared.clone(),
             own,
             peers: BTreeMap::new(),
+            listed: BTreeMap::new(),
+            next_reroute: Instant::now(),
         };
-        for member in known {
-            transport.keep(member);
-        }
         (transport, Attach(shared))
     }
 
-    /// Has a peer for a member, at its present address.
-    fn keep(&mut self, member: &RaftMember) {
-        let (id, addr) = (member.raft_id, member.addr.as_str());
-        if id == self.own || id == 0 || addr.is_empty() {
-            return;
-        }
-        if self.peers.get(&id).is_some_and(|peer| peer.addr() == addr) {
-            return;
-        }
-        self.peers
-            .insert(id, Peer::start(self.shared.clone(), id, addr));
-    }
-}
-
-impl Transport {
-    /// Whether a member waits for an answer where nothing reaches it: the configuration does not name it yet, or
-    /// names an address that it has left.
-    fn is_elsewhere(&self, message: &raftpb::Message) -> bool {
-        let to = message.to.unwrap_or_default();
-        let answers = matches!(
-            message.r#type(),
-            MessageType::MsgAppResp | MessageType::MsgHeartbeatResp
-        );
-        match self.peers.contains_key(&to) {
-            true => answers && self.shared.active.lock().get(&to) == Some(&false),
-            false => true,
+    /// Ensures that there is a link to member `id` at `addr`.
+    fn connect(&mut self, id: u64, addr: &str) {
+        let is_current = self.peers.get(&id).is_some_and(|peer| peer.addr() == addr);
+        if id != self.own && id != 0 && !addr.is_empty() && !is_current {
+            self.peers
+                .insert(id, Peer::start(self.shared.clone(), id, addr));
         }
     }
 
-    /// Looks for the member that this message is for, which gets it there; once it is found it has a peer.
-    fn look_for(&mut self, to: u64, message: &raftpb::Message) {
-        let found = self.shared.found.lock().take_if(|(id, _)| *id == to);
-        if let Some((raft_id, addr)) = found {
-            self.keep(&RaftMember {
-                raft_id,
-                addr,
-                ..RaftMember::default()
-            });
-            // That there was no contact is true of the address before.
-            self.shared.active.lock().remove(&to);
+    /// Switches each failing link between the peer's listed and announced addresses. A working link
+    /// stays, so a copy of a live member cannot take its traffic.
+    fn reroute(&mut self) {
+        let now = Instant::now();
+        if now < self.next_reroute {
             return;
         }
-        if to == 0 || to == self.own {
-            return;
+        self.next_reroute = now + REROUTE_INTERVAL;
+        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_failing()) {
+            let known = [
+                self.shared.directory.announced(*id),
+                self.listed.get(id).cloned(),
+            ];
+            if let Some(addr) = known.into_iter().flatten().find(|addr| addr != peer.addr()) {
+                *peer = Peer::start(self.shared.clone(), *id, &addr);
+            }
         }
-        let active = self.shared.active.lock();
-        let others = self.peers.iter();
-        let others = others.filter(|(id, _)| active.get(id) == Some(&true));
-        let others: Vec<String> = others.map(|(_, peer)| peer.addr().to_owned()).collect();
-        drop(active);
-        let left = self.peers.get(&to).map(|peer| peer.addr().to_owned());
-        resolver::find(&self.shared, others, to, left, message.clone());
     }
 }
 
 impl Outbox for Transport {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
+        self.reroute();
         for message in messages {
             let to = message.to.unwrap_or_default();
-            if self.is_elsewhere(&message) {
-                self.look_for(to, &message);
+            if !self.peers.contains_key(&to)
+                && let Some(addr) = self.shared.directory.announced(to)
+            {
+                tracing::info!(
+                    raft_id = format!("{to:x}"),
+                    addr,
+                    "connecting to unlisted peer"
+                );
+                self.connect(to, &addr);
             }
             if let Some(peer) = self.peers.get(&to)
                 && !peer.send(message)
@@ -218,8 +212,13 @@ impl Outbox for Transport {
     }
 
     fn follow(&mut self, book: &Members) {
+        self.shared.directory.prune(book);
+        let before = std::mem::take(&mut self.listed);
         for member in book.members() {
-            self.keep(member);
+            self.listed.insert(member.raft_id, member.addr.clone());
+            if before.get(&member.raft_id) != Some(&member.addr) {
+                self.connect(member.raft_id, &member.addr);
+            }
         }
         // A leader that has left the group ends at once, and the others may need its last word to go on without it.
         let is_out = book.is_removed(self.own);

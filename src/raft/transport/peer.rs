@@ -5,7 +5,7 @@
 //! such calls gets a call for each message.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -58,6 +58,8 @@ struct PeerLink {
     raft_id: u64,
     addr: String,
     queue: Queue,
+    /// Whether the last attempt to reach the peer failed.
+    failing: AtomicBool,
 }
 
 impl Peer {
@@ -67,6 +69,7 @@ impl Peer {
             raft_id,
             addr: addr.to_owned(),
             queue: Queue::default(),
+            failing: AtomicBool::new(false),
         });
         let worker = Worker {
             line: line.clone(),
@@ -87,6 +90,10 @@ impl Peer {
 
     pub fn addr(&self) -> &str {
         &self.line.addr
+    }
+
+    pub fn is_failing(&self) -> bool {
+        self.line.failing.load(Ordering::Relaxed)
     }
 
     /// Queues a message; false if it had to be dropped. A snapshot is never in the queue, which is emptied when
@@ -175,6 +182,7 @@ impl Worker {
     async fn rest(&mut self, status: &Status) {
         let line = &self.line;
         tracing::debug!(addr = line.addr, error = status.message(), "no contact");
+        line.failing.store(true, Ordering::Relaxed);
         line.shared.note(line.raft_id, false);
         tokio::time::sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
@@ -185,6 +193,7 @@ impl Worker {
     /// The member has answered.
     fn hear(&mut self) {
         self.heard = true;
+        self.line.failing.store(false, Ordering::Relaxed);
         self.pause = PAUSE_MIN;
         self.line.shared.note(self.line.raft_id, true);
     }
@@ -264,7 +273,8 @@ impl Worker {
         });
         let messages = messages.take_until(stop.cancelled_owned());
         let mut client = PeerClient::new(connected.channel.clone());
-        let mut receipts = within(client.messages(messages)).await?.into_inner();
+        let request = self.line.shared.directory.request(messages);
+        let mut receipts = within(client.messages(request)).await?.into_inner();
         let mut debt = Unacked::new(Instant::now());
         let mut looks = tokio::time::interval(LOOK_INTERVAL);
         loop {
@@ -273,6 +283,7 @@ impl Worker {
                 receipt = receipts.message() => match receipt? {
                     Some(receipt) => {
                         debt.received = receipt.received;
+                        self.line.shared.set_fault(self.line.raft_id, receipt.fault);
                         self.hear();
                     }
                     None => return Ok(()),
@@ -394,6 +405,7 @@ mod tests {
     use crate::api::types::RaftMember;
     use crate::identity::testutil::TestCluster;
     use crate::raft::membership::Members;
+    use crate::raft::transport::testutil::directory;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;
 
@@ -403,7 +415,7 @@ mod tests {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
-        let (transport, _attach) = Transport::new(1, security, store.store(), &[]);
+        let (transport, _attach) = Transport::new(directory(1), security, store.store());
         let peer = Peer::start(transport.shared.clone(), 2, "127.0.0.1:1");
         let message = |commit, snapshot| raftpb::Message {
             commit: Some(commit),
@@ -421,7 +433,7 @@ mod tests {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
-        let (mut transport, _attach) = Transport::new(1, security, store.store(), &[]);
+        let (mut transport, _attach) = Transport::new(directory(1), security, store.store());
         let member = |raft_id: u64| RaftMember {
             raft_id,
             addr: format!("127.0.0.1:{raft_id}"),

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::handshake::{self, Capabilities};
+use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::snapshot::{self, Assembly, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{CapabilitiesRequest, PeerAck, PeerMessage};
@@ -31,7 +31,7 @@ use crate::api::raftpb;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
-    ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember, ResolveAddressRequest,
+    ProcessRaftMessageRequest, ProcessRaftMessageResponse, ResolveAddressRequest,
     ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
 };
 use crate::identity::Caller;
@@ -63,8 +63,7 @@ pub struct RaftRpc {
     /// Held while the group is being changed.
     pub(crate) membership: Arc<Mutex<()>>,
     pub(crate) is_known: Arc<KnownNodes>,
-    /// The members that this one was told of when it was let in.
-    told: Arc<Members>,
+    directory: Arc<PeerDirectory>,
 }
 
 /// Tells whether the cluster has a node.
@@ -86,17 +85,38 @@ impl RaftRpc {
             dial_back,
             membership: Arc::default(),
             is_known: Arc::new(|_| true),
-            told: Arc::default(),
+            directory: Arc::default(),
         }
     }
 
-    /// Names the members that this one was told of when it was let in. Until it has the state of the group it votes for
-    /// these: a leader that has lost the second of two members in between could not be elected again without it.
-    pub fn told_of(self, members: &[RaftMember]) -> RaftRpc {
-        RaftRpc {
-            told: Arc::new(Members::new(members.to_vec(), Vec::new())),
-            ..self
+    /// Sets the directory that handshakes are checked against. The default has epoch 0.
+    pub fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
+        RaftRpc { directory, ..self }
+    }
+
+    /// Checks the handshake of a request that carries raft messages, and returns its caller. A
+    /// caller without a handshake belongs to epoch 0.
+    pub(in crate::raft) fn accept<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let caller = Caller::of(request)?;
+        let hello = Hello::of(request)?.unwrap_or_default();
+        self.directory
+            .accept(&self.member.book(), &hello, &caller.node_id)?;
+        Ok(caller)
+    }
+
+    /// Rejects a membership request from a member of another epoch. A joiner has no epoch yet.
+    pub(in crate::raft) fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        match Hello::of(request)? {
+            Some(hello) if hello.epoch != self.directory.epoch().id => {
+                Err(Rejection::OtherEpoch.into())
+            }
+            _ => Ok(()),
         }
+    }
+
+    /// Returns the reason why the member cannot store entries, or an empty string.
+    fn fault(&self) -> String {
+        self.member.status().refusal.unwrap_or_default()
     }
 
     /// Lets only nodes into the group that the cluster has. A removed one is not refused by its certificate for ever.
@@ -165,10 +185,7 @@ impl RaftRpc {
         let Some(message) = message else {
             return Ok(());
         };
-        let book = match self.member.book() {
-            book if book.is_empty() => self.told.clone(),
-            book => book,
-        };
+        let book = self.member.book();
         let from = message.from();
         if book.is_removed(from) {
             return Err(Status::not_found(RaftError::MemberRemoved.to_string()));
@@ -195,7 +212,8 @@ impl RaftRpc {
         if self.member.reaches(message.from) {
             return self.member.step(message);
         }
-        let Some(addr) = book.member(message.from).map(|known| known.addr.clone()) else {
+        let listed = book.member(message.from).map(|known| known.addr.clone());
+        let Some(addr) = self.directory.announced(message.from).or(listed) else {
             return;
         };
         let Ok(permit) = self.candidates.clone().try_acquire_owned() else {
@@ -235,7 +253,9 @@ impl RaftRpc {
             Some(sender) if sender.node_id != caller.node_id => {
                 return Some("its sender is another node than the caller");
             }
-            None if is_vote(message) => return Some("the candidate is unknown"),
+            None if is_vote(message) && self.directory.announced(message.from()).is_none() => {
+                return Some("the candidate is unknown");
+            }
             _ => {}
         }
         if message.r#type == Some(raftpb::MessageType::MsgProp as i32) {
@@ -370,7 +390,7 @@ impl Raft for RaftRpc {
         &self,
         request: Request<ProcessRaftMessageRequest>,
     ) -> Result<Response<ProcessRaftMessageResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let caller = self.accept(&request)?;
         self.process(&caller, request.into_inner().message)?;
         Ok(Response::new(ProcessRaftMessageResponse {}))
     }
@@ -379,7 +399,7 @@ impl Raft for RaftRpc {
         &self,
         request: Request<Streaming<StreamRaftMessageRequest>>,
     ) -> Result<Response<StreamRaftMessageResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let caller = self.accept(&request)?;
         let message = self.assemble(&caller, request.into_inner()).await?;
         self.process(&caller, Some(message))?;
         Ok(Response::new(StreamRaftMessageResponse {}))
@@ -447,9 +467,19 @@ impl PeerService {
 impl Peer for PeerService {
     async fn capabilities(
         &self,
-        _request: Request<CapabilitiesRequest>,
+        request: Request<CapabilitiesRequest>,
     ) -> Result<Response<Capabilities>, Status> {
-        Ok(Response::new((self.about)()))
+        let mut capabilities = (self.about)();
+        if let Some(raft) = &self.raft {
+            capabilities.epoch = Some(raft.directory.epoch().clone());
+            capabilities.fault = raft.fault();
+            if let Some(hello) = Hello::of(&request)? {
+                let node_id = Caller::of(&request)?.node_id;
+                let accepted = raft.directory.accept(&raft.member.book(), &hello, &node_id);
+                capabilities.caller_removed = accepted == Err(Rejection::Removed);
+            }
+        }
+        Ok(Response::new(capabilities))
     }
 
     type MessagesStream = BoxStream<'static, Result<PeerAck, Status>>;
@@ -459,7 +489,10 @@ impl Peer for PeerService {
         request: Request<Streaming<PeerMessage>>,
     ) -> Result<Response<Self::MessagesStream>, Status> {
         let taking = Taking {
-            caller: Caller::of(&request)?,
+            caller: match &self.raft {
+                Some(raft) => raft.accept(&request)?,
+                None => Caller::of(&request)?,
+            },
             service: self.clone(),
             incoming: request.into_inner(),
             received: 0,
@@ -499,7 +532,8 @@ impl Taking {
                 () = tokio::time::sleep_until(self.next_receipt), if is_due => {
                     self.told = self.received;
                     self.next_receipt = Instant::now() + RECEIPT_INTERVAL;
-                    return Some(Ok(PeerAck { received: self.received }));
+                    let fault = self.service.raft.as_ref().map(RaftRpc::fault).unwrap_or_default();
+                    return Some(Ok(PeerAck { received: self.received, fault }));
                 }
                 message = self.incoming.message() => {
                     let message = match message {

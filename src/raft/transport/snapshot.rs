@@ -96,7 +96,7 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     });
     let chunks = chunks(ready, message.clone(), metadata, complete);
     let mut client = RaftClient::new(channel.clone());
-    let mut sent = std::pin::pin!(client.stream_raft_message(chunks));
+    let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
     let (early, (written, bytes)) = tokio::select! {
         answer = &mut sent => (Some(answer), read((&mut reading).await)?),
         result = &mut reading => (None, read(result)?),
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::api::raftpb::Snapshot;
     use crate::api::roles::Role;
-    use crate::api::types::{Annotations, Config, ConfigSpec, RaftMember};
+    use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::identity::testutil::TestCluster;
     use crate::raft::transport::testutil::Fellow;
     use crate::raft::transport::{Outbox as _, Transport};
@@ -398,7 +398,7 @@ mod tests {
         let stop = CancellationToken::new();
         let (addr, serving) = old.serve(node("two"), &stop).await;
         let small = store_of(2).await;
-        let (transport, _attach) = Transport::new(1, node("one"), small.store(), &[]);
+        let (transport, _attach) = Transport::new(Arc::default(), node("one"), small.store());
         let bytes = deliver(&transport.shared, &addr, snapshot()).await.unwrap();
         let message = received.recv().await.unwrap();
         assert_eq!(message.encoded_len(), bytes);
@@ -406,11 +406,7 @@ mod tests {
 
         // Every other message as well, one call for each.
         let mut transport = transport;
-        transport.keep(&RaftMember {
-            raft_id: 2,
-            addr: addr.clone(),
-            ..Default::default()
-        });
+        transport.connect(2, &addr);
         let heartbeat = |commit| raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),
             commit: Some(commit),
@@ -423,7 +419,7 @@ mod tests {
         }
 
         let large = store_of(10).await;
-        let (transport, _attach) = Transport::new(1, node("three"), large.store(), &[]);
+        let (transport, _attach) = Transport::new(Arc::default(), node("three"), large.store());
         let refused = deliver(&transport.shared, &addr, snapshot())
             .await
             .unwrap_err();

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::handshake::PeerDirectory;
 use super::server::MESSAGE_BYTES_MAX;
 use crate::api::raftpb;
 use crate::api::types::raft_server::{Raft, RaftServer};
@@ -75,4 +76,13 @@ impl Raft for Fellow {
         let addr = self.knows.clone();
         Ok(Response::new(ResolveAddressResponse { addr }))
     }
+}
+
+/// Returns the directory of a member of epoch 0.
+pub fn directory(raft_id: u64) -> Arc<PeerDirectory> {
+    Arc::new(PeerDirectory::new(
+        Default::default(),
+        raft_id,
+        String::new(),
+    ))
 }

@@ -6,6 +6,7 @@
 pub mod backups;
 pub mod checkpoints;
 pub mod consistency;
+pub mod diagnostics;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use zeroize::Zeroizing;
 use super::keys::rekey::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
+use super::server::proxy::Group;
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
@@ -35,6 +37,7 @@ use crate::storage::crypto::rotation::RotationProgress;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;
+use diagnostics::Diagnostics;
 
 /// Serves `Admin` for a running manager.
 #[derive(Clone)]
@@ -56,6 +59,7 @@ pub struct AdminParts {
     pub root_key: RootKeyService,
     pub consistency: ConsistencyCheck,
     pub liveness: Liveness,
+    pub diagnostics: Diagnostics,
 }
 
 impl AdminService {
@@ -311,6 +315,9 @@ impl AdminParts {
                 .collect(),
             uptime_seconds: self.started.elapsed().as_secs(),
             locked: false,
+            epoch: self.diagnostics.directory.epoch().id,
+            split_brain: self.diagnostics.directory.split_brain(),
+            warnings: Group::warnings(&self.diagnostics),
             data_dir_bytes: disk_usage(&self.state_dir),
             feature_level: feature_level(&members),
             members,

@@ -48,6 +48,9 @@ pub struct Label {
 pub struct Manifest {
     /// Of the member whose state this was; a restored one gets another.
     pub raft_id: u64,
+    /// The ID of the recovery epoch. It is 0 in backups of version 0.1.
+    #[serde(default)]
+    pub epoch: u64,
     pub address: String,
     pub applied_term: u64,
     /// Of the member's hard state, at least [`Manifest::applied_term`].
@@ -307,6 +310,7 @@ mod tests {
     fn manifest(path: &str) -> Manifest {
         Manifest {
             raft_id: u64::MAX,
+            epoch: 1,
             address: "a:1".into(),
             applied_term: 1,
             term: 2,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::files::{Meter, create, free_bytes, no_space, sync};
 use super::write::running_engine;
 use super::{Backup, BackupError, Observer, Progress, Step};
+use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
 use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
@@ -210,6 +211,10 @@ fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupEr
     let name = backup.path().file_name().unwrap_or_default();
     let origin = format!("the backup {}", name.to_string_lossy());
     log.claim_restored(identity, at, manifest.term, &origin)?;
+    log.set_epoch(&Epoch {
+        id: manifest.epoch,
+        ..Epoch::default()
+    })?;
     drop(log);
     state_dir::sync_dir(&dir.raft_log())?;
     state_dir::sync_dir(&dir.raft())?;

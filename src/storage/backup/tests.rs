@@ -23,6 +23,7 @@ fn facts() -> Facts {
         cluster_id: "cluster1".into(),
         node_id: NODE.into(),
         raft_id: 7,
+        epoch: 1,
         address: "127.0.0.1:1".into(),
         term: 9,
         locked: false,

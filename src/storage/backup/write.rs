@@ -43,6 +43,8 @@ pub struct Facts {
     pub cluster_id: String,
     pub node_id: String,
     pub raft_id: u64,
+    /// The ID of the recovery epoch.
+    pub epoch: u64,
     pub address: String,
     /// Of the hard state.
     pub term: u64,
@@ -252,6 +254,7 @@ fn fill(
     };
     let manifest = Manifest {
         raft_id: facts.raft_id,
+        epoch: facts.epoch,
         address: facts.address.clone(),
         applied_term: found.applied_term,
         term: facts.term.max(found.applied_term),

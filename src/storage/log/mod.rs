@@ -312,16 +312,6 @@ impl RaftLog {
         entries: &[Entry],
         hard_state: Option<&HardState>,
     ) -> Result<(), LogError> {
-        self.append_marked(entries, hard_state, None)
-    }
-
-    /// The same; a marker with this name and text becomes part of the batch.
-    pub(super) fn append_marked(
-        &mut self,
-        entries: &[Entry],
-        hard_state: Option<&HardState>,
-        marker: Option<(&str, &str)>,
-    ) -> Result<(), LogError> {
         if self.identity.is_none() {
             return Err(LogError::Unclaimed {
                 dir: self.dir.display().to_string(),
@@ -329,7 +319,7 @@ impl RaftLog {
         }
         let next = hard_state.map_or(self.hard_state, HardStateRecord::of);
         let promise = (next.term, next.vote) != (self.hard_state.term, self.hard_state.vote);
-        if entries.is_empty() && !promise && marker.is_none() {
+        if entries.is_empty() && !promise {
             self.commit_unwritten |= next.commit != self.hard_state.commit;
             self.hard_state = next;
             return Ok(());
@@ -344,9 +334,6 @@ impl RaftLog {
             .filter(|first| first.index <= self.last.index)
         {
             self.lower_mark(first.index - 1)?;
-        }
-        if let Some((name, text)) = marker {
-            self.put_marker(&mut batch, name, text)?;
         }
         self.write(batch, "append to")?;
         self.last = last.unwrap_or(self.last);

@@ -1,21 +1,37 @@
-//! The first records of a log, and the records with which a restored member becomes another one.
+//! The first records of a log, its recovery epoch, and the write that starts a new epoch.
 
+use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::LogBatch;
+use raft_engine::env::FileSystem;
 
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
 use super::{GROUP, LogError, MarkFile, RaftLog, Watermark, marker_key};
+use crate::api::admin::Epoch;
 
-/// The member was restored from a backup and has not been made a group of its own yet. The text says from
-/// which one.
+/// Marks a log that was restored from a backup and not started since. The text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
-/// The other members were struck off at the wish of an operator. The text says when.
+/// Marks a forced recovery that is not yet recorded in the safety state. The text is its time.
 pub const FORCED_MARKER: &str = "forced";
+/// The key of the protobuf-encoded [`Epoch`].
+const EPOCH_KEY: &[u8] = b"epoch";
+
+impl<F: FileSystem> RaftLog<F> {
+    /// Returns the recovery epoch. A log written by version 0.1 has epoch 0.
+    pub fn epoch(&self) -> Result<Epoch, LogError> {
+        let bytes = self.engine.get(GROUP, EPOCH_KEY).unwrap_or_default();
+        Epoch::decode(bytes.as_slice()).map_err(|error| LogError::Engine {
+            attempt: "read the epoch of",
+            dir: self.dir.display().to_string(),
+            reason: error.to_string(),
+            advice: super::ADVICE_DAMAGED,
+        })
+    }
+}
 
 impl RaftLog {
-    /// Makes this the log of a member that has been restored from a backup: it begins behind `at`, the last
-    /// entry that the backup holds, in `term` or a later one, and is marked so that the member starts only as
-    /// a group of its own. Durably and at once.
+    /// Atomically initializes the log of a restored backup, whose last entry is `at`, with a term of
+    /// at least `term` and the [`RESTORED_MARKER`].
     pub fn claim_restored(
         &mut self,
         identity: Identity,
@@ -31,7 +47,7 @@ impl RaftLog {
         self.claim_behind(identity, at, &hard_state, &[], Some(origin))
     }
 
-    /// Writes everything that a new log begins with as one batch, durably.
+    /// Writes the first records of a log that starts after `at`, as one durable batch.
     pub(super) fn claim_behind(
         &mut self,
         identity: Identity,
@@ -74,23 +90,19 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Writes the entries that strike the other members off, and that it was done at this time, as one batch,
-    /// durably. Killed before, nothing is done; killed after, all of it.
-    pub fn append_forced(
-        &mut self,
-        entries: &[Entry],
-        hard_state: &HardState,
-        at: &str,
-    ) -> Result<(), LogError> {
-        self.append_marked(entries, Some(hard_state), Some((FORCED_MARKER, at)))
+    /// Durably sets the epoch of a claimed log.
+    pub fn set_epoch(&mut self, epoch: &Epoch) -> Result<(), LogError> {
+        let mut batch = LogBatch::default();
+        self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;
+        self.write(batch, "write the epoch of")
     }
 
-    /// Goes on as another member: its identity, the entries that put it in the place of all others, and the
-    /// end of the mark that it was restored, as one batch, durably. Killed before, the member is still to be
-    /// made a group of its own; killed after, it is one.
-    pub fn refound(
+    /// Starts a new epoch under a new identity at time `at`, as one durable batch. `entries` replace
+    /// any entries from their first index on.
+    pub fn fork(
         &mut self,
         identity: Identity,
+        epoch: &Epoch,
         entries: &[Entry],
         hard_state: &HardState,
         at: &str,
@@ -102,7 +114,11 @@ impl RaftLog {
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.delete(GROUP, marker_key(RESTORED_MARKER));
         self.put_marker(&mut batch, FORCED_MARKER, at)?;
-        self.write(batch, "write another identity to")?;
+        self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;
+        if let Some(first) = entries.first() {
+            self.lower_mark(first.index - 1)?;
+        }
+        self.write(batch, "start a new epoch in")?;
         self.identity = Some(identity);
         self.last = last.unwrap_or(self.last);
         self.hard_state = hard_state;

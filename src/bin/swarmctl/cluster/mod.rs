@@ -216,6 +216,7 @@ fn status_text(status: &StatusResponse) -> String {
             },
         ),
         ("Managers", quorum_text(status)),
+        ("Epoch", format!("{:x}", status.epoch)),
         ("Raft term", status.term.to_string()),
         (
             "Raft log",
@@ -240,6 +241,9 @@ fn status_text(status: &StatusResponse) -> String {
         .collect::<Vec<_>>()
         .join(", ");
     pairs.push(("Objects", objects));
+    for warning in &status.warnings {
+        pairs.push(("Warning", warning.clone()));
+    }
     for part in &status.unhealthy {
         pairs.push(("Unhealthy", format!("{}: {}", part.name, part.reason)));
     }
@@ -408,6 +412,11 @@ fn quorum_text(status: &StatusResponse) -> String {
 
 /// What to do on the bad day: who is missing, and the way out.
 fn no_leader_text(status: &StatusResponse) -> String {
+    if !status.warnings.is_empty() {
+        return "\nThere is no leader; tasks keep running. Resolve the warnings above first. If a \
+                majority is permanently lost, see docs/operations.md.\n"
+            .to_owned();
+    }
     let missing: Vec<String> = voters(status)
         .filter(|member| !member.reachable)
         .map(|member| format!("{} at {}", member.node_id, member.addr))

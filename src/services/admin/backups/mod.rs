@@ -109,6 +109,8 @@ pub struct BackupParts {
     pub keys: Arc<KeyFile>,
     pub store: Store,
     pub member: Handle,
+    /// The ID of the recovery epoch.
+    pub epoch: u64,
 }
 
 /// Makes this manager's backups. Cheap to clone.
@@ -403,6 +405,7 @@ impl Shared {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
             raft_id: parts.member.raft_id(),
+            epoch: parts.epoch,
             address: parts.address.clone(),
             term: parts.member.status().term,
             locked: taken.locked,

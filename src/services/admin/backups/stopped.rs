@@ -125,6 +125,7 @@ fn facts(
             cluster_id: identity.cluster_id.clone(),
             node_id: identity.node_id.clone(),
             raft_id: identity.raft_id,
+            epoch: log.epoch().map_err(unusable)?.id,
             address: identity.address.clone(),
             term: log.hard_state().term,
             locked: plan.locked,
@@ -146,6 +147,8 @@ fn facts(
         cluster_id: subject.organization,
         node_id: subject.node_id,
         raft_id: 0,
+        // A random ID matches no member, whereas 0 matches those of version 0.1.
+        epoch: raft::membership::epoch::new_epoch_id(),
         address: String::new(),
         term: 0,
         locked: plan.locked,

@@ -27,6 +27,10 @@ pub trait Group: Send + Sync + 'static {
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// All members as this one sees them; `None` if it is not (or no longer) one.
     fn members(&self) -> Option<Vec<Member>>;
+    /// Returns the known reasons why members are not taking part, each with its remedy.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 impl Group for Handle {
@@ -177,7 +181,11 @@ impl Shared {
                         addr: member.addr,
                     })
                 })),
-            None if self.is_lost() => Err(Status::unknown(quorum_loss(&members, &*self.name_of))),
+            None if self.is_lost() => Err(Status::unknown(quorum_loss(
+                &members,
+                &self.group.warnings(),
+                &*self.name_of,
+            ))),
             None => Ok(None),
         }
     }
@@ -216,7 +224,11 @@ async fn follow(shared: std::sync::Weak<Shared>, mut leadership: watch::Receiver
 pub const NO_LEADER: &str = "The swarm does not have a leader.";
 
 /// What is told when the group has no leader: who is missing, how many are needed, what helps.
-pub fn quorum_loss(members: &[Member], name_of: &dyn Fn(&str) -> String) -> String {
+pub fn quorum_loss(
+    members: &[Member],
+    warnings: &[String],
+    name_of: &dyn Fn(&str) -> String,
+) -> String {
     let members: Vec<_> = members.iter().filter(|member| !member.learner).collect();
     let needed = raft::quorum(members.len());
     let reachable = members.iter().filter(|member| member.reachable).count();
@@ -229,10 +241,24 @@ pub fn quorum_loss(members: &[Member], name_of: &dyn Fn(&str) -> String) -> Stri
         true => String::new(),
         false => format!(", missing: {}", missing.join(", ")),
     };
+    let advice = if !warnings.is_empty() {
+        warnings.join(". ")
+    } else if reachable >= needed {
+        "An election is in progress; if it does not finish, run `swarmctl cluster status` on each \
+         manager"
+            .to_owned()
+    } else {
+        "Make sure that more than half of the managers are online; if they are lost for good, stop \
+         this manager and start it with --force-new-cluster"
+            .to_owned()
+    };
+    let cause = if reachable < needed {
+        "Too few managers may be online: "
+    } else {
+        ""
+    };
     format!(
-        "{NO_LEADER} Too few managers may be online: {reachable} of {} managers \
-         reachable, {needed} needed{missing}. Make sure that more than half of the managers are online; \
-         if they are lost for good, stop this manager and start it with --force-new-cluster",
+        "{NO_LEADER} {cause}{reachable} of {} managers reachable, {needed} needed{missing}. {advice}",
         members.len()
     )
 }

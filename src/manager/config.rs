@@ -1,0 +1,70 @@
+//! The configuration of a manager.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::api::network::NetworkConfig;
+use crate::api::types::node_spec::Availability;
+use crate::identity::SecurityConfig;
+use crate::identity::enroll::renewal::RenewNow;
+use crate::services::admin::backups::BackupOptions;
+use crate::services::server::Listener;
+use crate::storage::state_dir::StateDir;
+
+/// The settings and resources of one manager.
+pub struct ManagerConfig {
+    /// The state directory, locked exclusively while the manager runs.
+    pub state_dir: Arc<StateDir>,
+    /// The node's credentials.
+    pub security: Arc<SecurityConfig>,
+    /// The remote port, already bound.
+    pub remote: Listener,
+    /// The address at which other nodes reach the remote port. Never unspecified.
+    pub advertise: SocketAddr,
+    /// The path of the control socket.
+    pub control_socket: PathBuf,
+    /// The numeric ID of the group that may use the control socket.
+    pub control_group: Option<u32>,
+    /// The address of the metrics endpoint.
+    pub metrics: Option<SocketAddr>,
+    /// The duration of a raft tick.
+    pub raft_tick: Duration,
+    /// Ticks between the leader's heartbeats.
+    pub heartbeat_ticks: u32,
+    /// Ticks without a heartbeat before an election.
+    pub election_ticks: u32,
+    /// The availability of this node if it bootstraps the cluster.
+    pub availability: Availability,
+    /// The network settings of a new cluster.
+    pub network: NetworkConfig,
+    /// Whether to create a raft group if there is no raft data.
+    pub can_bootstrap: bool,
+    /// The other known managers, as `host:port`.
+    pub managers: Vec<String>,
+    /// The manager named by `--join-addr`, as `host:port`.
+    pub join_addr: Option<String>,
+    /// Whether to start a new epoch as its only member. Acts once.
+    pub force_new_cluster: bool,
+    /// Whether a forced recovery drops entries beyond the known commit index.
+    pub discard_uncommitted: bool,
+    /// Whether to quarantine the raft data and join under a new raft ID. Acts once.
+    pub rejoin: bool,
+    /// Whether a sole manager starts although its log lost entries. Acts once.
+    pub accept_log_loss: bool,
+    /// The backup schedule.
+    pub backups: BackupOptions,
+    /// Whether a new cluster locks its managers.
+    pub autolock: bool,
+    /// Whether this manager may join a group of Docker Engine managers.
+    pub allow_engine_managers: bool,
+    /// Whether to run the gossip rendezvous.
+    pub gossip: bool,
+    /// The trigger for renewing this node's certificate.
+    pub renew: RenewNow,
+    /// Cancels a pending join when the node stops.
+    pub stop: CancellationToken,
+}

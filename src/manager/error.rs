@@ -1,0 +1,76 @@
+//! Errors that prevent a manager from starting, or stop it.
+
+use std::net::SocketAddr;
+
+use super::join::JoinGroupError;
+use crate::identity::enroll::join::JoinStage;
+use crate::raft::membership::start_mode::StartError;
+use crate::raft::{ForceError, RaftError};
+use crate::services::server::ServeError;
+use crate::services::server::control_socket::ControlSocketError;
+use crate::storage::log::LogError;
+use crate::storage::state_dir::StateDirError;
+use crate::storage::{OpenError, StoreError};
+
+/// The reason why a manager failed to start or stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum ManagerError {
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    #[error("can't initialize raft node: {0}")]
+    Open(#[from] OpenError),
+    #[error("can't initialize raft node: {0}")]
+    Log(#[from] LogError),
+    #[error("can't initialize raft node: {0}")]
+    Raft(#[from] RaftError),
+    #[error(
+        "the raft data belongs to node {0}, not to the node in the certificate; put the matching \
+         certificates back, or start with --rejoin"
+    )]
+    OtherNode(String),
+    #[error("cannot open the store: {0}")]
+    Store(#[from] StoreError),
+    #[error("cannot read the data key of the raft log: {0}")]
+    Key(String),
+    #[error(transparent)]
+    Control(#[from] ControlSocketError),
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+    #[error("cannot listen on {address} for metrics: {source}")]
+    Metrics {
+        address: SocketAddr,
+        source: std::io::Error,
+    },
+    #[error("joining failed at stage {stage}: {0}", stage = JoinStage::RaftJoin)]
+    Join(#[from] JoinGroupError),
+    #[error("rejoin failed (raft data unchanged): {0}")]
+    Rejoin(JoinGroupError),
+    #[error(transparent)]
+    Force(#[from] ForceError),
+    /// A quorum of this epoch removed the member, and therefore holds its committed entries.
+    #[error("{}", RaftError::MemberRemoved)]
+    Removed,
+    /// The manager must be restarted to join the successor epoch at this address.
+    #[error("the cluster was recovered by the manager at {0}")]
+    Superseded(String),
+    /// The manager must be restarted to reopen its data.
+    #[error("{}", RaftError::RestartRequired)]
+    RestartRequired,
+    #[error("{0} ended unexpectedly: {1}")]
+    Ended(&'static str, String),
+}
+
+impl ManagerError {
+    /// Returns whether the start can succeed once disk space is freed.
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            ManagerError::Open(OpenError::Db(error)) => error.is_full(),
+            ManagerError::Open(
+                OpenError::NoSpace { .. } | OpenError::Log(LogError::NoSpace { .. }),
+            ) => true,
+            _ => false,
+        }
+    }
+}

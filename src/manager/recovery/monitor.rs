@@ -1,0 +1,187 @@
+//! Detection of split brain and of removal while a manager runs.
+//!
+//! The monitor probes the managers that raft has no contact with: unreachable members, members of
+//! earlier epochs and callers from other epochs. It never touches data. If a successor epoch seems
+//! to cover the local log, it restarts the manager, and startup decides again on a log that can no
+//! longer grow.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::probe::probe_all;
+use crate::api::admin::SplitBrainPeer;
+use crate::identity::SecurityConfig;
+use crate::raft::membership::start_mode::{
+    self, LocalLog, PeerReport, RaftData, Request, Standing, StartError, StartFacts, StartMode,
+};
+use crate::raft::transport::handshake::PeerDirectory;
+use crate::raft::{Handle, Status};
+use crate::storage::log::LogPosition;
+
+/// The interval between probe rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Former members are probed every this many rounds. Most of them never return.
+const FORMER_MEMBER_ROUNDS: u64 = 5;
+/// Leaderless rounds before a successor epoch is considered, so an election can finish first.
+const LEADERLESS_ROUNDS: u64 = 4;
+/// A raised alarm is logged again every this many rounds.
+const ALARM_LOG_ROUNDS: u64 = 60;
+
+/// A finding that stops the manager.
+#[derive(Debug, Clone)]
+pub enum Finding {
+    /// The group removed this raft ID.
+    MemberRemoved,
+    /// The manager at this address reports that the cluster removed this node.
+    NodeRemoved(String),
+    /// The manager at this address belongs to a successor epoch that covers the local log.
+    Superseded(String),
+}
+
+/// The peer monitor of a running manager.
+pub struct Monitor {
+    pub security: Arc<SecurityConfig>,
+    pub member: Handle,
+    pub directory: Arc<PeerDirectory>,
+    /// Addresses from `--join-addr` and `state.json`, probed while there is no leader.
+    pub managers: Vec<String>,
+    /// The end of the log at startup.
+    pub last_at_start: LogPosition,
+}
+
+impl Monitor {
+    /// Keeps the split-brain alarm current until the manager has to stop.
+    pub async fn run(self) -> Finding {
+        let (mut round, mut leaderless) = (0, 0);
+        loop {
+            let targets = self.targets(round);
+            let peers = probe_all(
+                &self.security,
+                self.directory.hello(),
+                &targets,
+                PROBE_TIMEOUT,
+            )
+            .await;
+            let epoch = self.directory.epoch().id;
+            for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
+                if peer.standing == Standing::MemberRemoved {
+                    return Finding::MemberRemoved;
+                }
+                self.directory.announce(peer.raft_id, &peer.addr);
+            }
+            let status = self.member.status();
+            leaderless = if has_leader(&status) {
+                0
+            } else {
+                leaderless + 1
+            };
+            if leaderless >= LEADERLESS_ROUNDS
+                && let Some(finding) = self.evaluate(&status, &peers)
+            {
+                return finding;
+            }
+            self.update_alarm(&peers, round);
+            round += 1;
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    fn targets(&self, round: u64) -> BTreeSet<String> {
+        let status = self.member.status();
+        let has_leader = has_leader(&status);
+        let mut targets = self.directory.take_foreign();
+        targets.extend(
+            self.directory
+                .split_brain()
+                .into_iter()
+                .map(|peer| peer.addr),
+        );
+        if round.is_multiple_of(FORMER_MEMBER_ROUNDS) {
+            let former = &self.directory.epoch().former_members;
+            targets.extend(former.iter().map(|member| member.addr.clone()));
+        }
+        if !has_leader {
+            targets.extend(self.managers.iter().cloned());
+        }
+        for member in &status.members {
+            if member.reachable && has_leader {
+                targets.remove(&member.addr);
+            } else {
+                targets.insert(member.addr.clone());
+            }
+        }
+        targets.remove(&self.directory.hello().addr);
+        targets
+    }
+
+    /// Applies the startup rules to the running member.
+    fn evaluate(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
+        // The current term is an upper bound for the term of entries appended since the start.
+        let last = if status.last == self.last_at_start.index {
+            self.last_at_start
+        } else {
+            LogPosition {
+                index: status.last,
+                term: status.term,
+            }
+        };
+        let log = LocalLog {
+            epoch: self.directory.epoch().id,
+            raft_id: status.raft_id,
+            last,
+            ..LocalLog::default()
+        };
+        let facts = StartFacts {
+            request: Request::None,
+            data: RaftData::Intact(log),
+            can_bootstrap: false,
+            has_join_addr: false,
+            peers,
+        };
+        match start_mode::choose(&facts) {
+            Ok(StartMode::Rejoin { via }) => via.map(Finding::Superseded),
+            Err(StartError::NodeRemoved(addr)) => Some(Finding::NodeRemoved(addr)),
+            _ => None,
+        }
+    }
+
+    fn update_alarm(&self, peers: &[PeerReport], round: u64) {
+        let foreign: Vec<_> = peers
+            .iter()
+            .filter(|peer| peer.epoch.id != self.directory.epoch().id)
+            .map(|peer| SplitBrainPeer {
+                addr: peer.addr.clone(),
+                epoch: peer.epoch.id,
+            })
+            .collect();
+        let before = self.directory.split_brain();
+        for peer in &foreign {
+            if !before.contains(peer) || round.is_multiple_of(ALARM_LOG_ROUNDS) {
+                tracing::error!(
+                    addr = peer.addr,
+                    epoch = format!("{:x}", peer.epoch),
+                    remedy =
+                        "restart the managers of one side with --rejoin --join-addr <other side>",
+                    "split brain detected"
+                );
+            }
+        }
+        if foreign.is_empty() && !before.is_empty() {
+            tracing::info!("split-brain alarm cleared");
+        }
+        self.directory.set_split_brain(foreign);
+    }
+}
+
+/// Returns whether the member is in contact with a leader. A learner never campaigns, so it
+/// remembers a dead leader indefinitely.
+pub fn has_leader(status: &Status) -> bool {
+    status.leader.is_some()
+        && !status
+            .members
+            .iter()
+            .any(|member| member.leader && !member.reachable)
+}

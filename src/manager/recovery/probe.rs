@@ -1,0 +1,69 @@
+//! Probing other managers for their epoch, their leader and this manager's standing.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use crate::api::admin::CapabilitiesRequest;
+use crate::api::admin::peer_client::PeerClient;
+use crate::identity::SecurityConfig;
+use crate::identity::auth::authorize::removal_epoch;
+use crate::identity::tls::connect::connect_manager;
+use crate::raft::membership::epoch::Epoch;
+use crate::raft::membership::start_mode::{PeerReport, Standing};
+use crate::raft::transport::handshake::{self, Hello};
+
+/// Probes `addrs` concurrently, and returns the members that respond within `timeout`.
+pub async fn probe_all(
+    security: &SecurityConfig,
+    hello: &Hello,
+    addrs: &BTreeSet<String>,
+    timeout: Duration,
+) -> Vec<PeerReport> {
+    let probes = addrs
+        .iter()
+        .map(|addr| tokio::time::timeout(timeout, probe(security, hello, addr)));
+    join_all(probes)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
+}
+
+async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<PeerReport> {
+    if addr.is_empty() {
+        return None;
+    }
+    let mut client = PeerClient::new(connect_manager(security, addr).await.ok()?);
+    let peer = match client
+        .capabilities(hello.request(CapabilitiesRequest {}))
+        .await
+    {
+        Ok(response) => response.into_inner(),
+        Err(status) => {
+            return Some(PeerReport {
+                addr: addr.to_owned(),
+                epoch: Epoch::new(removal_epoch(&status)?),
+                standing: Standing::NodeRemoved,
+                ..PeerReport::default()
+            });
+        }
+    };
+    // A joining manager has no history yet, and an old address may lead back to this process.
+    if peer.last_index == 0 || peer.instance == handshake::instance() {
+        return None;
+    }
+    Some(PeerReport {
+        addr: addr.to_owned(),
+        epoch: peer.epoch.unwrap_or_default(),
+        raft_id: peer.raft_id,
+        leader: (peer.leader != 0).then_some(peer.leader),
+        standing: if peer.caller_removed {
+            Standing::MemberRemoved
+        } else {
+            Standing::Accepted
+        },
+    })
+}

@@ -1,0 +1,481 @@
+//! Starting the raft member.
+//!
+//! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
+//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::config::ManagerConfig;
+use super::error::ManagerError;
+use super::join::{self, Admission, Joiner};
+use super::recovery::probe::probe_all;
+use crate::api::time;
+use crate::api::types::RaftMember;
+use crate::identity::enroll::join::JoinStage;
+use crate::raft::membership::epoch::{Epoch, new_epoch_id};
+use crate::raft::membership::recovery::members_at;
+use crate::raft::membership::start_mode::{
+    self, LocalLog, RaftData, Request, StartError, StartFacts, StartMode,
+};
+use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
+use crate::raft::{self, ForcePlan, Handle, Transport};
+use crate::storage::log::{FORCED_MARKER, Identity, LogPosition, RESTORED_MARKER, RaftLog};
+use crate::storage::quarantine::{self, Kind};
+use crate::storage::safety::OneShotFlag;
+use crate::storage::snapshot::Incoming;
+use crate::storage::{EngineOptions, Engines, Store};
+
+/// The longest that silent peers delay an ordinary start.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The probe timeout with a recovery flag, where overlooking a live peer costs more.
+const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between probes while peers may still report a leader that they have lost.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The time a forced member has to apply its log and elect itself.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Rounds over the known managers before a rejoin fails.
+const REJOIN_ROUNDS: usize = 2;
+/// The log marker with which version 0.1 recorded `--rejoin`.
+const REJOINED_MARKER: &str = "rejoined";
+
+/// A running raft member and its state.
+pub struct Started {
+    pub member: Handle,
+    pub store: Store,
+    /// The spool for snapshots from other members.
+    pub incoming: Arc<Incoming>,
+    pub directory: Arc<PeerDirectory>,
+    /// The end of the log before the member started.
+    pub last: LogPosition,
+    /// Whether the member joined in this start and has yet to catch up.
+    pub joined: bool,
+}
+
+/// The open raft data.
+struct Data {
+    log: RaftLog,
+    store: Store,
+    /// The members at the end of the log, or in the leader's response to a join.
+    members: Vec<RaftMember>,
+}
+
+/// Opens the raft data, prepares it as the start mode requires, and starts the member.
+pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerError> {
+    for path in quarantine::foreign_entries(&config.state_dir) {
+        tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
+    }
+    let mut data = match open(config).await {
+        // A full disk is not corruption, and a fresh copy would not fit either.
+        Err(error) if error.is_disk_full() => return Err(error),
+        data => data,
+    };
+    let request = request(config, data.as_mut().ok())?;
+    let (condition, addrs) = summarize(config, &data)?;
+    let mode = match choose_mode(config, request, condition, addrs).await {
+        // The error from opening names the corrupt file.
+        Err(error @ StartError::Corrupt) => return Err(data.err().unwrap_or(error.into())),
+        mode => mode?,
+    };
+    tracing::info!(?mode, "starting raft member");
+    let data = match &mode {
+        StartMode::Bootstrap => bootstrap(config, data?)?,
+        StartMode::Join => join(config, data?).await?,
+        StartMode::Resume => data?,
+        StartMode::Force { detached } => force(config, data?, *detached).await?,
+        StartMode::Rejoin { via } => rejoin(config, data, via.as_ref(), request).await?,
+    };
+    if request == Request::Rejoin {
+        OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
+    }
+    let joined = matches!(mode, StartMode::Join | StartMode::Rejoin { .. });
+    let started = launch(config, data, joined).await?;
+    if let StartMode::Force { .. } = mode {
+        await_leadership(&started.member).await?;
+    }
+    Ok(started)
+}
+
+async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
+    let ring = config.security.key_file().data_keys();
+    let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
+    let credentials = config.security.current();
+    let dir = config.state_dir.clone();
+    let options = EngineOptions {
+        cluster_id: Some(credentials.cluster_id().to_owned()),
+        accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_used(&dir)?,
+        ..Default::default()
+    };
+    blocking(move || {
+        quarantine::resume(&dir)?;
+        let Engines { db, log, loss, .. } = Engines::open(&dir, &ring, &options)?;
+        if let Some(loss) = loss {
+            tracing::warn!(%loss, "accepted raft log loss");
+        }
+        if options.accept_log_loss {
+            OneShotFlag::AcceptLogLoss.mark_used(&dir)?;
+        }
+        if let Some(owner) = log
+            .identity()
+            .filter(|owner| owner.node_id != credentials.node_id())
+        {
+            return Err(ManagerError::OtherNode(owner.node_id.clone()));
+        }
+        let store = Store::open(db)?;
+        let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;
+        Ok(Data {
+            log,
+            store,
+            members,
+        })
+    })
+    .await
+}
+
+/// Returns the recovery flag that acts in this start.
+fn request(config: &ManagerConfig, data: Option<&mut Data>) -> Result<Request, ManagerError> {
+    let mut restored = false;
+    if let Some(data) = data {
+        record_used_flags(config, &mut data.log)?;
+        restored = data.log.marker(RESTORED_MARKER)?.is_some();
+    }
+    let (request, flag) = if config.force_new_cluster {
+        (Request::ForceNewCluster, OneShotFlag::ForceNewCluster)
+    } else if config.rejoin {
+        (Request::Rejoin, OneShotFlag::Rejoin)
+    } else {
+        return Ok(Request::None);
+    };
+    // Restoring a backup is a new decision by the operator.
+    let acts = restored || !flag.is_used(&config.state_dir)?;
+    Ok(if acts { request } else { Request::None })
+}
+
+/// Moves records of used flags from the log, where they are written atomically with their effect,
+/// to the safety state, which outlives the log.
+fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
+    for (marker, flag, given) in [
+        (
+            FORCED_MARKER,
+            OneShotFlag::ForceNewCluster,
+            config.force_new_cluster,
+        ),
+        (REJOINED_MARKER, OneShotFlag::Rejoin, config.rejoin),
+    ] {
+        if log.marker(marker)?.is_some() {
+            if given {
+                flag.mark_used(&config.state_dir)?;
+            }
+            log.set_marker(marker, None)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the condition of the raft data and the addresses to probe.
+fn summarize(
+    config: &ManagerConfig,
+    data: &Result<Data, ManagerError>,
+) -> Result<(RaftData, BTreeSet<String>), ManagerError> {
+    let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
+    let Ok(Data {
+        log,
+        store,
+        members,
+    }) = data
+    else {
+        return Ok((RaftData::Corrupt, addrs));
+    };
+    // After a power loss the store may be empty although the log has committed entries.
+    let committed = log.hard_state().commit.max(store.applied());
+    let Some(identity) = log.identity().filter(|_| committed > 0) else {
+        return Ok((RaftData::Empty, addrs));
+    };
+    let epoch = log.epoch()?;
+    let advertise = config.advertise.to_string();
+    let local = LocalLog {
+        epoch: epoch.id,
+        raft_id: identity.raft_id,
+        last: log.last(),
+        sole_member: members
+            .iter()
+            .all(|member| member.raft_id == identity.raft_id),
+        restored: log.marker(RESTORED_MARKER)?.is_some(),
+        new_address: members.iter().all(|member| member.addr != advertise),
+    };
+    addrs.extend(members.iter().map(|member| member.addr.clone()));
+    if config.rejoin {
+        addrs.extend(epoch.former_members.into_iter().map(|member| member.addr));
+    }
+    Ok((RaftData::Intact(local), addrs))
+}
+
+async fn choose_mode(
+    config: &ManagerConfig,
+    request: Request,
+    data: RaftData,
+    mut addrs: BTreeSet<String>,
+) -> Result<StartMode, StartError> {
+    // This process holds the port, so no copy of it can be running there.
+    if is_local(config.advertise.ip()) {
+        addrs.remove(&config.advertise.to_string());
+    }
+    let timeout = if request == Request::None {
+        PROBE_TIMEOUT
+    } else {
+        RECOVERY_PROBE_TIMEOUT
+    };
+    // Peers need up to two election timeouts to notice that they have lost the quorum.
+    let deadline = Instant::now() + config.raft_tick * config.election_ticks * 2;
+    loop {
+        let is_final = Instant::now() >= deadline;
+        let peers = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
+        let facts = StartFacts {
+            request,
+            data,
+            can_bootstrap: config.can_bootstrap,
+            has_join_addr: config.join_addr.is_some(),
+            peers: &peers,
+        };
+        match start_mode::choose(&facts) {
+            Err(StartError::ClusterAlive(_)) if !is_final => {
+                tokio::time::sleep(PROBE_INTERVAL).await
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Returns whether `ip` belongs to this host, or true if that cannot be determined.
+fn is_local(ip: IpAddr) -> bool {
+    ip.is_loopback()
+        || if_addrs::get_if_addrs().map_or(true, |all| all.iter().any(|found| found.ip() == ip))
+}
+
+fn bootstrap(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerError> {
+    let credentials = config.security.current();
+    let addr = config.advertise.to_string();
+    raft::bootstrap(
+        &mut data.log,
+        credentials.node_id(),
+        credentials.cluster_id(),
+        &addr,
+    )?;
+    // A crash here leaves epoch 0, which is as valid as any other first epoch.
+    data.log.set_epoch(&Epoch::new(new_epoch_id()))?;
+    Ok(data)
+}
+
+/// Joins with an empty log. The raft ID is stored first, which makes the request idempotent.
+async fn join(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerError> {
+    let raft_id = data
+        .log
+        .identity()
+        .map_or_else(raft::new_raft_id, |own| own.raft_id);
+    store_raft_id(config, &mut data.log, raft_id)?;
+    let joiner = joiner(config, raft_id, data.log.last_index());
+    let admission = join::join(joiner, &config.managers, join::ROUNDS_MAX).await?;
+    let changed = admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
+    if changed && data.log.last_index() > 0 {
+        return Err(ManagerError::Removed);
+    }
+    adopt(config, data, admission, &config.managers).await
+}
+
+/// Replaces the raft data with a copy from the group.
+///
+/// The node takes a new raft ID, because it cannot honour the votes and acknowledgements of the
+/// old one. It joins before it quarantines the data, so a rejected request changes nothing.
+async fn rejoin(
+    config: &ManagerConfig,
+    old: Result<Data, ManagerError>,
+    via: Option<&String>,
+    request: Request,
+) -> Result<Data, ManagerError> {
+    let mut managers = config.managers.clone();
+    match old {
+        Ok(old) => {
+            old.store.close();
+            for RaftMember { addr, .. } in old.members {
+                if addr != config.advertise.to_string() && !managers.contains(&addr) {
+                    managers.push(addr);
+                }
+            }
+        }
+        Err(error) => tracing::warn!(%error, "replacing unusable raft data"),
+    }
+    // The other known managers may be on the wrong side of a split brain.
+    if let Some(addr) = via.or(config.join_addr.as_ref()) {
+        managers = vec![addr.clone()];
+    }
+    let joiner = joiner(config, raft::new_raft_id(), 0);
+    let admission = join::join(joiner, &managers, REJOIN_ROUNDS)
+        .await
+        .map_err(ManagerError::Rejoin)?;
+    let kind = if request == Request::Rejoin {
+        Kind::Raft
+    } else {
+        Kind::Superseded
+    };
+    let dir = config.state_dir.clone();
+    blocking(move || Ok(quarantine::create(&dir, kind)?)).await?;
+    adopt(config, open(config).await?, admission, &managers).await
+}
+
+fn joiner(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Joiner<'_> {
+    let credentials = config.security.current();
+    Joiner {
+        security: &config.security,
+        remote: &config.remote,
+        advertise: config.advertise,
+        capabilities: handshake::own(credentials.node_id(), raft_id, last_index, config.raft_tick),
+        stop: &config.stop,
+    }
+}
+
+/// Stores the raft ID, epoch and unlock key of the group that admitted this manager.
+async fn adopt(
+    config: &ManagerConfig,
+    mut data: Data,
+    admission: Admission,
+    managers: &[String],
+) -> Result<Data, ManagerError> {
+    store_raft_id(config, &mut data.log, admission.raft_id)?;
+    data.log.set_epoch(&admission.epoch)?;
+    fail::fail_point!("join::admitted");
+    join::adopt_unlock_key(&config.security, managers).await?;
+    tracing::info!(
+        raft_id = format!("{:x}", admission.raft_id),
+        members = admission.members.len(),
+        "joined the raft group"
+    );
+    JoinStage::Snapshot.begin();
+    data.members = admission.members;
+    Ok(data)
+}
+
+fn store_raft_id(
+    config: &ManagerConfig,
+    log: &mut RaftLog,
+    raft_id: u64,
+) -> Result<(), ManagerError> {
+    let credentials = config.security.current();
+    let identity = Identity {
+        raft_id,
+        node_id: credentials.node_id().to_owned(),
+        cluster_id: credentials.cluster_id().to_owned(),
+        address: config.advertise.to_string(),
+        created_unix_s: u64::try_from(time::now().seconds).unwrap_or_default(),
+    };
+    match log.identity() {
+        None => log.claim(identity, &Default::default(), &[])?,
+        Some(stored) if stored.raft_id != raft_id => log.set_identity(identity)?,
+        Some(_) => {}
+    }
+    Ok(())
+}
+
+async fn force(
+    config: &ManagerConfig,
+    mut data: Data,
+    detached: bool,
+) -> Result<Data, ManagerError> {
+    if detached {
+        tracing::warn!("original cluster is still running; starting the backup as a separate copy");
+    }
+    let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
+    let mut data = blocking(move || {
+        let plan = ForcePlan::new(
+            &data.log,
+            &data.store.membership(),
+            data.store.applied(),
+            discard,
+        )?;
+        plan.execute(&mut data.log, &addr, detached)?;
+        tracing::warn!(
+            fork_index = plan.fork.index,
+            former_members = plan.members.len(),
+            uncommitted = plan.uncertain,
+            discarded = discard,
+            "forced a new cluster"
+        );
+        Ok(data)
+    })
+    .await?;
+    record_used_flags(config, &mut data.log)?;
+    data.members.clear();
+    Ok(data)
+}
+
+async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Started, ManagerError> {
+    let Data {
+        log,
+        store,
+        members,
+    } = data;
+    let raft_id = log.identity().map_or(0, |identity| identity.raft_id);
+    let directory = Arc::new(PeerDirectory::new(
+        log.epoch()?,
+        raft_id,
+        config.advertise.to_string(),
+    ));
+    // A leader of version 0.1 does not announce itself.
+    for member in members {
+        directory.announce(member.raft_id, &member.addr);
+    }
+    let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
+    let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
+    raft_config.tick = config.raft_tick;
+    raft_config.heartbeat_ticks = config.heartbeat_ticks as usize;
+    raft_config.election_ticks = config.election_ticks as usize;
+    raft_config.incoming = Some(incoming.clone());
+
+    let (transport, attach) =
+        Transport::new(directory.clone(), config.security.clone(), store.clone());
+    let (last, machine) = (log.last(), store.clone());
+    let member = blocking(move || {
+        Ok(raft::start(
+            raft_config,
+            log,
+            machine,
+            Box::new(transport),
+        )?)
+    })
+    .await?;
+    attach.attach(&member);
+    Ok(Started {
+        member,
+        store,
+        incoming,
+        directory,
+        last,
+        joined,
+    })
+}
+
+/// Waits until a forced member accepts writes.
+async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
+    let mut leadership = member.leadership();
+    tokio::select! {
+        Ok(_) = leadership.wait_for(|state| state.term().is_some()) => return Ok(()),
+        end = member.ended() => end?,
+        () = tokio::time::sleep(LEADER_TIMEOUT) => {}
+    }
+    Err(ManagerError::Ended(
+        "forced recovery",
+        "member did not become leader".to_owned(),
+    ))
+}
+
+/// Runs `work` on the blocking pool.
+async fn blocking<R: Send + 'static>(
+    work: impl FnOnce() -> Result<R, ManagerError> + Send + 'static,
+) -> Result<R, ManagerError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ManagerError::Ended("startup", error.to_string()))?
+}

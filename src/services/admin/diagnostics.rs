@@ -1,0 +1,90 @@
+//! Warnings about the raft group, shown in `cluster status` and in no-leader errors.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::raft::transport::handshake::PeerDirectory;
+use crate::raft::{Handle, Leadership};
+use crate::services::control::Member;
+use crate::services::leader::bootstrap::default_cluster;
+use crate::services::server::proxy::Group;
+use crate::storage::Store;
+
+/// A view of the raft group that explains why members are not taking part.
+#[derive(Clone)]
+pub struct Diagnostics {
+    /// The local member.
+    pub member: Handle,
+    /// The local store, for the autolock setting.
+    pub store: Store,
+    /// The source of the split-brain alarm.
+    pub directory: Arc<PeerDirectory>,
+}
+
+impl Diagnostics {
+    fn autolock(&self) -> Option<bool> {
+        let cluster = self.store.view(default_cluster).ok()??;
+        Some(
+            cluster
+                .spec
+                .as_ref()?
+                .encryption_config
+                .as_ref()?
+                .auto_lock_managers,
+        )
+    }
+}
+
+impl Group for Diagnostics {
+    fn raft_id(&self) -> u64 {
+        self.member.raft_id()
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.member.leadership()
+    }
+
+    fn members(&self) -> Option<Vec<Member>> {
+        Group::members(&self.member)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let foreign: Vec<_> = self
+            .directory
+            .split_brain()
+            .into_iter()
+            .map(|peer| peer.addr)
+            .collect();
+        if let Some(other) = foreign.first() {
+            warnings.push(format!(
+                "split brain: a forced recovery left a separate copy of this cluster at {}. To give \
+                 up this side, restart its managers with --rejoin --join-addr {other}; to give up \
+                 the other side, restart those with --rejoin --join-addr {}",
+                foreign.join(", "),
+                self.directory.hello().addr
+            ));
+        }
+        let status = self.member.status();
+        for member in &status.members {
+            let fault = if member.raft_id == status.raft_id {
+                status.refusal.as_deref()
+            } else if member.reachable {
+                member.about.as_ref().map(|about| about.fault.as_str())
+            } else if !foreign.contains(&member.addr) && self.autolock() == Some(true) {
+                // A locked manager has no usable TLS key, so it looks like one that is down.
+                Some("unreachable, and may be locked; run `swarmctl unlock` there")
+            } else {
+                None
+            };
+            if let Some(fault) = fault.filter(|fault| !fault.is_empty()) {
+                warnings.push(format!(
+                    "manager {} at {}: {fault}",
+                    member.node_id, member.addr
+                ));
+            }
+        }
+        warnings
+    }
+}

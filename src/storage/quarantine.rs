@@ -1,0 +1,355 @@
+//! Moving and erasing the contents of a state directory.
+//!
+//! State that a node gives up moves to `quarantine/<kind>-<time>/`, which is laid out like a state
+//! directory. The copy has the suffix `.partial` until it is complete, and [`resume`] finishes an
+//! interrupted move.
+//!
+//! Operators put parts of the state on other disks, so any directory may be a mount point or a
+//! symbolic link. Such a directory stays in place and only its contents move. Entries of `raft/`
+//! that this program did not create are left alone. All functions block.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
+
+use super::files;
+use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
+
+/// Copies kept of each kind. The oldest is removed first.
+pub const COPIES_MAX: usize = 3;
+/// The suffix of a copy that is still being filled.
+const PARTIAL: &str = ".partial";
+/// The entries of `raft/` that this program creates.
+const RAFT_ENTRIES: [&str; 7] = [
+    "log",
+    "db",
+    "incoming",
+    "checkpoints",
+    "backup",
+    "MARK",
+    "FORMAT",
+];
+
+/// The contents of a quarantined copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Raft data that a quorum is known to hold. It is erased when the node becomes a worker.
+    Superseded,
+    /// Raft data that may hold the only copy of a write, with a copy of the keys that open it.
+    Raft,
+    /// The identity and raft data of a removed node. The agent keeps its task records.
+    Removed,
+    /// All state of a locked node.
+    Node,
+}
+
+impl Kind {
+    const ALL: [Kind; 4] = [Kind::Superseded, Kind::Raft, Kind::Removed, Kind::Node];
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Kind::Superseded => "superseded-",
+            Kind::Raft => "raft-",
+            Kind::Removed => "removed-",
+            Kind::Node => "node-",
+        }
+    }
+}
+
+/// Moves state into a new copy and returns its path.
+pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
+    resume(dir)?;
+    let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+    let name = format!("{}{}{PARTIAL}", kind.prefix(), time.replace(':', ""));
+    let partial = dir.quarantine().join(name);
+    create_dir(&partial)?;
+    complete(dir, kind, &partial)
+}
+
+/// Finishes interrupted moves. Must run before the state is opened.
+pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
+    for kind in Kind::ALL {
+        for path in list(dir, kind)? {
+            if path.to_string_lossy().ends_with(PARTIAL) {
+                complete(dir, kind, &path)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the copies of one kind, oldest first.
+pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
+    let root = dir.quarantine();
+    let mut copies = children(&root).map_err(|error| StateDirError::read(&root, error))?;
+    copies.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let time = name.strip_prefix(kind.prefix());
+        time.is_some_and(|time| time.ends_with('Z') || time.ends_with(PARTIAL))
+    });
+    copies.sort();
+    Ok(copies)
+}
+
+/// Erases the copies that a quorum is known to hold.
+pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
+    for path in list(dir, Kind::Superseded)? {
+        erase(&path)?;
+    }
+    // An erasure that version 0.1 did not finish.
+    erase(&dir.path().join("raft.discarded"))?;
+    remove_if_empty(&dir.quarantine());
+    Ok(())
+}
+
+/// Erases a node that leaves its cluster. The identity goes last, so an interrupted run can be
+/// repeated. Quarantined data that no quorum is known to hold is kept.
+pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
+    resume(dir)?;
+    erase_superseded(dir)?;
+    for name in RAFT_ENTRIES {
+        erase(&dir.raft().join(name))?;
+    }
+    remove_if_empty(&dir.raft());
+    for path in [
+        dir.worker(),
+        dir.state_json(),
+        dir.certificates(),
+        dir.node_json(), dir.safety(),
+    ] {
+        erase(&path)?;
+    }
+    sync_dir(dir.path())
+}
+
+/// Returns the entries of `raft/` that this program did not create.
+pub fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
+    let mut entries = children(&dir.raft()).unwrap_or_default();
+    entries.retain(|path| !RAFT_ENTRIES.iter().any(|name| path.ends_with(name)));
+    entries
+}
+
+fn complete(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, StateDirError> {
+    let target = partial.with_extension("");
+    fill(dir, kind, partial)
+        .and_then(|()| fs::rename(partial, &target))
+        .map_err(|error| StateDirError::io("move state to", partial, error))?;
+    sync_dir(&dir.quarantine())?;
+    tracing::warn!(path = %target.display(), "state quarantined");
+
+    // The new copy may not sort last if the clock was set back.
+    let mut older = list(dir, kind)?;
+    older.retain(|path| *path != target);
+    for path in older.iter().rev().skip(COPIES_MAX - 1) {
+        tracing::warn!(path = %path.display(), "removing oldest quarantined copy");
+        erase(path)?;
+    }
+    Ok(target)
+}
+
+fn fill(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
+    match kind {
+        Kind::Superseded => {}
+        Kind::Raft => {
+            for file in children(&dir.certificates())?
+                .iter()
+                .filter(|path| path.is_file())
+            {
+                copy_file(file, &target_in(&target.join("certificates"), file)?)?;
+            }
+        }
+        Kind::Removed | Kind::Node => {
+            move_into(&dir.certificates(), target)?;
+            move_into(&dir.state_json(), target)?;
+        }
+    }
+    if kind == Kind::Node {
+        move_into(&dir.worker(), target)?; move_into(&dir.node_json(), target)?;
+    }
+    for name in RAFT_ENTRIES {
+        move_into(&dir.raft().join(name), &target.join("raft"))?;
+    }
+    remove_if_empty(&dir.raft());
+    Ok(())
+}
+
+/// Durably moves `path` into the directory `parent`. Can be repeated after an interruption.
+fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
+    if !path.try_exists()? {
+        return Ok(());
+    }
+    let target = target_in(parent, path)?;
+    let renamed = !has_anchor(path)? && fs::rename(path, &target).is_ok();
+    if renamed {
+        files::sync_directory(parent)?;
+    } else if path.is_dir() {
+        for child in children(path)? {
+            move_into(&child, &target)?;
+        }
+        remove_if_empty(path);
+    } else {
+        if path.is_file() {
+            copy_file(path, &target)?;
+        }
+        fs::remove_file(path)?;
+    }
+    files::sync_directory(files::parent_of(path))
+}
+
+/// Creates the directory `parent` and returns the place of `path` in it.
+fn target_in(parent: &Path, path: &Path) -> io::Result<PathBuf> {
+    create_dir(parent).map_err(io::Error::other)?;
+    Ok(parent.join(path.file_name().unwrap_or_default()))
+}
+
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+    fs::copy(from, to)?;
+    File::open(to)?.sync_all()?;
+    files::sync_directory(files::parent_of(to))
+}
+
+/// Returns whether `path` is or contains a symbolic link or a mount point.
+fn has_anchor(path: &Path) -> io::Result<bool> {
+    if path.is_symlink() || is_mount_point(path)? {
+        return Ok(true);
+    }
+    for child in children(path)? {
+        if has_anchor(&child)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn is_mount_point(path: &Path) -> io::Result<bool> {
+    // Only statx (Linux 5.8) recognises a bind mount within one file system.
+    let stat = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+    Ok(
+        stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+            || (path.is_dir()
+                && path.metadata()?.dev() != files::parent_of(path).metadata()?.dev()),
+    )
+}
+
+/// Erases `path`. If it is a link to a directory, that directory is emptied. Links below it are
+/// not followed.
+fn erase(path: &Path) -> Result<(), StateDirError> {
+    let failed = |error| StateDirError::io("remove", path, error);
+    if !path.is_dir() {
+        return match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
+            _ => Ok(()),
+        };
+    }
+    for child in children(path).map_err(failed)? {
+        if child.is_symlink() {
+            fs::remove_file(&child).map_err(failed)?;
+        } else {
+            erase(&child)?;
+        }
+    }
+    remove_if_empty(path);
+    Ok(())
+}
+
+/// Removes a directory unless it has entries, or is a link or a mount point.
+fn remove_if_empty(path: &Path) {
+    let _ = fs::remove_dir(path);
+}
+
+/// Lists a directory without `lost+found`. Anything else has no children.
+fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(Vec::new());
+    }
+    let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+    let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| !path.ends_with("lost+found"));
+    Ok(paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    const FILES: [&str; 4] = [
+        "raft/FORMAT",
+        "raft/log/1",
+        "raft/db/1/CURRENT",
+        "certificates/key",
+    ];
+
+    fn populate(dir: &StateDir) {
+        for name in FILES {
+            let path = dir.path().join(name);
+            fs::create_dir_all(files::parent_of(&path)).unwrap();
+            fs::write(path, name).unwrap();
+        }
+    }
+
+    fn assert_complete(copy: &Path) {
+        for name in FILES {
+            assert_eq!(fs::read_to_string(copy.join(name)).unwrap(), name);
+        }
+    }
+
+    #[test]
+    fn superseded_copies_do_not_evict_unique_data() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let quarantine = |kind| {
+            populate(&dir);
+            create(&dir, kind).unwrap()
+        };
+        let unique = quarantine(Kind::Raft);
+        let copies = [Kind::Superseded; 5].map(quarantine);
+        assert_eq!(
+            list(&dir, Kind::Superseded).unwrap(),
+            copies[5 - COPIES_MAX..]
+        );
+        erase_node(&dir).unwrap();
+        assert!(list(&dir, Kind::Superseded).unwrap().is_empty());
+        assert_complete(&unique);
+    }
+
+    #[test]
+    fn interrupted_move_is_resumed() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        populate(&dir);
+        let partial = dir.quarantine().join("raft-1.0Z.partial");
+        move_into(&dir.raft_log(), &partial.join("raft")).unwrap();
+        resume(&dir).unwrap();
+        assert_complete(&dir.quarantine().join("raft-1.0Z"));
+        assert!(!dir.raft().exists());
+    }
+
+    #[test]
+    fn links_to_other_disks_and_foreign_files_stay() {
+        for linked in ["raft", "raft/log", "raft/db", "certificates", "quarantine"] {
+            let temp = tempfile::tempdir().unwrap();
+            let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+            let dir = StateDir::open(temp.path()).unwrap();
+            let link = dir.path().join(linked);
+            fs::create_dir_all(files::parent_of(&link)).unwrap();
+            symlink(disk.path(), &link).unwrap();
+            populate(&dir);
+            fs::write(dir.raft().join("notes"), "").unwrap();
+            let is_cleared = || FILES.iter().all(|name| !dir.path().join(name).exists());
+
+            let copy = create(&dir, Kind::Node).unwrap();
+            assert!(is_cleared(), "{linked}");
+            populate(&dir);
+            erase_node(&dir).unwrap();
+            assert!(is_cleared() && link.is_symlink(), "{linked}");
+            assert_complete(&copy);
+            assert_eq!(foreign_entries(&dir), [dir.raft().join("notes")]);
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Operator mistakes around recovery. None of them may lose an acknowledged write.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::forced::refused;
+use crate::harness::members::{IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole};
+use crate::harness::mounts::SmallDisk;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, free_port, wait_for};
+
+const FORCE: &str = "--force-new-cluster";
+
+fn set_flags(node: &mut Swarmd, flags: &[&str]) {
+    node.extra = IDLE.iter().chain(flags).map(|flag| flag.to_string()).collect();
+}
+
+fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
+    set_flags(node, &["--join-addr", &via.remote(), "--join-token", &via.token(role)]);
+}
+
+fn join(via: &Swarmd, role: &str) -> Swarmd {
+    let mut node = Swarmd::prepare(&[]);
+    set_join_flags(&mut node, via, role);
+    node.restart();
+    node
+}
+
+/// Waits until `swarmctl` succeeds and prints `expected`, and returns its output.
+fn wait_output(node: &Swarmd, args: &[&str], expected: &str) -> String {
+    wait_for(expected, SOON, || {
+        let output = node.ctl_output(args);
+        let text = text(&output);
+        if output.status.success() && text.contains(expected) { Ok(text) } else { Err(text) }
+    })
+}
+
+fn wait_status(node: &Swarmd, expected: &str) -> String {
+    wait_output(node, &["cluster", "status"], expected)
+}
+
+fn wait_config(node: &Swarmd, name: &str) {
+    wait_output(node, &["config", "ls"], name);
+}
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
+}
+
+fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_swarm-db")).arg(verb).args(paths).output().unwrap()
+}
+
+fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
+    entries.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in: {text}");
+}
+
+fn back_up(node: &Swarmd) -> PathBuf {
+    let dir = node.dir.path().join("backups");
+    let info = node.ctl_json(&["backup", "create", "--dir", dir.to_str().unwrap()]);
+    info["path"].as_str().unwrap().into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn majority_keeps_its_writes_when_a_minority_is_forced() {
+    let mut nodes = group(3);
+    nodes[2].kill();
+    create(&nodes[0], "acked").await;
+    nodes[..2].iter().for_each(Swarmd::freeze);
+    set_flags(&mut nodes[2], &[FORCE]);
+    nodes[2].revive();
+    create(&nodes[2], "minority").await;
+    // A removal in the new epoch must not affect the old one either.
+    nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
+    nodes[..2].iter().for_each(Swarmd::thaw);
+    for node in &nodes {
+        assert_contains(&wait_status(node, "split brain"), "--rejoin");
+    }
+    wait_config(&nodes[0], "acked");
+
+    // Each member restarts without a quorum, in sight of the forced manager.
+    nodes[..2].iter_mut().for_each(Swarmd::kill);
+    for node in &mut nodes[..2] {
+        node.revive();
+        assert!(!wait_status(node, "split brain").contains(FORCE));
+        assert!(quarantined(node).is_empty());
+    }
+    wait_config(&nodes[1], "acked");
+
+    nodes[2].kill();
+    set_flags(&mut nodes[2], &["--rejoin"]);
+    nodes[2].revive();
+    wait_whole(&nodes);
+    wait_config(&nodes[2], "acked");
+    for node in &mut nodes[..2] {
+        node.wait_line("split-brain alarm cleared");
+    }
+    assert_contains(&text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])), "minority");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_flag_stays_used_after_demotion() {
+    let mut first = Swarmd::start(IDLE);
+    first.kill();
+    set_flags(&mut first, &[FORCE]);
+    first.restart();
+    let id = id_of(&first);
+    let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
+    wait_whole(&nodes);
+    let epoch = status(&nodes[0])["epoch"].clone();
+    nodes[0].ctl(&["node", "demote", "--wait", &id]);
+    nodes[2].wait_line("state quarantined");
+    nodes[0].ctl(&["node", "promote", "--wait", &id]);
+    wait_whole(&nodes);
+    nodes[2].kill();
+    create(&nodes[0], "acked").await;
+    nodes.iter_mut().for_each(Swarmd::kill);
+
+    nodes.iter_mut().rev().for_each(Swarmd::revive);
+    wait_whole(&nodes);
+    wait_config(&nodes[2], "acked");
+    assert_eq!(status(&nodes[2])["epoch"], epoch);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_member_follows_a_recovery_that_covers_its_log() {
+    let mut nodes = group(3);
+    nodes[2].kill();
+    create(&nodes[0], "acked").await;
+    nodes.iter_mut().for_each(Swarmd::kill);
+    nodes.remove(1);
+    nodes[1].revive();
+    set_flags(&mut nodes[0], &[FORCE]);
+    nodes[0].port = free_port();
+    nodes[0].revive();
+    wait_whole(&nodes);
+    wait_config(&nodes[1], "acked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn majority_with_an_outdated_member_list_elects_a_leader() {
+    let mut nodes = group(3);
+    nodes[1].kill();
+    nodes.push(join(&nodes[0], "manager"));
+    wait_status(&nodes[2], "3 of 4 reachable");
+    nodes[2].ctl(&["node", "demote", "--wait", &id_of(&nodes[0])]);
+    create(&nodes[3], "acked").await;
+    wait_applied(&nodes[2..]);
+    nodes[0].kill();
+    nodes[2].kill();
+    wait_status(&nodes[3], "no quorum");
+    nodes[1].revive();
+    wait_config(&nodes[1], "acked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_known_address_is_enough_after_all_managers_move() {
+    let mut nodes = group(2);
+    create(&nodes[0], "acked").await;
+    for node in &mut nodes {
+        node.kill();
+        node.port = free_port();
+    }
+    let first = nodes[0].remote();
+    set_flags(&mut nodes[1], &["--join-addr", &first]);
+    nodes.iter_mut().for_each(Swarmd::revive);
+    wait_status(&nodes[1], &first);
+    wait_status(&nodes[0], &nodes[1].remote());
+    wait_config(&nodes[1], "acked");
+}
+
+#[test]
+fn removed_manager_reports_its_removal_and_joins_with_a_token() {
+    let mut nodes = group(3);
+    let mut removed = nodes.remove(2);
+    let id = id_of(&removed);
+    removed.kill();
+    nodes[0].ctl(&["node", "demote", "--wait", &id]);
+    nodes[0].ctl(&["node", "rm", "--force", &id]);
+    wait_applied(&nodes);
+    for flags in [&[][..], &[FORCE], &["--rejoin"]] {
+        set_flags(&mut removed, flags);
+        assert_contains(&refused(&mut removed), "was removed from the cluster");
+        assert!(quarantined(&removed).is_empty());
+    }
+
+    set_join_flags(&mut removed, &nodes[0], "worker");
+    removed.restart();
+    assert_ne!(id_of(&removed), id);
+    assert_eq!(raft_ids(&nodes[0]).len(), 2);
+    assert!(swarm_db("verify", &[&quarantined(&removed)[0]]).status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_beside_a_live_majority_is_refused() {
+    let mut nodes = group(3);
+    let backup = back_up(&nodes[2]);
+    nodes[2].kill();
+    create(&nodes[0], "acked").await;
+    std::fs::remove_dir_all(nodes[2].state_dir()).unwrap();
+    assert!(swarm_db("restore", &[&backup, &nodes[2].state_dir()]).status.success());
+    set_flags(&mut nodes[2], &[FORCE]);
+    let log = refused(&mut nodes[2]);
+    assert_contains(&log, "has a leader");
+    assert_contains(&log, "--rejoin");
+
+    set_flags(&mut nodes[2], &["--rejoin"]);
+    nodes[2].revive();
+    wait_whole(&nodes);
+    wait_config(&nodes[2], "acked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn contradictory_identities_never_erase_data() {
+    let (other, mut node) = (Swarmd::start(IDLE), Swarmd::start(IDLE));
+    create(&node, "acked").await;
+    node.kill();
+    set_join_flags(&mut node, &other, "manager");
+    assert_contains(&refused(&mut node), "belongs to another cluster");
+
+    let certificate = node.state_dir().join("certificates/swarm-node.crt");
+    let pem = std::fs::read(&certificate).unwrap();
+    std::fs::remove_file(&certificate).unwrap();
+    assert_contains(&refused(&mut node), "renew-certs");
+    std::fs::write(&certificate, pem).unwrap();
+    std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
+    set_flags(&mut node, &[]);
+    node.restart();
+    assert_contains(&node.seen.join("\n"), "wal-v3-encrypted");
+    assert_eq!(config_count(&node).await, 1);
+    node.kill();
+
+    let mut worker = join(&other, "worker");
+    worker.kill();
+    std::fs::rename(node.state_dir().join("raft"), worker.state_dir().join("raft")).unwrap();
+    for flag in [FORCE, "--rejoin", "--accept-log-loss"] {
+        set_flags(&mut worker, &[flag]);
+        assert_contains(&refused(&mut worker), "is a worker");
+    }
+    set_join_flags(&mut worker, &other, "worker");
+    worker.restart();
+    assert!(quarantined(&worker)[0].join("raft/db/ACTIVE").exists());
+}
+
+#[test]
+fn raft_directory_may_be_a_mount_point() {
+    let first = Swarmd::start(IDLE);
+    let mut node = Swarmd::prepare(&[]);
+    let raft = node.state_dir().join("raft");
+    let Some(_disk) = SmallDisk::mount(&raft, "256m") else { return };
+    set_join_flags(&mut node, &first, "manager");
+    node.restart();
+    let mut nodes = [first, node];
+    wait_whole(&nodes);
+    let id = id_of(&nodes[1]);
+    nodes[0].ctl(&["node", "demote", "--wait", &id]);
+    nodes[1].wait_line("state quarantined");
+    assert_eq!(std::fs::read_dir(&raft).unwrap().count(), 0);
+    nodes[0].ctl(&["node", "promote", "--wait", &id]);
+    wait_whole(&nodes);
+}
+
+#[test]
+fn locked_peers_are_not_mistaken_for_lost_ones() {
+    let mut nodes = group(2);
+    nodes[0].ctl(&["cluster", "update", "--autolock"]);
+    nodes[1].kill();
+    wait_status(&nodes[0], "may be locked");
+    assert!(!wait_status(&nodes[0], "no leader").contains(FORCE));
+    let error = text(&nodes[0].ctl_output(&["node", "ls"]));
+    assert_contains(&error, "swarmctl unlock");
+    assert!(!error.contains(FORCE), "{error}");
+}
