@@ -363,6 +363,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         node_id: "node".into(),
         raft_id: 1,
         epoch: 1,
+        unlock_key_fingerprint: None,
         address: "127.0.0.1:2377".into(),
         term: 1,
         locked: false,

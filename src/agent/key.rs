@@ -102,6 +102,20 @@ impl WorkerKey {
         Ok(key)
     }
 
+    /// Checks that `kek` opens the key at `path`, without writing.
+    pub fn verify(path: &Path, kek: &Kek) -> Result<(), KeyError> {
+        let bytes =
+            Zeroizing::new(std::fs::read(path).map_err(|error| io_error("read", path, error))?);
+        let record = parse(path, &bytes)?;
+        let key = record
+            .more
+            .iter()
+            .chain([&record.first])
+            .find_map(|copy| copy.open(kek));
+        key.map(drop)
+            .ok_or_else(|| KeyError::Locked(path.to_owned()))
+    }
+
     /// What changes the wrapping of this key, which lies at `path`, together with the node key.
     pub fn follower(&self, path: &Path) -> Arc<dyn KekFollower> {
         Arc::new(Follower {

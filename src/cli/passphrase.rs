@@ -1,7 +1,9 @@
 //! The passphrase of a sealed backup: from a file or the environment, never from the command line, which
 //! every process of the machine can read.
 
+use crate::identity::CaPassphrases;
 use crate::services::admin::backups::read_passphrase;
+use crate::storage::backup::Manifest;
 use crate::storage::backup::Passphrase;
 use anyhow::Context as _;
 use std::os::unix::ffi::OsStringExt;
@@ -31,5 +33,15 @@ impl PassphraseArgs {
         let bytes = Zeroizing::new(value.into_vec());
         let passphrase = Passphrase::new(&bytes).with_context(|| format!("cannot use ${VARIABLE}"));
         passphrase.map(Some)
+    }
+}
+
+/// Warns on standard error if a backup needs a root CA passphrase and none is set.
+pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
+    if manifest.ca_key_encrypted && !CaPassphrases::from_env().is_ok_and(|found| found.is_set()) {
+        eprintln!(
+            "Warning: the root CA key in this backup is encrypted, and SWARM_ROOT_CA_PASSPHRASE is \
+             not set. Without it, no node can join the restored cluster or renew its certificate."
+        );
     }
 }

@@ -1,33 +1,52 @@
-//! How far long work on bytes is, for people at a terminal.
+//! Progress reporting for long operations on bytes.
 
-use indicatif::{ProgressBar, ProgressStyle};
-use std::io::IsTerminal as _;
+use std::cell::Cell;
+use std::time::Duration;
 
-/// Shows step, bytes and time to go on standard error; nothing where nobody watches.
-pub struct ByteProgress(ProgressBar);
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+
+/// The interval between progress lines when standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Progress on standard error: a bar on a terminal, otherwise a line every few seconds.
+pub struct ByteProgress {
+    bar: ProgressBar,
+    /// The elapsed time at which the next line is due.
+    next_line: Cell<Duration>,
+}
 
 impl ByteProgress {
+    /// Starts reporting.
     pub fn start() -> ByteProgress {
-        if !std::io::stderr().is_terminal() {
-            return ByteProgress(ProgressBar::hidden());
-        }
         let bar = ProgressBar::new(0);
         let style =
             ProgressStyle::with_template("{msg:12} {bytes:>10} of {total_bytes} {wide_bar}");
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        ByteProgress(bar)
-    }
-
-    pub fn show(&self, step: &str, bytes_done: u64, bytes_total: u64) {
-        if self.0.message() != step {
-            self.0.set_message(step.to_owned());
+        ByteProgress {
+            bar,
+            next_line: Cell::new(LINE_INTERVAL),
         }
-        self.0.set_length(bytes_total);
-        self.0.set_position(bytes_done);
     }
 
-    /// Takes it away again.
+    /// Reports the position within `step`.
+    pub fn show(&self, step: &str, bytes_done: u64, bytes_total: u64) {
+        if self.bar.is_hidden() && self.bar.elapsed() >= self.next_line.get() {
+            self.next_line.set(self.bar.elapsed() + LINE_INTERVAL);
+            eprintln!(
+                "{step}: {} of {}",
+                HumanBytes(bytes_done),
+                HumanBytes(bytes_total)
+            );
+        }
+        if self.bar.message() != step {
+            self.bar.set_message(step.to_owned());
+        }
+        self.bar.set_length(bytes_total);
+        self.bar.set_position(bytes_done);
+    }
+
+    /// Removes the bar.
     pub fn finish(&self) {
-        self.0.finish_and_clear();
+        self.bar.finish_and_clear();
     }
 }

@@ -30,6 +30,7 @@ use crate::raft::{Handle, QuorumStatus, RaftError};
 use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::admin::diagnostics::Diagnostics;
+use crate::services::admin::reclaim;
 use crate::services::keys::autolock::Autolock;
 use crate::services::keys::rekey::Rekey;
 use crate::services::server::control_socket::ControlSocket;
@@ -74,6 +75,7 @@ pub struct Manager {
     /// Ends the current term and the loop that starts terms.
     stop_terms: CancellationToken,
     terms: JoinHandle<()>,
+    reclaim: JoinHandle<()>,
     serving: Vec<JoinHandle<Result<(), ServeError>>>,
     /// The first failure of a part that should run for ever.
     failed: watch::Receiver<Option<Failure>>,
@@ -148,6 +150,11 @@ impl Manager {
             store: store.clone(),
             directory: directory.clone(),
         };
+        let lookup = LeaderLookup::new(
+            Arc::new(diagnostics.clone()),
+            config.raft_tick,
+            wiring::node_names(&store),
+        );
         let parts = wiring::Parts::new(
             &config,
             &member,
@@ -158,6 +165,7 @@ impl Manager {
                 fingerprints: &fingerprints,
                 liveness: &liveness,
                 diagnostics: &diagnostics,
+                lookup: &lookup,
             },
             started,
             wiring::managers(&config, &member),
@@ -167,11 +175,6 @@ impl Manager {
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), wiring::removed_nodes(&store))
                 .with_epoch(directory.epoch().id),
-        );
-        let lookup = LeaderLookup::new(
-            Arc::new(diagnostics),
-            config.raft_tick,
-            wiring::node_names(&store),
         );
         let proxy = Proxy::new(lookup, config.security.clone());
         let serve = |listener, routes, name: &'static str| {
@@ -255,6 +258,7 @@ impl Manager {
         }));
         watch_member(member.clone(), failure, stop_serving.clone());
         Ok(Manager {
+            reclaim: tokio::spawn(reclaim::run(store.clone(), stop_serving.clone())),
             member,
             store,
             rekey,
@@ -358,6 +362,9 @@ impl Manager {
         // The socket may have been replaced by a newer process only if it did not answer; it answered.
         let _ = std::fs::remove_file(&self.control_socket);
         let end = self.member.stop().await;
+        if let Err(error) = self.reclaim.await {
+            tracing::error!(%error, "space reclamation failed");
+        }
         self.store.close();
         Ok(end?)
     }

@@ -50,8 +50,8 @@ use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::scheduler::Scheduler;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
-use crate::services::server::proxy::Group;
 use crate::services::watch::WatchService;
+use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::storage::inspect::state_hash::Fingerprints;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
@@ -83,6 +83,7 @@ pub struct Upkeep<'a> {
     pub fingerprints: &'a Fingerprints,
     pub liveness: &'a Liveness,
     pub diagnostics: &'a Diagnostics,
+    pub lookup: &'a LeaderLookup,
 }
 
 impl Parts {
@@ -119,6 +120,7 @@ impl Parts {
                 consistency: consistency.clone(),
                 liveness: upkeep.liveness.clone(),
                 diagnostics: upkeep.diagnostics.clone(),
+                lookup: upkeep.lookup.clone(),
             }),
             consistency,
             ca: CaService::new(store.clone(), config.security.clone()),

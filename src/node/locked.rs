@@ -21,7 +21,6 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use crate::storage::quarantine::{self, Kind};
 use super::leave::{self, LeaveError};
 use super::{NodeConfig, NodeError};
 use crate::api::admin::admin_server::{Admin, AdminServer};
@@ -41,6 +40,7 @@ use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
 use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::{self, Listener, ServeError};
+use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
 
 /// What everybody is told who wants something from a locked node.
@@ -108,7 +108,9 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
     if !is_locked(dir) {
         return leave::wipe(dir).map(|()| None);
     }
-    quarantine::create(dir, Kind::Node).map(Some).map_err(LeaveError::Aside)
+    quarantine::create(dir, Kind::Node)
+        .map(Some)
+        .map_err(LeaveError::Aside)
 }
 
 /// Reads the node's identity from its certificate, which is never encrypted.

@@ -193,7 +193,11 @@ impl Node {
         state_dir: Arc<StateDir>,
         cancel: CancellationToken,
     ) -> Result<Node, NodeError> {
-        let (security, is_new) = cancel.run_until_cancelled(checked_identity(&config, &state_dir)).await.ok_or(NodeError::Interrupted)??;let worker_key = open_worker_key(&state_dir, &security)?;
+        let (security, is_new) = cancel
+            .run_until_cancelled(checked_identity(&config, &state_dir))
+            .await
+            .ok_or(NodeError::Interrupted)??;
+        let worker_key = open_worker_key(&state_dir, &security)?;
         let remotes = known_managers(&config, &state_dir, is_new)?;
         let settings = ManagerSettings::from(&config);
         // Before the manager: a group that counts on it would lose its quorum to a wrong flag.
@@ -366,6 +370,15 @@ fn own_channel(
     receiver
 }
 
+/// Returns each one-shot flag and whether it is given.
+fn one_shot_flags(config: &NodeConfig) -> [(OneShotFlag, bool); 3] {
+    [
+        (OneShotFlag::ForceNewCluster, config.force_new_cluster),
+        (OneShotFlag::Rejoin, config.rejoin),
+        (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
+    ]
+}
+
 /// Loads or obtains the node's identity and checks the flags against it. Also returns whether the
 /// identity is new.
 async fn checked_identity(
@@ -373,12 +386,7 @@ async fn checked_identity(
     state_dir: &StateDir,
 ) -> Result<(Arc<SecurityConfig>, bool), NodeError> {
     quarantine::resume(state_dir)?;
-    let flags = [
-        (OneShotFlag::ForceNewCluster, config.force_new_cluster),
-        (OneShotFlag::Rejoin, config.rejoin),
-        (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
-    ];
-    let pending = preflight::pending_flag(state_dir, flags)?;
+    let pending = preflight::pending_flag(state_dir, one_shot_flags(config))?;
     if !has_certificate(state_dir.path()) {
         if let Some(flag) = pending
             && !state_dir.has_raft_data()

@@ -50,7 +50,7 @@ pub enum IdentityState {
     Quarantined,
 }
 
-/// Rearms the flags that are not given, and returns a given flag that has not acted yet.
+/// Returns a given flag that has not acted yet.
 pub fn pending_flag(
     dir: &StateDir,
     flags: [(OneShotFlag, bool); 3],
@@ -58,8 +58,9 @@ pub fn pending_flag(
     let mut pending = None;
     for (flag, given) in flags {
         if !given {
-            flag.rearm(dir)?;
-        } else if flag.is_used(dir)? {
+            continue;
+        }
+        if flag.is_used(dir)? {
             tracing::warn!(%flag, "flag was already used; start once without it to use it again");
         } else {
             pending = pending.or(Some(flag));

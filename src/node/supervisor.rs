@@ -73,7 +73,10 @@ pub struct ManagerSettings {
 impl From<&NodeConfig> for ManagerSettings {
     fn from(config: &NodeConfig) -> ManagerSettings {
         ManagerSettings {
-            join_addr: config.join_addr.as_deref().map(addresses::with_default_port),
+            join_addr: config
+                .join_addr
+                .as_deref()
+                .map(addresses::with_default_port),
             listen_remote: config.listen_remote,
             advertise_remote: config.advertise_remote.clone(),
             control_socket: config.control_socket.clone(),

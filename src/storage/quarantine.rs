@@ -119,7 +119,8 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         dir.worker(),
         dir.state_json(),
         dir.certificates(),
-        dir.node_json(), dir.safety(),
+        dir.node_json(),
+        dir.safety(),
     ] {
         erase(&path)?;
     }
@@ -168,7 +169,8 @@ fn fill(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
         }
     }
     if kind == Kind::Node {
-        move_into(&dir.worker(), target)?; move_into(&dir.node_json(), target)?;
+        move_into(&dir.worker(), target)?;
+        move_into(&dir.node_json(), target)?;
     }
     for name in RAFT_ENTRIES {
         move_into(&dir.raft().join(name), &target.join("raft"))?;

@@ -192,7 +192,8 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
         create(node, "after").await;
         node.kill();
         node.restart();
-        assert_eq!(config_count(node).await, configs + 1); node.kill();
+        assert_eq!(config_count(node).await, configs + 1);
+        node.kill();
     }
 }
 
@@ -330,7 +331,6 @@ async fn former_members_come_back_as_new_ones() {
         node.spawn();
     }
     for node in &mut nodes[1..] {
-        
         node.wait_line("state quarantined");
     }
     wait_whole(&nodes);

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::forced::refused;
-use crate::harness::members::{IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole};
+use crate::harness::members::{
+    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
@@ -12,11 +14,23 @@ use crate::harness::{SOON, free_port, wait_for};
 const FORCE: &str = "--force-new-cluster";
 
 fn set_flags(node: &mut Swarmd, flags: &[&str]) {
-    node.extra = IDLE.iter().chain(flags).map(|flag| flag.to_string()).collect();
+    node.extra = IDLE
+        .iter()
+        .chain(flags)
+        .map(|flag| flag.to_string())
+        .collect();
 }
 
 fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
-    set_flags(node, &["--join-addr", &via.remote(), "--join-token", &via.token(role)]);
+    set_flags(
+        node,
+        &[
+            "--join-addr",
+            &via.remote(),
+            "--join-token",
+            &via.token(role),
+        ],
+    );
 }
 
 fn join(via: &Swarmd, role: &str) -> Swarmd {
@@ -31,7 +45,11 @@ fn wait_output(node: &Swarmd, args: &[&str], expected: &str) -> String {
     wait_for(expected, SOON, || {
         let output = node.ctl_output(args);
         let text = text(&output);
-        if output.status.success() && text.contains(expected) { Ok(text) } else { Err(text) }
+        if output.status.success() && text.contains(expected) {
+            Ok(text)
+        } else {
+            Err(text)
+        }
     })
 }
 
@@ -48,12 +66,20 @@ fn text(output: &Output) -> String {
 }
 
 fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_swarm-db")).arg(verb).args(paths).output().unwrap()
+    Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        .arg(verb)
+        .args(paths)
+        .output()
+        .unwrap()
 }
 
 fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
-    entries.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
+    entries
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 fn assert_contains(text: &str, expected: &str) {
@@ -100,7 +126,10 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     for node in &mut nodes[..2] {
         node.wait_line("split-brain alarm cleared");
     }
-    assert_contains(&text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])), "minority");
+    assert_contains(
+        &text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])),
+        "minority",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,7 +222,11 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     removed.restart();
     assert_ne!(id_of(&removed), id);
     assert_eq!(raft_ids(&nodes[0]).len(), 2);
-    assert!(swarm_db("verify", &[&quarantined(&removed)[0]]).status.success());
+    assert!(
+        swarm_db("verify", &[&quarantined(&removed)[0]])
+            .status
+            .success()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,7 +236,11 @@ async fn restore_beside_a_live_majority_is_refused() {
     nodes[2].kill();
     create(&nodes[0], "acked").await;
     std::fs::remove_dir_all(nodes[2].state_dir()).unwrap();
-    assert!(swarm_db("restore", &[&backup, &nodes[2].state_dir()]).status.success());
+    assert!(
+        swarm_db("restore", &[&backup, &nodes[2].state_dir()])
+            .status
+            .success()
+    );
     set_flags(&mut nodes[2], &[FORCE]);
     let log = refused(&mut nodes[2]);
     assert_contains(&log, "has a leader");
@@ -237,7 +274,11 @@ async fn contradictory_identities_never_erase_data() {
 
     let mut worker = join(&other, "worker");
     worker.kill();
-    std::fs::rename(node.state_dir().join("raft"), worker.state_dir().join("raft")).unwrap();
+    std::fs::rename(
+        node.state_dir().join("raft"),
+        worker.state_dir().join("raft"),
+    )
+    .unwrap();
     for flag in [FORCE, "--rejoin", "--accept-log-loss"] {
         set_flags(&mut worker, &[flag]);
         assert_contains(&refused(&mut worker), "is a worker");
@@ -252,7 +293,9 @@ fn raft_directory_may_be_a_mount_point() {
     let first = Swarmd::start(IDLE);
     let mut node = Swarmd::prepare(&[]);
     let raft = node.state_dir().join("raft");
-    let Some(_disk) = SmallDisk::mount(&raft, "256m") else { return };
+    let Some(_disk) = SmallDisk::mount(&raft, "256m") else {
+        return;
+    };
     set_join_flags(&mut node, &first, "manager");
     node.restart();
     let mut nodes = [first, node];
@@ -275,4 +318,127 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
     let error = text(&nodes[0].ctl_output(&["node", "ls"]));
     assert_contains(&error, "swarmctl unlock");
     assert!(!error.contains(FORCE), "{error}");
+    let dir = nodes[0].dir.path().join("backups");
+    let backup = nodes[0].ctl_output(&["backup", "create", "--dir", dir.to_str().unwrap()]);
+    assert_contains(&text(&backup), "no leader since 2");
+}
+
+#[test]
+fn verify_rejects_what_a_start_rejects() {
+    let (mut node, other) = (Swarmd::start(IDLE), Swarmd::start(IDLE));
+    node.kill();
+    let dir = node.state_dir();
+    let (root, certificate) = (
+        "certificates/swarm-root-ca.crt",
+        "certificates/swarm-node.crt",
+    );
+    let rubbish =
+        [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
+    let foreign = [root, certificate]
+        .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
+    for (file, content) in rubbish.into_iter().chain(foreign) {
+        let (path, saved) = (dir.join(file), node.dir.path().join("saved"));
+        let existed = std::fs::rename(&path, &saved).is_ok();
+        std::fs::write(&path, content).unwrap();
+        for verb in ["verify", "inspect"] {
+            assert_eq!(
+                swarm_db(verb, &[&dir]).status.code(),
+                Some(2),
+                "{verb} {file}"
+            );
+        }
+        refused(&mut node);
+        std::fs::remove_file(&path).unwrap();
+        if existed {
+            std::fs::rename(&saved, &path).unwrap();
+        }
+    }
+    assert!(swarm_db("verify", &[&dir]).status.success());
+
+    let preview = text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
+    assert_contains(&preview, "cluster 1");
+    assert_contains(&preview, "Last entry");
+    assert!(!preview.contains("WARN"), "{preview}");
+}
+
+#[test]
+fn backup_commands_name_the_missing_keys() {
+    let mut node = Swarmd::prepare(IDLE);
+    node.variables
+        .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
+    node.restart();
+    let backup = back_up(&node);
+    let verified = node.ctl_output(&["backup", "verify", backup.to_str().unwrap()]);
+    let restored = swarm_db("restore", &[&backup, &node.dir.path().join("first")]);
+    for output in [verified, restored] {
+        assert_contains(&text(&output), "SWARM_ROOT_CA_PASSPHRASE");
+    }
+
+    node.ctl(&["cluster", "update", "--autolock"]);
+    wait_for("the key file is locked", SOON, || {
+        let key = std::fs::read_to_string(node.state_dir().join("certificates/swarm-node.key"));
+        key.unwrap().find("ENCRYPTED").ok_or_else(String::new)
+    });
+    let restored = swarm_db(
+        "restore",
+        &[&back_up(&node), &node.dir.path().join("second")],
+    );
+    assert_contains(&text(&restored), "when the backup was made (fingerprint ");
+}
+
+#[test]
+fn rotated_token_is_reported_as_replaced() {
+    let manager = Swarmd::start(IDLE);
+    let mut worker = Swarmd::prepare(&[]);
+    set_join_flags(&mut worker, &manager, "worker");
+    manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
+    assert_contains(&refused(&mut worker), "was replaced at 2");
+}
+
+#[test]
+fn deny_list_entry_outlives_replaced_certificates() {
+    let manager = Swarmd::start(IDLE);
+    let worker = join(&manager, "worker");
+    let id = id_of(&worker);
+    let expiry = || {
+        let text = manager.ctl(&["node", "inspect", &id]);
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix("Certificate expires: "))?;
+        humantime::parse_rfc3339(line).ok()
+    };
+    let long = expiry().unwrap();
+    manager.ctl(&["cluster", "update", "--certexpiry", "24h"]);
+    wait_for("a shorter certificate", SOON, || {
+        let shorter = expiry().filter(|expiry| *expiry < long);
+        shorter.ok_or_else(|| manager.ctl(&["node", "renew", &id]))
+    });
+    manager.ctl(&["node", "rm", "--force", &id]);
+    let cluster = manager.ctl_json(&["cluster", "inspect"]);
+    let denied_until = cluster["blacklistedCertificates"][&id]["expiry"]
+        .as_str()
+        .unwrap();
+    assert!(humantime::parse_rfc3339(denied_until).unwrap() >= long);
+}
+
+#[test]
+fn task_with_the_reserved_user_id_is_rejected() {
+    let node = Swarmd::start(&[]);
+    node.ctl(&[
+        "service",
+        "create",
+        "--name",
+        "u",
+        "--image",
+        "host",
+        "--user",
+        "4294967295",
+        "--command",
+        "true",
+    ]);
+    wait_output(
+        &node,
+        &["--format", "json", "task", "ls", "--all"],
+        "invalid user or group ID",
+    );
 }

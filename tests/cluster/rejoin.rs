@@ -60,7 +60,9 @@ async fn a_copy_of_a_living_manager_is_refused() {
 
     nodes[2].kill();
     copy.revive();
-    nodes[2] = copy; nodes[2].wait_line("joined the raft group"); wait_whole(&nodes);
+    nodes[2] = copy;
+    nodes[2].wait_line("joined the raft group");
+    wait_whole(&nodes);
     let after = raft_ids(&nodes[0]);
     for (at, id) in nodes.iter().map(id_of).enumerate() {
         assert_eq!(after[&id] != before[&id], at == 2, "node {at}");
@@ -96,7 +98,8 @@ async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
     nodes[2] = copy;
     nodes[2].revive();
     wait_whole(&nodes);
-    wait_acknowledged(&nodes);assert_eq!(config_count(&nodes[2]).await, 1);
+    wait_acknowledged(&nodes);
+    assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
 // A damaged member gets a fresh copy under another raft ID.
@@ -242,7 +245,6 @@ async fn a_refusal_changes_nothing() {
     assert_eq!(raft_ids(&nodes[0]), ids);
     assert!(quarantined(&nodes[1]).is_empty());
 }
-
 
 // Killed at any step, it is done again.
 #[tokio::test(flavor = "multi_thread")]

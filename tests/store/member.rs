@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::io::BufRead;
 use std::path::{Path, PathBuf};
 use swarm_manager::api::raftpb::ConfState;
+use swarm_manager::api::roles::Role;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
     Annotations, InternalRaftRequest, Meta, RaftMember, Service, ServiceSpec, StoreAction,
     StoreActionKind, Version,
 };
+use swarm_manager::identity::pki::issue::NodeNames;
 use swarm_manager::identity::pki::private_key::PrivateKey;
-use swarm_manager::identity::{Kek, KeyFile};
+use swarm_manager::identity::{Kek, KeyFile, RootCa, tls};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::log::{Identity, RaftLog};
 use swarm_manager::storage::state_dir::StateDir;
@@ -32,7 +34,18 @@ pub fn node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
     let key = PrivateKey::generate().expect("a key");
     let kek = kek.map(|key| Kek::new(key, 1));
-    file.write(b"", &key, kek).expect("a key file");
+    let now = std::time::SystemTime::now();
+    let root = RootCa::generate(now).unwrap();
+    tls::save_root(&dir.certificates(), root.roots_pem()).unwrap();
+    let names = NodeNames {
+        node_id: "node1",
+        role: Role::Manager,
+        organization: "cluster1",
+    };
+    let certificate = root
+        .issue_for_key(&key.public_key_info().unwrap(), names, now)
+        .unwrap();
+    file.write(&certificate, &key, kek).expect("a key file");
     let dek = file.ensure_dek().expect("a data key");
     DekRing::single(Dek::from_bytes(dek.as_bytes()).expect("32 bytes"))
 }

@@ -38,7 +38,6 @@ impl LogKeys for SharedLog {
 /// The key file of a directory, read.
 pub fn key_file(dir: &StateDir) -> KeyFile {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
-    // There is no certificate; the data keys are taken in all the same.
     let _ = file.read();
     assert!(file.dek().is_some(), "the key file lost its data key");
     file

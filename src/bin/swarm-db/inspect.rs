@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::keys::Unlock;
 use crate::objects::{COLUMNS, cells};
 use crate::print::{self, Document, Format, FormatArgument, List};
-use swarm_manager::cli::output::table;
+use swarm_manager::cli::output::{causes, table};
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, Part, Report, line};
 
@@ -26,8 +26,18 @@ pub struct Arguments {
 
 /// Prints; true if a manager would start on the directory.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let inspection = arguments.unlock.open(&arguments.dir)?;
-    let report = inspection.report();
+    let keys = arguments.unlock.read()?;
+    let inspection = crate::keys::open(&arguments.dir, &keys)?;
+    let mut report = inspection.report();
+    if report.verdict.usable
+        && let Err(error) = crate::node_files::check(&inspection, &keys)
+    {
+        report.verdict.usable = false;
+        report.verdict.text = causes(&error);
+    }
+    for warning in inspection.warnings() {
+        report.verdict.text += &format!("; warning: {warning}");
+    }
     let limit = match arguments.limit {
         0 => usize::MAX,
         limit => limit,

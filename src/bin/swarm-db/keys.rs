@@ -43,8 +43,8 @@ impl Unlock {
     }
 
     /// The data keys in the content of a node key file, whose name is told to people.
-    pub fn keys_in(&self, content: &[u8], name: &str) -> anyhow::Result<NodeKeys> {
-        keys_in(content, name, &self.read()?)
+    pub fn keys_in(&self, content: &[u8], name: &str, valid: &str) -> anyhow::Result<NodeKeys> {
+        keys_in(content, name, valid, &self.read()?)
     }
 }
 
@@ -66,21 +66,29 @@ fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
     let content = std::fs::read(&path)
         .map(Zeroizing::new)
         .with_context(|| format!("cannot read the node key {}", path.display()))?;
-    keys_in(&content, &path.display().to_string(), keys)
+    keys_in(
+        &content,
+        &path.display().to_string(),
+        "when the node stopped",
+        keys,
+    )
 }
 
-fn keys_in(content: &[u8], name: &str, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
+fn keys_in(
+    content: &[u8],
+    name: &str,
+    valid: &str,
+    keys: &[UnlockKey],
+) -> anyhow::Result<NodeKeys> {
     let Some(text) = KeyText::parse(content) else {
         bail!("{name} is not a node key; a sealed backup is restored before it is looked into");
     };
     let kek = text.fitting(keys).with_context(|| {
         let hint = match keys {
             [] => "the node is locked; give the unlock key with --unlock-key-file",
-            _ => {
-                "the unlock key is wrong; it has to be the one that was valid when the node stopped"
-            }
+            _ => "the unlock key is wrong",
         };
-        format!("cannot open the data keys in {name}; {hint}")
+        format!("cannot open the data keys in {name}; {hint}; use the key that was valid {valid}")
     })?;
     let deks = text.deks(&kek)?;
     if deks.current.is_none() {

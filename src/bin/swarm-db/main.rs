@@ -9,6 +9,7 @@ mod export;
 mod inspect;
 mod keys;
 mod log;
+mod node_files;
 mod objects;
 mod print;
 mod recover;

@@ -6,7 +6,8 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use crate::keys::Unlock;
-use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::api::time;
+use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::storage::backup::{self, Backup};
 
@@ -34,7 +35,16 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
     let key = backup.small_file(KEY_FILE)?;
     let name = arguments.backup.join(KEY_FILE).display().to_string();
-    let ring = arguments.unlock.keys_in(&key, &name)?.ring;
+    let created = time::rfc3339_secs(backup.label().created_unix_s);
+    let mut valid = format!("at {created}, when the backup was made");
+    if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
+        let _ = write!(
+            valid,
+            " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
+        );
+    }
+    let ring = arguments.unlock.keys_in(&key, &name, &valid)?.ring;
+    warn_if_ca_passphrase_missing(backup.manifest());
     let progress = ByteProgress::start();
     let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |now| {
         progress.show(now.step.name(), now.bytes_done, now.bytes_total);

@@ -12,7 +12,7 @@ use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::{causes, table};
 use swarm_manager::storage::OpenError;
-use swarm_manager::storage::inspect::verify::{Progress, Verification};
+use swarm_manager::storage::inspect::verify::{Fault, Part, Progress, Verification};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,7 +52,8 @@ struct Output<'a> {
 
 /// Prints; true if nothing is wrong.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let inspection = match arguments.unlock.open(&arguments.dir) {
+    let keys = arguments.unlock.read()?;
+    let inspection = match crate::keys::open(&arguments.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", causes(&error));
@@ -61,8 +62,17 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Err(error) => return Err(error),
     };
     let bar = Bar::new();
-    let verification = inspection.verify(&mut |progress| bar.show(progress))?;
+    let mut verification = inspection.verify(&mut |progress| bar.show(progress))?;
     bar.0.finish_and_clear();
+    if let Err(error) = crate::node_files::check(&inspection, &keys) {
+        verification.fault_count += 1;
+        verification.faults.push(Fault {
+            part: Part::NodeFiles,
+            file: arguments.dir.display().to_string(),
+            offset: None,
+            reason: causes(&error),
+        });
+    }
     let index = match arguments.index {
         true => Some(inspection.check()?),
         false => None,
@@ -135,6 +145,9 @@ fn print_text(out: &mut impl Write, found: &Verification) -> anyhow::Result<()> 
     let named = found.faults.len() as u64;
     match (found.fault_count, found.fault_count - named) {
         (0, _) => writeln!(out, "everything is whole")?,
+        (1, 0) if found.faults[0].part == Part::NodeFiles => {
+            writeln!(out, "1 fault; the raft data is intact")?
+        }
         (faults, 0) => writeln!(out, "{faults} faults; {ADVICE}")?,
         (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {ADVICE}")?,
     }

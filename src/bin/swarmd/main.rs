@@ -126,7 +126,9 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
         .with_default_directive(level.directive().parse()?)
-        .from_env_lossy();
+        .from_env_lossy()
+        // raft-engine reports preallocated zeros as corruption. The log scan reports real damage.
+        .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())

@@ -417,6 +417,23 @@ impl KeyFile {
         }
     }
 
+    /// Reads the pair like [`KeyFile::read`], but leaves an interrupted write unfinished.
+    pub fn peek(&self) -> Result<NodePair, KeyFileError> {
+        let (_, key) = self.read_key(&self.kek())?;
+        let next = files::read_if_present(&self.dir.join(NEXT_CERT_NAME))?;
+        let certificate_pem = match next.filter(|next| is_pair(next, &key)) {
+            Some(next) => next,
+            None => files::read(&self.certificate_path())?,
+        };
+        if !is_pair(&certificate_pem, &key) {
+            return Err(KeyFileError::Mismatch(self.certificate_path()));
+        }
+        Ok(NodePair {
+            certificate_pem,
+            key,
+        })
+    }
+
     fn key_block(&self, key: &PrivateKey, kek: &Kek) -> Result<Block, KeyFileError> {
         match kek.key() {
             Some(password) => {

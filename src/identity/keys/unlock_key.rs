@@ -41,6 +41,12 @@ impl fmt::Debug for UnlockKey {
 }
 
 impl UnlockKey {
+    /// Returns the first 8 hex digits of the SHA-256 of the key's text form.
+    pub fn fingerprint(&self) -> String {
+        let digest = ring::digest::digest(&ring::digest::SHA256, self.text().as_bytes());
+        data_encoding::HEXLOWER.encode(&digest.as_ref()[..4])
+    }
+
     /// A new random key.
     pub fn generate() -> Result<UnlockKey, UnlockKeyError> {
         let mut key = Zeroizing::new(vec![0u8; KEY_BYTES]);

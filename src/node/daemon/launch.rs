@@ -12,6 +12,8 @@ use crate::docker_api::{Error, Result};
 use crate::identity::JoinToken;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_listen};
+use crate::storage::safety::OneShotFlag;
+use crate::storage::state_dir::StateDir;
 
 /// Docker clients send this when the user gives no listen address.
 const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
@@ -70,12 +72,16 @@ impl Launch {
         Ok(self)
     }
 
-    pub fn force_new_cluster(self, node: NodeOptions) -> Result<Launch> {
+    pub fn force_new_cluster(self, node: NodeOptions, dir: &StateDir) -> Result<Launch> {
         let mut launch = self.without_one_shot_options();
         launch.set_node_options(node)?;
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;
         launch.config.force_new_cluster = true;
+        // Unlike a flag, every request is a new decision.
+        OneShotFlag::ForceNewCluster
+            .rearm(dir)
+            .map_err(|error| Error::internal(error.to_string()))?;
         Ok(launch)
     }
 

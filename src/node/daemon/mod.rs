@@ -37,6 +37,8 @@ use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::UnlockKey;
+use crate::storage::quarantine;
+use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDir;
 use launch::Launch;
 use monitor::Monitor;
@@ -199,6 +201,13 @@ impl Daemon {
 
     fn first_phase(&self) -> anyhow::Result<Phase> {
         let config = self.config.clone();
+        quarantine::resume(&self.state_dir)?;
+        // Only the command line rearms a flag. Later starts in this process never have one.
+        for (flag, given) in super::one_shot_flags(&config) {
+            if !given {
+                flag.rearm(&self.state_dir)?;
+            }
+        }
         let settings = if locked::has_node(&self.state_dir) {
             Settings::load(&self.state_dir)?
         } else if self.wait_for_init && !config.force_new_cluster && !config.rejoin {
@@ -311,7 +320,6 @@ impl Daemon {
         let started = {
             let mut starting = pin!(async {
                 launch.settings.save(&self.state_dir)?;
-                //REARM
                 let (config, dir) = (launch.config.clone(), self.state_dir.clone());
                 anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
             });
@@ -343,7 +351,13 @@ impl Daemon {
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
-            OnFailure::Resume(previous) => Phase::start(*previous, None, OnFailure::Keep),
+            OnFailure::Resume(previous) => {
+                // A refused request must not leave a flag in the unit file armed.
+                if self.config.force_new_cluster {
+                    OneShotFlag::ForceNewCluster.mark_used(&self.state_dir)?;
+                }
+                Phase::start(*previous, None, OnFailure::Keep)
+            }
             OnFailure::Erase => {
                 leave::wipe(&self.state_dir)?;
                 self.status.send_replace(LocalNode::default());
@@ -377,7 +391,7 @@ impl Daemon {
                     return self.leave_stopped(reply).await;
                 }
                 Some((Command::ForceNewCluster(options), reply)) => {
-                    match launch.clone().force_new_cluster(options) {
+                    match launch.clone().force_new_cluster(options, &self.state_dir) {
                         Ok(forced) => {
                             let resume = OnFailure::Resume(launch.into());
                             return Ok(Phase::start(forced, Some(reply), resume));
@@ -455,7 +469,12 @@ impl Daemon {
                 },
                 Command::ForceNewCluster(options) if is_manager => {
                     let launches = self.relaunch(node, launch).and_then(|current| {
-                        Ok((current.clone().force_new_cluster(options)?, current))
+                        Ok((
+                            current
+                                .clone()
+                                .force_new_cluster(options, &self.state_dir)?,
+                            current,
+                        ))
                     });
                     match launches {
                         Ok((forced, current)) => {

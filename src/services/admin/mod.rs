@@ -7,6 +7,7 @@ pub mod backups;
 pub mod checkpoints;
 pub mod consistency;
 pub mod diagnostics;
+pub mod reclaim;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use zeroize::Zeroizing;
 use super::keys::rekey::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
-use super::server::proxy::Group;
+use super::server::proxy::{Group, LeaderLookup};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
@@ -60,6 +61,7 @@ pub struct AdminParts {
     pub consistency: ConsistencyCheck,
     pub liveness: Liveness,
     pub diagnostics: Diagnostics,
+    pub lookup: LeaderLookup,
 }
 
 impl AdminService {
@@ -315,6 +317,7 @@ impl AdminParts {
                 .collect(),
             uptime_seconds: self.started.elapsed().as_secs(),
             locked: false,
+            leaderless_seconds: self.lookup.leaderless_for().as_secs(),
             epoch: self.diagnostics.directory.epoch().id,
             split_brain: self.diagnostics.directory.split_brain(),
             warnings: Group::warnings(&self.diagnostics),

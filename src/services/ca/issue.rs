@@ -3,8 +3,10 @@
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::history::History;
 use super::{Shared, store_status, tokens};
 use crate::api::ids::new_id;
+use crate::api::time;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::{
@@ -17,6 +19,8 @@ use crate::storage::{StoreError, Tx};
 
 /// IDs that are tried for a new node before the store's error is returned.
 const ID_ATTEMPTS: usize = 4;
+/// SwarmKit's error text for a wrong token.
+const INVALID_TOKEN: &str = "A valid join token is necessary to join this cluster";
 
 /// Why a request was not taken.
 pub(super) enum AdmissionError {
@@ -104,9 +108,7 @@ fn refusal_status(refusal: AdmissionError, node_id: &str) -> Status {
         AdmissionError::UnknownNode => Status::not_found(format!(
             "node {node_id} not found when attempting to renew certificate"
         )),
-        AdmissionError::WrongToken => {
-            Status::invalid_argument("A valid join token is necessary to join this cluster")
-        }
+        AdmissionError::WrongToken => Status::invalid_argument(INVALID_TOKEN),
         AdmissionError::EndedToken(text) => Status::invalid_argument(text),
         AdmissionError::NoCluster => Status::unavailable("the cluster is not known yet"),
     }
@@ -116,6 +118,7 @@ fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError
     let stored = tx
         .get::<Node>(node_id)?
         .ok_or(AdmissionError::UnknownNode)?;
+    History::replace_certificate(tx, &stored)?;
     let mut node = Node::clone(&stored);
     node.certificate = Some(Certificate {
         csr,
@@ -143,6 +146,12 @@ fn admit(
     let (role, token) = match role_of_token(&cluster, &request.token) {
         Some(role) => (role, None),
         None => {
+            if let Some(at) = History::load(tx)?.rotated_at(&request.token) {
+                return Err(AdmissionError::EndedToken(format!(
+                    "{INVALID_TOKEN}: this one was replaced at {}; see `swarmctl cluster tokens`",
+                    time::rfc3339_secs(at)
+                )));
+            }
             let token = tokens::find(tx, &cluster, &request.token, now_unix_s)?;
             (token.role(), Some(token))
         }

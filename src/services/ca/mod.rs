@@ -17,6 +17,7 @@
 
 pub mod attempts;
 pub mod change;
+pub mod history;
 mod issue;
 pub mod progress;
 pub mod rotation;

@@ -22,6 +22,7 @@ use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
+use crate::services::ca::history::History;
 use crate::services::ca::progress::cannot_follow;
 use crate::services::ca::signer::keys_of;
 use crate::services::keys::autolock;
@@ -111,7 +112,7 @@ impl ControlService {
                     let root_ca = load_root_ca(&cluster)?;
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
-                    rotate_tokens(&mut cluster, &root_ca, &rotation)?;
+                    rotate_tokens(tx, &mut cluster, &root_ca, &rotation)?;
                     autolock::update(&mut cluster, rotation.manager_unlock_key)
                         .map_err(|error| ControlError::Internal(error.to_string()))?;
                     Ok(tx.update(cluster)?)
@@ -204,6 +205,7 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<LoadedRootCa> {
 }
 
 fn rotate_tokens(
+    tx: &mut Tx,
     cluster: &mut Cluster,
     root_ca: &LoadedRootCa,
     rotation: &KeyRotation,
@@ -216,9 +218,11 @@ fn rotate_tokens(
     let stored = cluster.root_ca.get_or_insert_default();
     let tokens = stored.join_tokens.get_or_insert_default();
     if rotation.worker_join_token {
+        History::rotate_token(tx, &tokens.worker)?;
         tokens.worker = new_token(is_fips)?;
     }
     if rotation.manager_join_token {
+        History::rotate_token(tx, &tokens.manager)?;
         tokens.manager = new_token(is_fips)?;
     }
     Ok(())

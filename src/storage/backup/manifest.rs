@@ -60,6 +60,12 @@ pub struct Manifest {
     pub objects: BTreeMap<String, u64>,
     /// The node key is encrypted: the unlock key of that time is needed to use it.
     pub locked: bool,
+    /// The fingerprint of that unlock key, if the backup was made by a running manager.
+    #[serde(default)]
+    pub unlock_key_fingerprint: Option<String>,
+    /// Whether the root CA key is encrypted with a passphrase.
+    #[serde(default)]
+    pub ca_key_encrypted: bool,
     /// The log could not be read: what only it held is not in the backup.
     pub log_left_out: bool,
     pub files: Vec<FileEntry>,
@@ -311,6 +317,8 @@ mod tests {
         Manifest {
             raft_id: u64::MAX,
             epoch: 1,
+            unlock_key_fingerprint: None,
+            ca_key_encrypted: false,
             address: "a:1".into(),
             applied_term: 1,
             term: 2,

@@ -24,6 +24,7 @@ fn facts() -> Facts {
         node_id: NODE.into(),
         raft_id: 7,
         epoch: 1,
+        unlock_key_fingerprint: None,
         address: "127.0.0.1:1".into(),
         term: 9,
         locked: false,

@@ -18,6 +18,7 @@ use crate::storage::db::{Db, DbOptions, rows};
 use crate::storage::state_dir::{self, FILE_MODE};
 use crate::storage::store::{Store, summary};
 use crate::storage::tables::object::Table;
+use crate::storage::{AnyObject, StoreError};
 use crate::storage::{files, recovery};
 
 /// Files of a state directory that are copied through memory are small.
@@ -50,6 +51,8 @@ pub struct Facts {
     pub term: u64,
     /// The node key is encrypted.
     pub locked: bool,
+    /// The fingerprint of the unlock key, if known.
+    pub unlock_key_fingerprint: Option<String>,
     /// The log could not be read: what only it holds is not in the backup.
     pub log_left_out: bool,
 }
@@ -261,6 +264,8 @@ fn fill(
         members: found.members,
         objects: found.objects,
         locked: facts.locked,
+        unlock_key_fingerprint: facts.unlock_key_fingerprint.clone(),
+        ca_key_encrypted: found.ca_key_encrypted,
         log_left_out: facts.log_left_out,
         files: listed,
     };
@@ -305,11 +310,26 @@ fn device_of(path: &Path) -> Result<u64, BackupError> {
     Ok(metadata.dev())
 }
 
+/// Returns whether the PEM of the root CA key is marked as encrypted.
+fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
+    let view = db.view();
+    let mut clusters =
+        view.rows_with_prefix(rows::family_of(Table::Cluster), &[Table::Cluster as u8])?;
+    if let Some((key, sealed)) = clusters.next_row()?
+        && let AnyObject::Cluster(cluster) = rows::open(db, key, sealed)?.decode(key)?
+        && let Some(root) = &cluster.root_ca
+    {
+        return Ok(String::from_utf8_lossy(&root.ca_key).contains("ENCRYPTED"));
+    }
+    Ok(false)
+}
+
 /// What the tables themselves say.
 pub(in crate::storage) struct Found {
     pub applied: u64,
     pub applied_term: u64,
     members: Vec<ManifestMember>,
+    ca_key_encrypted: bool,
     /// Number of objects by table.
     pub objects: std::collections::BTreeMap<String, u64>,
 }
@@ -343,6 +363,7 @@ pub(in crate::storage) fn look_into(database: &Path, ring: &DekRing) -> Result<F
         voter: membership.conf_state.voters.contains(&member.raft_id),
     });
     Ok(Found {
+        ca_key_encrypted: is_ca_key_encrypted(&db)?,
         applied: applied.index,
         applied_term: applied.term,
         members: members.collect(),

@@ -472,6 +472,48 @@ impl Db {
         self.cache.get_usage()
     }
 
+    /// Compacts the database if deleted or replaced rows take a large share of its files, and returns
+    /// whether it did. Reads every row unless the database is small or `cancelled` returns true.
+    pub fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
+        const GARBAGE_BYTES_MIN: u64 = 16 << 20;
+        let entries = std::fs::read_dir(&self.path)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let data = entries.filter(|entry| {
+            entry
+                .path()
+                .extension()
+                .is_some_and(|ext| ext == "sst" || ext == "log")
+        });
+        let stored: u64 = data
+            .filter_map(|entry| Some(entry.metadata().ok()?.len()))
+            .sum();
+        let mut live = 0;
+        for family in ColumnFamily::ALL {
+            let mut options = rocksdb::ReadOptions::default();
+            options.fill_cache(false);
+            let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
+            iterator.seek_to_first();
+            while let Some((key, value)) = iterator.item() {
+                live += (key.len() + value.len()) as u64;
+                if stored < live + live / 2 + GARBAGE_BYTES_MIN || cancelled() {
+                    return Ok(false);
+                }
+                iterator.next();
+            }
+            iterator
+                .status()
+                .map_err(|error| engine_error("read from", &self.path, error))?;
+        }
+        // The compaction writes the live rows before it deletes anything.
+        if files::free_bytes(&self.path).is_ok_and(|free| free < live + GARBAGE_BYTES_MIN) {
+            return Ok(false);
+        }
+        self.drop_replaced()?;
+        Ok(true)
+    }
+
     fn family(&self, family: ColumnFamily) -> Result<&rocksdb::ColumnFamily, DbError> {
         self.db
             .cf_handle(family.name())

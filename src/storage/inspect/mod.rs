@@ -25,9 +25,11 @@ use serde::Serialize;
 use super::backup::checkpoints::{self, Label};
 use super::crypto::seal::DekRing;
 use super::db::{Applied, Db, rows};
+use super::log::RESTORED_MARKER;
 use super::log::scan::{self, Queue};
 use super::log::{LogPosition, Overlay, RaftLog};
 use super::recovery::{self, EngineOptions, OpenError, ReadOnlyEngines};
+use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
 use super::state_dir::{StateDir, StateDirError};
 use super::{AnyObject, StoreError, Table};
@@ -183,6 +185,34 @@ impl Inspection {
         self.engines.log.as_ref().ok()?.term(index).ok()
     }
 
+    /// Returns whether this is a backup, a checkpoint, or a restored backup that was never started.
+    pub fn is_backup(&self) -> bool {
+        super::recovery::without_log(&self.dir).is_some()
+            || self
+                .engines
+                .log
+                .as_ref()
+                .is_ok_and(|log| matches!(log.marker(RESTORED_MARKER), Ok(Some(_))))
+    }
+
+    /// Returns findings that do not prevent a start. Reads the whole log.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if snapshot::install_bytes(&self.dir) > 0 {
+            warnings.push(
+                "snapshot install pending: the next start replaces the state shown here".to_owned(),
+            );
+        }
+        if let (Ok(log), Ok(_)) = (&self.engines.log, &self.engines.verdict)
+            && let Err((index, _)) = log.verify(log.first_index())
+        {
+            warnings.push(format!(
+                "log entry {index} is corrupt, but already applied; see `swarm-db verify`"
+            ));
+        }
+        warnings
+    }
+
     fn checkpoints(&self) -> Vec<CheckpointReport> {
         // Where they cannot be listed the verdict has said why.
         let listed = checkpoints::list(&self.dir).unwrap_or_default();
@@ -264,7 +294,7 @@ impl Inspection {
         })
     }
 
-    pub(super) fn dir(&self) -> &StateDir {
+    pub fn dir(&self) -> &StateDir {
         &self.dir
     }
 

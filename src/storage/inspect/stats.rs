@@ -167,7 +167,11 @@ impl Inspection {
             let found = stats.files.iter().find(|files| files.kind == kind);
             found.map_or(0, |files| files.bytes)
         };
-        let replaced = self.opened_database().map_or(0, replaced_bytes);
+        let replaced = stats
+            .families
+            .iter()
+            .map(|family| family.table_file_bytes.saturating_sub(family.live_bytes))
+            .sum();
         let unused = self.unused_databases();
         let log = stats.log.as_ref().map_or(0, |log| {
             let files = kind_bytes(LOG_FILES) + kind_bytes(REWRITTEN_LOG_FILES);
@@ -179,17 +183,6 @@ impl Inspection {
             leftover_bytes: unused.iter().map(|path| bytes_below(path)).sum(),
         }
     }
-}
-
-/// What the engine estimates that merging would free.
-fn replaced_bytes(db: &Arc<Db>) -> u64 {
-    let property = |family, name| db.property(family, name).ok().flatten().unwrap_or(0);
-    let families = ColumnFamily::ALL.into_iter();
-    let replaced = families.map(|family| {
-        let total = property(family, "rocksdb.live-sst-files-size");
-        total.saturating_sub(property(family, "rocksdb.estimate-live-data-size"))
-    });
-    replaced.sum()
 }
 
 fn count_changes(entry: Entry, changes: &mut [TableChanges]) {

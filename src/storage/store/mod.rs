@@ -337,6 +337,13 @@ impl Store {
         Ok(self.inner.state.load_full().view.db().sync_wal()?)
     }
 
+    /// Frees the disk space of deleted objects; see [`Db::reclaim_space`]. Blocks.
+    pub fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
+        // A view would keep the deleted rows alive.
+        let db = self.inner.state.load().view.db().clone();
+        Ok(db.reclaim_space(cancelled)?)
+    }
+
     /// Term of the last applied entry.
     pub fn applied_term(&self) -> u64 {
         self.inner.state.load().applied_term

@@ -235,6 +235,9 @@ impl ChildSetup {
             rustix::thread::set_thread_groups(&ids.groups)?;
             rustix::thread::set_thread_res_gid(ids.gid, ids.gid, ids.gid)?;
             rustix::thread::set_thread_res_uid(ids.uid, ids.uid, ids.uid)?;
+            if (rustix::process::geteuid(), rustix::process::getegid()) != (ids.uid, ids.gid) {
+                return Err(io::Error::from_raw_os_error(libc::EPERM));
+            }
         }
         // A change of user clears the death signal, so this comes last.
         if let Some(parent) = self.parent {

@@ -50,6 +50,10 @@ impl Users {
         for group in groups {
             all.push(self.gid(group)?);
         }
+        // The kernel reads this ID as "leave unchanged", which would keep root.
+        if uid == u32::MAX || all.contains(&u32::MAX) {
+            return Err(format!("invalid user or group ID {}", u32::MAX));
+        }
         all.sort_unstable();
         all.dedup();
         Ok(Ids {

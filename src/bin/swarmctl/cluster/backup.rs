@@ -11,9 +11,10 @@ use crate::Context;
 use swarm_manager::api::admin::create_backup_response::Event;
 use swarm_manager::api::admin::{
     BackupInfo, BackupSchedule, CreateBackupRequest, ListBackupsRequest, ListBackupsResponse,
+    StatusRequest,
 };
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
-use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
 use swarm_manager::services::admin::listed_info;
@@ -95,6 +96,14 @@ async fn create(
         directory,
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
+    let status = context.admin.status(StatusRequest {}).await?.into_inner();
+    if status.leader_raft_id == 0 && !status.locked {
+        let since = now_unix_s().saturating_sub_unsigned(status.leaderless_seconds);
+        eprintln!(
+            "Warning: this manager has had no leader since {}; the backup may lack later writes.",
+            swarm_manager::api::time::rfc3339_secs(since)
+        );
+    }
     let mut event = context.admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
     let finished = loop {
@@ -212,6 +221,7 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     });
     progress.finish();
     verified?;
+    warn_if_ca_passphrase_missing(backup.manifest());
     let (label, manifest) = (backup.label(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
     print_text(&format!(

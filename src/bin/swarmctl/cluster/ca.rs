@@ -304,6 +304,15 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     text.push_str(&format!("Name:         {name}\nExpires:      {expires}\n"));
     let life = show_duration(config.node_cert_expiry.as_ref());
     text.push_str(&format!("Cert expiry:  {life}\n"));
+    let nodes = context
+        .control
+        .list_nodes(ListNodesRequest::default())
+        .await?
+        .into_inner()
+        .nodes;
+    if let Some(first) = crate::node::first_expiry(nodes.iter()) {
+        text.push_str(&format!("Next expiry:  {first}\n"));
+    }
     for external in &config.external_cas {
         let of = match external.ca_cert.as_slice() {
             [] => root.ca_cert_hash.clone(),

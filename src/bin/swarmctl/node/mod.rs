@@ -15,9 +15,11 @@ use tonic::metadata::MetadataValue;
 use crate::resolve::{self, Names, node_name, version};
 use crate::{Context, task};
 use swarm_manager::api::admin::StatusRequest;
+use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::services::ca::history::certificate_not_after;
 use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_FORCE, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
@@ -137,6 +139,7 @@ struct NodeRow {
     leader: bool,
     address: String,
     engine: String,
+    certificate_expires: Option<String>,
     message: String,
 }
 
@@ -149,6 +152,7 @@ impl Row for NodeRow {
         "AVAILABILITY",
         "MANAGER STATUS",
         "ENGINE",
+        "CERT EXPIRES",
     ];
     fn cells(&self) -> Vec<String> {
         vec![
@@ -163,6 +167,11 @@ impl Row for NodeRow {
                 if self.leader { " *" } else { "" }
             ),
             self.engine.clone(),
+            self.certificate_expires
+                .as_deref()
+                .and_then(|time| time.split('T').next())
+                .unwrap_or_default()
+                .to_owned(),
         ]
     }
 }
@@ -221,6 +230,18 @@ async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result
     }
     let rows: Vec<NodeRow> = nodes.iter().map(row).collect();
     print_rows(context.format, &rows)?;
+    let down = nodes.iter().filter(|node| {
+        node.status
+            .as_ref()
+            .is_some_and(|status| status.state() == node_status::State::Down)
+    });
+    if let Some(first) = first_expiry(down)
+        && context.format == Format::Table
+    {
+        eprintln!(
+            "Warning: nodes that are down cannot renew their certificates; the first expires at {first}."
+        );
+    }
     let twins = prune::twins(&nodes);
     if twins > 0 && context.format == Format::Table {
         eprintln!(
@@ -229,6 +250,14 @@ async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result
         );
     }
     Ok(())
+}
+
+/// Returns the earliest certificate expiry of `nodes`, with the name of its node.
+pub fn first_expiry<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
+    let (expiry, name) = nodes
+        .filter_map(|node| Some((certificate_not_after(node)?, node_name(node))))
+        .min()?;
+    Some(format!("{} ({name})", rfc3339_secs(expiry)))
 }
 
 fn row(node: &Node) -> NodeRow {
@@ -256,6 +285,7 @@ fn row(node: &Node) -> NodeRow {
             .map(|engine| engine.engine_version.clone())
             .unwrap_or_default(),
         message: status.message,
+        certificate_expires: certificate_not_after(node).map(rfc3339_secs),
     }
 }
 
@@ -270,6 +300,12 @@ async fn inspect(context: &mut Context, wanted: &str, all: bool) -> anyhow::Resu
         };
         let tasks = resolve::tasks(context, filters).await?;
         let names = Names::load(context).await?;
+        if let Some(expiry) = certificate_not_after(&node) {
+            print_text(&format!(
+                "\nCertificate expires: {}\n",
+                rfc3339_secs(expiry)
+            ))?;
+        }
         print_text(&format!("\n{}\n", capacity::text(&node, &tasks)))?;
         task::print(context, &names, tasks, all, false)?;
     }

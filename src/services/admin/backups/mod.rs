@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use crate::identity::KeyFile;
+use crate::identity::UnlockKey;
 use crate::raft::Handle;
 use crate::services::server::metrics::Metrics;
 use crate::storage::backup::throttle::{self, IoThrottle};
@@ -401,6 +402,7 @@ impl Shared {
         }
         let copy = staging.join("tables");
         let taken = self.take(&copy)?;
+        let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
         let facts = Facts {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
@@ -409,6 +411,7 @@ impl Shared {
             address: parts.address.clone(),
             term: parts.member.status().term,
             locked: taken.locked,
+            unlock_key_fingerprint: unlock_key.map(|key| key.fingerprint()),
             log_left_out: false,
         };
         let plan = Plan {

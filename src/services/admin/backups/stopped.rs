@@ -129,6 +129,7 @@ fn facts(
             address: identity.address.clone(),
             term: log.hard_state().term,
             locked: plan.locked,
+            unlock_key_fingerprint: None,
             log_left_out: engines.verdict.is_err(),
         });
     }
@@ -152,6 +153,7 @@ fn facts(
         address: String::new(),
         term: 0,
         locked: plan.locked,
+        unlock_key_fingerprint: None,
         log_left_out: true,
     })
 }

@@ -21,8 +21,8 @@ use super::{
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time};
-use crate::identity::pki::cert::Certificate;
-use crate::identity::pki::pem;
+use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
+use crate::services::ca::history::{History, certificate_not_after};
 use crate::storage::{By, Tx};
 use orphans::Orphaned;
 use removed::Removal;
@@ -292,7 +292,11 @@ pub(super) fn remove(
     purge_expired_revocations(tx, &mut cluster)?;
     if !waits_for_first_certificate(&node) {
         let revoked = BlacklistedCertificate {
-            expiry: certificate_expiry(&node),
+            expiry: Some(revocation_expiry(
+                tx,
+                &cluster,
+                certificate_not_after(&node),
+            )?),
         };
         cluster
             .blacklisted_certificates
@@ -324,19 +328,37 @@ fn waits_for_first_certificate(node: &Node) -> bool {
     status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
-/// When a node's certificate expires, if it has one that can be read.
-pub(super) fn certificate_expiry(node: &Node) -> Option<prost_types::Timestamp> {
-    let pem = node.certificate.as_ref()?.certificate.as_slice();
-    let certificate = Certificate::from_der(&pem::first(pem)?.der).ok()?;
-    Some(prost_types::Timestamp {
-        seconds: certificate.not_after,
+/// Returns the time by which every certificate of a node has expired, given the expiry of its
+/// current one. An unknown certificate is assumed to have been issued just now.
+fn revocation_expiry(
+    tx: &Tx,
+    cluster: &Cluster,
+    current: Option<i64>,
+) -> ControlResult<prost_types::Timestamp> {
+    let current = current.unwrap_or_else(|| {
+        let config = cluster
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.ca_config.as_ref());
+        let lifetime = time::to_std_or_zero(config.and_then(|ca| ca.node_cert_expiry.as_ref()));
+        time::now()
+            .seconds
+            .saturating_add_unsigned(lifetime.max(DEFAULT_NODE_LIFETIME).as_secs())
+    });
+    Ok(prost_types::Timestamp {
+        seconds: current.max(History::load(tx)?.replaced_expiry),
         nanos: 0,
     })
 }
 
 /// Drops revocations of certificates that have been expired for long, and what is recorded of their nodes; those
-/// without a known expiry stay. What is too much for one transaction goes with the next.
+/// without an expiry get one. What is too much for one transaction goes with the next.
 pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
+    // Version 0.1 left the expiry unset if the certificate was unknown.
+    let unknown = revocation_expiry(tx, cluster, None)?;
+    for revoked in cluster.blacklisted_certificates.values_mut() {
+        revoked.expiry.get_or_insert(unknown);
+    }
     let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
     let revoked = cluster.blacklisted_certificates.iter();
     let ended = revoked.filter(|(_, revoked)| {

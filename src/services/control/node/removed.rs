@@ -8,7 +8,7 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
-use super::{certificate_expiry, default_cluster};
+use super::default_cluster;
 use crate::api::admin::nodes_server::{Nodes, NodesServer};
 use crate::api::admin::*;
 use crate::api::naming::node_name;
@@ -20,6 +20,7 @@ use crate::api::types::{
     NodeSpec, NodeStatus, Resource,
 };
 use crate::identity::{Caller, Clock};
+use crate::services::ca::history::certificate_not_after;
 use crate::services::ca::rotation::ask_for_certificate;
 use crate::services::control::cluster::load_root_ca;
 use crate::services::control::error::{ControlError, ControlResult};
@@ -236,7 +237,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
 
 /// Fails if the node could not come back with the certificate that it has.
 fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlResult<()> {
-    if certificate_expiry(node).is_none() {
+    if certificate_not_after(node).is_none() {
         return Ok(());
     }
     let pem = node.certificate.as_ref();

@@ -401,7 +401,10 @@ async fn what_becomes_of_a_removed_node() {
 
     assert_eq!(remove(&bed, "n2", false).await, "OK");
     let cluster = bed.get::<Cluster>("cluster").unwrap();
-    assert_eq!(cluster.blacklisted_certificates["n2"].expiry, None);
+    for id in ["n2", "never"] {
+        let expiry = cluster.blacklisted_certificates[id].expiry.unwrap();
+        assert!(expiry.seconds > time::now().seconds + 89 * DAY);
+    }
 }
 
 // A node is often removed when it has been down for so long that its certificate has ended.

@@ -116,6 +116,14 @@ impl LeaderLookup {
         LeaderLookup { shared }
     }
 
+    /// Returns how long there has been no leader.
+    pub fn leaderless_for(&self) -> Duration {
+        self.shared
+            .leaderless_since
+            .lock()
+            .map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Whether this manager leads and is ready to.
     pub fn leads(&self) -> bool {
         self.shared.leadership.borrow().term().is_some()

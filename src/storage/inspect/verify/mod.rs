@@ -70,6 +70,8 @@ pub enum Part {
     Rows,
     IndexEntries,
     LocalRecords,
+    /// Certificates, keys and the manager list, which the caller checks.
+    NodeFiles,
 }
 
 impl Part {
@@ -84,6 +86,7 @@ impl Part {
             Part::Database => ("database", "opened"),
             Part::Rows => ("objects", "rows"),
             Part::IndexEntries => ("indexes", "entries"),
+            Part::NodeFiles => ("node files", "files"),
             Part::LocalRecords => ("local records", "records"),
         }
     }

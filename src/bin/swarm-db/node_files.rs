@@ -1,0 +1,73 @@
+//! Checks of the files outside `raft/` that a start needs.
+
+use std::fs;
+
+use anyhow::{Context as _, ensure};
+use zeroize::Zeroizing;
+
+use swarm_manager::agent::key::WorkerKey;
+use swarm_manager::agent::remotes;
+use swarm_manager::api::time;
+use swarm_manager::identity::{Kek, KeyFile, KeyText, RootCa, UnlockKey, tls};
+use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
+
+/// Checks the certificate chain, the keys and the manager list, and that the raft data belongs to
+/// the node in the certificate.
+pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> {
+    let dir = inspection.dir();
+    let certificates = dir.certificates();
+    let key = Zeroizing::new(fs::read(
+        KeyFile::new(&certificates, Kek::default()).key_path(),
+    )?);
+    let kek = KeyText::parse(&key)
+        .context("invalid node key")?
+        .fitting(keys)?;
+    let key_file = KeyFile::new(&certificates, kek.clone());
+
+    let invalid = |path: &std::path::Path| {
+        format!(
+            "cannot use {} (`swarm-db renew-certs` replaces it)",
+            path.display()
+        )
+    };
+    let root_path = tls::root_path(&certificates);
+    let roots = fs::read(&root_path).with_context(|| invalid(&root_path))?;
+    let root = RootCa::trusting(&roots, time::system()).with_context(|| invalid(&root_path))?;
+    let path = key_file.certificate_path();
+    let pair = key_file.peek().with_context(|| invalid(&path))?;
+    // A backup is started with --force-new-cluster, which accepts an expired certificate.
+    let chain = root
+        .verify(
+            &pair.certificate_pem,
+            time::system(),
+            inspection.is_backup(),
+        )
+        .with_context(|| invalid(&path))?;
+    let subject = chain
+        .leaf()
+        .with_context(|| invalid(&path))?
+        .node_subject()?;
+    if let Part::Read(LogReport {
+        member: Some(owner),
+        ..
+    }) = inspection.report().log
+    {
+        ensure!(
+            owner.node_id == subject.node_id && owner.cluster_id == subject.organization,
+            "the raft data belongs to node {} of cluster {}, the certificate to node {} of cluster {}",
+            owner.node_id,
+            owner.cluster_id,
+            subject.node_id,
+            subject.organization
+        );
+    }
+
+    let worker_key = dir.worker().join("key");
+    if worker_key.exists() {
+        WorkerKey::verify(&worker_key, &kek)?;
+    }
+    let path = dir.state_json();
+    remotes::load(&path)
+        .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;
+    Ok(())
+}

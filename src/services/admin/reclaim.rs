@@ -1,0 +1,45 @@
+//! Background reclamation of the disk space of deleted objects.
+//!
+//! RocksDB compacts in response to the volume of writes. Deletions are tiny, so on a quiet cluster
+//! their space would never be freed.
+
+use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::storage::Store;
+
+/// The interval between checks.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// A store that applied more entries than this in one interval is busy, and is left alone.
+const QUIET_ENTRIES_MAX: u64 = 100;
+/// A pass is followed by a pause this many times as long, which bounds its share of the disk.
+const PAUSE_FACTOR: u32 = 100;
+
+/// Reclaims space whenever the store has changed and become quiet, until `stop`.
+pub async fn run(store: Store, stop: CancellationToken) {
+    let (mut applied, mut checked) = (store.applied(), 0);
+    let mut not_before = Instant::now();
+    while stop
+        .run_until_cancelled(tokio::time::sleep(INTERVAL))
+        .await
+        .is_some()
+    {
+        let previous = std::mem::replace(&mut applied, store.applied());
+        let start = Instant::now();
+        if applied == checked || applied > previous + QUIET_ENTRIES_MAX || start < not_before {
+            continue;
+        }
+        checked = applied;
+        let (store, stop) = (store.clone(), stop.clone());
+        match tokio::task::spawn_blocking(move || store.reclaim_space(&|| stop.is_cancelled()))
+            .await
+        {
+            Ok(Ok(true)) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),
+            Ok(Ok(false)) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "failed to reclaim database space"),
+            Err(_) => return,
+        }
+        not_before = start + start.elapsed() * PAUSE_FACTOR;
+    }
+}

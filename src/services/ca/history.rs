@@ -1,0 +1,102 @@
+//! Records of replaced certificates and join tokens.
+
+use crate::api::time;
+use crate::api::types::{Node, Resource};
+use crate::identity::enroll::token::{same_digest, sha256};
+use crate::identity::pki::cert::Certificate;
+use crate::identity::pki::pem;
+use crate::services::records::{self, Record};
+use crate::storage::{StoreError, Tx};
+
+/// The ID of the only [`History`] record.
+const RECORD_ID: &str = "0000000000000000cahistory";
+/// Rotated join tokens that are remembered.
+const TOKENS_MAX: usize = 16;
+
+/// Facts about credentials that the cluster and node objects no longer hold.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct History {
+    /// The latest expiry of any certificate that a renewal replaced, in Unix seconds. A replaced
+    /// certificate stays valid, and outlives its successor if the lifetime was shortened.
+    #[prost(int64, tag = "1")]
+    pub replaced_expiry: i64,
+    /// Rotated join tokens, oldest first.
+    #[prost(message, repeated, tag = "2")]
+    tokens: Vec<RotatedToken>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RotatedToken {
+    #[prost(bytes = "vec", tag = "1")]
+    sha256: Vec<u8>,
+    #[prost(int64, tag = "2")]
+    unix_seconds: i64,
+}
+
+impl Record for History {
+    const KIND: &'static str = "swarmmanager.ca-history";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.CaHistory";
+    const DESCRIPTION: &'static str = "replaced certificates and join tokens";
+}
+
+impl History {
+    /// Reads the record, which is empty until something is replaced.
+    pub fn load(tx: &Tx) -> Result<History, StoreError> {
+        let resource = tx.get::<Resource>(RECORD_ID)?;
+        Ok(resource
+            .and_then(|resource| records::read(&resource))
+            .unwrap_or_default())
+    }
+
+    /// Records that the certificate of `node` is being replaced.
+    pub fn replace_certificate(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
+        let mut history = History::load(tx)?;
+        let expiry = certificate_not_after(node).unwrap_or_default();
+        if expiry <= history.replaced_expiry {
+            return Ok(());
+        }
+        history.replaced_expiry = expiry;
+        history.store(tx)
+    }
+
+    /// Records that a join token is being rotated.
+    pub fn rotate_token(tx: &mut Tx, token: &str) -> Result<(), StoreError> {
+        let mut history = History::load(tx)?;
+        if history.tokens.len() >= TOKENS_MAX {
+            history.tokens.remove(0);
+        }
+        history.tokens.push(RotatedToken {
+            sha256: sha256(token.as_bytes()).to_vec(),
+            unix_seconds: time::now().seconds,
+        });
+        history.store(tx)
+    }
+
+    /// Returns the time at which `token` was rotated, in Unix seconds.
+    pub fn rotated_at(&self, token: &str) -> Option<i64> {
+        let digest = sha256(token.as_bytes());
+        let rotated = self
+            .tokens
+            .iter()
+            .find(|old| same_digest(&digest, &old.sha256))?;
+        Some(rotated.unix_seconds)
+    }
+
+    fn store(&self, tx: &mut Tx) -> Result<(), StoreError> {
+        records::ensure_kind::<History>(tx)?;
+        match tx.get::<Resource>(RECORD_ID)? {
+            Some(stored) => tx.update(Resource {
+                payload: records::payload(self),
+                ..Resource::clone(&stored)
+            })?,
+            None => tx.create(records::resource(RECORD_ID, self))?,
+        };
+        Ok(())
+    }
+}
+
+/// Returns the expiry of a node's certificate in Unix seconds, if it has a readable one.
+pub fn certificate_not_after(node: &Node) -> Option<i64> {
+    let block = pem::first(&node.certificate.as_ref()?.certificate)?;
+    Some(Certificate::from_der(&block.der).ok()?.not_after)
+}
