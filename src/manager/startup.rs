@@ -437,15 +437,8 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
     let (transport, attach) =
         Transport::new(directory.clone(), config.security.clone(), store.clone());
     let (last, machine) = (log.last(), store.clone());
-    let member = blocking(move || {
-        Ok(raft::start(
-            raft_config,
-            log,
-            machine,
-            Box::new(transport),
-        )?)
-    })
-    .await?;
+    let member =
+        blocking(move || Ok(raft::start(raft_config, log, machine, Box::new(transport))?)).await?;
     attach.attach(&member);
     Ok(Started {
         member,

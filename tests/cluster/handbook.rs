@@ -169,7 +169,7 @@ async fn lost_and_damaged_disks_are_replaced_by_the_book() {
     let id = id_of(&nodes[1]);
     nodes[1].kill();
     damage(&nodes[1]);
-    let _rejoined = follow("damaged-data", &nodes[1], &[]);
+    let _rejoined = follow("corrupt-data", &nodes[1], &[]);
     wait_whole(&nodes);
     assert_eq!(config_count(&nodes[1]).await, 1);
     assert_ne!(raft_ids(&nodes[0])[&id], before[&id]);
@@ -213,7 +213,7 @@ async fn addresses_are_changed_by_the_book() {
     let manager = [("MANAGER", survivor.remote())];
     let mut rejoined = Vec::new();
     for node in &nodes {
-        rejoined.push(follow("all-addresses", node, &manager));
+        rejoined.push(follow("split-brain", node, &manager));
     }
     take_over(&mut survivor, ran);
     nodes.push(survivor);

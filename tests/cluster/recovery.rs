@@ -1,5 +1,6 @@
 //! Operator mistakes around recovery. None of them may lose an acknowledged write.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -9,7 +10,8 @@ use crate::harness::members::{
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
+use crate::harness::{SOON, free_port, scaled, wait_for};
+use swarm_manager::services::admin::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -441,4 +443,61 @@ fn task_with_the_reserved_user_id_is_rejected() {
         &["--format", "json", "task", "ls", "--all"],
         "invalid user or group ID",
     );
+}
+
+/// Creates a config of 400 kB that does not compress.
+fn create_large(node: &Swarmd, name: &str) {
+    let mut data = vec![0; 400_000];
+    std::fs::File::open("/dev/urandom")
+        .unwrap()
+        .read_exact(&mut data)
+        .unwrap();
+    let file = node.dir.path().join("data");
+    std::fs::write(&file, data).unwrap();
+    node.ctl(&["config", "create", name, "--file", file.to_str().unwrap()]);
+}
+
+#[test]
+fn follower_with_a_full_disk_is_reported_and_resumes() {
+    let mut nodes = group(2);
+    let mut node = Swarmd::prepare(&[]);
+    let Some(disk) = SmallDisk::mount(&node.state_dir(), "200m") else {
+        return;
+    };
+    set_join_flags(&mut node, &nodes[0], "manager");
+    node.restart();
+    nodes.push(node);
+    wait_whole(&nodes);
+    disk.fill(0);
+    wait_status(&nodes[0], &format!("at {}: ", nodes[2].remote()));
+    disk.clear();
+    // The log and RocksDB preallocate in different steps, so each of them hits the limit.
+    for round in 0..30 {
+        disk.fill(0);
+        create_large(&nodes[0], &format!("c{round}"));
+        disk.clear();
+        wait_applied(&nodes);
+    }
+    wait_whole(&nodes);
+}
+
+#[test]
+fn deleted_objects_free_their_space() {
+    let node = Swarmd::start(IDLE);
+    let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
+    for name in &names {
+        create_large(&node, name);
+    }
+    for name in &names {
+        node.ctl(&["config", "rm", name]);
+    }
+    wait_for("space is freed", 3 * SOON, || {
+        let dir = node.state_dir();
+        let (db, total) = (disk_usage(&dir.join("raft/db")), disk_usage(&dir));
+        if db < 28_000_000 && total < 100_000_000 {
+            Ok(())
+        } else {
+            Err(format!("{db} of {total} bytes"))
+        }
+    });
 }

@@ -176,8 +176,7 @@ impl Monitor {
     }
 }
 
-/// Returns whether the member is in contact with a leader. A learner never campaigns, so it
-/// remembers a dead leader indefinitely.
+/// Returns whether the member is in contact with a leader.
 pub fn has_leader(status: &Status) -> bool {
     status.leader.is_some()
         && !status
