@@ -1,14 +1,14 @@
-//! Another certificate for a stopped manager, made from what lies on its own disk.
+//! Offline certificate renewal for a stopped manager.
 //!
-//! Nobody talks to a node whose certificate has expired. When all managers were off for too long, or their clocks were
-//! wrong, there is nobody who could renew one. But every manager keeps the cluster object, and the key of the root CA in
-//! it: whoever has its state directory can issue its certificate. Only that is done here, for the node that the directory
-//! belongs to, and only if it is a manager by the state that it keeps. ID, data keys and unlock key stay.
+//! If the certificates of all managers have expired, none can renew online. Each manager's store
+//! holds the root CA key, however, so it can issue its own. This is allowed only for the node that
+//! owns the directory, and only if the store lists it as a manager. The node ID, data keys and
+//! unlock key do not change.
 
 use std::path::Path;
 
 use super::ManagerError;
-use super::recovery::opened_key;
+use super::recovery::read_node_key;
 use crate::api::roles::Role;
 use crate::api::time::to_std_or_zero;
 use crate::api::types::{Cluster, Node, NodeRole};
@@ -24,16 +24,17 @@ use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
 
-/// A certificate that was replaced. Times are in seconds since 1970.
+/// The result of an offline renewal. Validity periods are `(not_before, not_after)` in Unix
+/// seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recertified {
     pub node_id: String,
-    /// Life of the old certificate, if there was one that could be read, and of the new one.
+    /// The validity of the old certificate, if it was readable.
     pub before: Option<(i64, i64)>,
     pub after: (i64, i64),
 }
 
-/// Why there is no other certificate. Nothing has changed.
+/// A failed offline renewal.
 #[derive(Debug, thiserror::Error)]
 pub enum RecertifyError {
     #[error(transparent)]
@@ -42,28 +43,22 @@ pub enum RecertifyError {
     Manager(#[from] ManagerError),
     #[error(transparent)]
     KeyFile(#[from] KeyFileError),
-    #[error("the certificate cannot be read: {0}")]
+    #[error("cannot read the certificate: {0}")]
     Certificate(#[from] CertError),
     #[error(
-        "node {0} is a worker, which keeps no key of the root CA: start it with an empty state directory and a join \
-         token, then let it take the place of its former record (swarmctl node replace)"
+        "node {0} is a worker and has no root CA key; join with an empty state directory \
+         and a join token, then run `swarmctl node replace`"
     )]
     Worker(String),
-    #[error(
-        "node {0} is no manager by the state that it keeps: it was demoted or removed. Start it with an empty state \
-         directory and a join token"
-    )]
-    NoManager(String),
-    #[error("its raft log does not say which node it belongs to")]
-    Nameless,
-    #[error("its state holds no cluster {0}")]
+    #[error("node {0} was demoted or removed; join with an empty state directory and a join token")]
+    NotManager(String),
+    #[error("the raft log has no identity")]
+    NoIdentity,
+    #[error("cluster {0} not found in the store")]
     NoCluster(String),
-    #[error(
-        "the key of the root CA is not in the state of the cluster: an authority outside of it signs, and has to issue \
-         the certificate"
-    )]
-    SignedOutside,
-    #[error("the root CA in the state of the cluster cannot be used: {0}")]
+    #[error("the cluster uses an external CA, which must issue the certificate")]
+    ExternalCa,
+    #[error("cannot use the stored root CA: {0}")]
     Root(RootCaError),
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -71,23 +66,24 @@ pub enum RecertifyError {
     File(#[from] FileError),
 }
 
-/// Gives a stopped manager a new key and a certificate for it. One of the unlock keys has to fit if it is locked. Blocks.
+/// Issues a new key and certificate to a stopped manager. A locked manager needs one of `keys`.
+/// Blocks.
 pub fn recertify(
     dir: &Path,
     keys: &[UnlockKey],
     passphrases: &CaPassphrases,
     clock: &Clock,
 ) -> Result<Recertified, RecertifyError> {
-    // Opening it for writing would create it.
+    // Check that the directory exists, because an exclusive open would create it.
     drop(StateDir::open_shared(dir)?);
     let dir = StateDir::open(dir)?;
-    let (_, kek) = opened_key(&dir, keys)?;
+    let (_, kek) = read_node_key(&dir, keys)?;
     let key_file = KeyFile::new(&dir.certificates(), kek);
-    let old = present(&key_file)?;
+    let old = read_certificate(&key_file)?;
     let subject = old.as_ref().map(|old| old.node_subject()).transpose()?;
     if let Some(worker) = subject
         .as_ref()
-        .filter(|one| one.role != Some(Role::Manager))
+        .filter(|subject| subject.role != Some(Role::Manager))
     {
         return Err(RecertifyError::Worker(worker.node_id.clone()));
     }
@@ -96,22 +92,23 @@ pub fn recertify(
         Some(subject) => (subject.node_id, subject.organization),
         None => {
             let log = engines.log.map_err(ManagerError::from)?;
-            let own = log.identity().ok_or(RecertifyError::Nameless)?;
+            let own = log.identity().ok_or(RecertifyError::NoIdentity)?;
             (own.node_id.clone(), own.cluster_id.clone())
         }
     };
     let store = Store::open(engines.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
-    let (cluster, node) = stored(&store, &cluster_id, &node_id)?;
+    let (cluster, node) = read_objects(&store, &cluster_id, &node_id)?;
     let cluster = cluster.ok_or(RecertifyError::NoCluster(cluster_id))?;
     if node.is_none_or(|node| node.role != NodeRole::Manager as i32) {
-        return Err(RecertifyError::NoManager(node_id));
+        return Err(RecertifyError::NotManager(node_id));
     }
 
     let root = cluster.root_ca.unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);
-    let life = config.and_then(|config| config.node_cert_expiry);
-    let life = to_std_or_zero(life.as_ref());
-    let signer = signer_of(&root, passphrases, life, clock.now()).map_err(RecertifyError::Root)?;
+    let lifetime = config.and_then(|config| config.node_cert_expiry);
+    let lifetime = to_std_or_zero(lifetime.as_ref());
+    let signer =
+        signer_of(&root, passphrases, lifetime, clock.now()).map_err(RecertifyError::Root)?;
     let key = PrivateKey::generate()?;
     let names = NodeNames {
         node_id: &node_id,
@@ -120,12 +117,12 @@ pub fn recertify(
     };
     let issued = signer.issue_for_key(&key.public_key_info()?, names, clock.now());
     let issued = issued.map_err(|error| match error {
-        RootCaError::NoSigner => RecertifyError::SignedOutside,
+        RootCaError::NoSigner => RecertifyError::ExternalCa,
         error => RecertifyError::Root(error),
     })?;
     let verified = signer.verify(&issued, clock.now(), false)?;
     let leaf = verified.leaf().ok_or(CertError::NoCertificates)?;
-    // The root first: it may have been replaced, and the node not have heard of it.
+    // Write the root first, in case the node missed a rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
     Ok(Recertified {
@@ -135,8 +132,9 @@ pub fn recertify(
     })
 }
 
-/// The certificate that is there, unless it is lost or damaged. The key is needed in any case: it carries the data keys.
-fn present(key_file: &KeyFile) -> Result<Option<Certificate>, RecertifyError> {
+/// Returns the current certificate, or `None` if it is missing or corrupt. The key file must be
+/// readable, because it holds the data keys.
+fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, RecertifyError> {
     match key_file.read() {
         Ok(pair) => Ok(Certificate::parse_bundle(&pair.certificate_pem)?
             .into_iter()
@@ -154,8 +152,8 @@ fn raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyEngines, Mana
     Ok(ReadOnlyEngines::open(dir, &ring, &options)?)
 }
 
-/// The cluster and the node as this manager has them.
-fn stored(
+/// Reads the cluster and node objects.
+fn read_objects(
     store: &Store,
     cluster_id: &str,
     node_id: &str,

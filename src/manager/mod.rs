@@ -1,9 +1,8 @@
-//! Builds one manager and runs it.
+//! The manager: a raft member, its store and the services on top of them.
 //!
-//! [`Manager::start`] opens the state, binds the listeners, starts the raft member and serves;
-//! [`Manager::ended`] waits for a failure; [`Manager::stop`] ends everything in order within ten seconds.
-//! Leader-gated services run inside the term loop of [`terms`]; everything else answers at all times. A
-//! manager without raft data first gets into the group ([`join`]), unless it is the first of its cluster.
+//! [`Manager::start`] opens the state, starts the member and begins serving. [`Manager::ended`]
+//! waits for a failure, and [`Manager::stop`] shuts down within ten seconds. Leader services run
+//! once per leadership term; all other services run for the life of the manager.
 
 mod config;
 mod error;
@@ -41,17 +40,17 @@ use crate::services::server::{self, Listener, ServeError};
 use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::inspect::state_hash::{FingerprintTaker, Fingerprints};
 use crate::storage::{OpenError, Store};
-use join::progress::Arrival;
+use join::progress::JoinProgress;
 use recovery::monitor::{Finding, Monitor};
 use startup::{Started, start_member};
 
 pub use config::ManagerConfig;
 pub use error::ManagerError;
 
-/// Longest wait for another leader before an orderly stop.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest that a leadership transfer delays shutdown.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a running manager cannot go on.
+/// The reason why a running manager must stop.
 #[derive(Debug, Clone)]
 enum Failure {
     Peers(Finding),
@@ -70,25 +69,25 @@ pub struct Manager {
     fingerprints: FingerprintTaker,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
-    /// Ends the listeners.
+    /// Stops the listeners and background tasks.
     stop_serving: CancellationToken,
-    /// Ends the current term and the loop that starts terms.
+    /// Stops the current term and the term loop.
     stop_terms: CancellationToken,
     terms: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     serving: Vec<JoinHandle<Result<(), ServeError>>>,
-    /// The first failure of a part that should run for ever.
+    /// Set when a component fails.
     failed: watch::Receiver<Option<Failure>>,
 }
 
 impl Manager {
-    /// Opens the state, founds a cluster if there is none, and serves.
+    /// Opens the state, starts the raft member and begins serving.
     pub async fn start(config: ManagerConfig) -> Result<Manager, ManagerError> {
         let started = Instant::now();
-        let unlock_key = join::founding_key(&config).map_err(ManagerError::Key)?;
+        let unlock_key = join::initial_unlock_key(&config).map_err(ManagerError::Key)?;
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
-        // Before the group counts on this member: a port that is taken may not cost it the quorum.
-        let page = bind_metrics(config.metrics).await?;
+        // Bind first, so that a busy port fails the start before the group admits this member.
+        let metrics_listener = bind_metrics(config.metrics).await?;
         let Started {
             member,
             store,
@@ -100,14 +99,14 @@ impl Manager {
         let (failure, failed) = watch::channel(None);
         let stop_serving = CancellationToken::new();
         if joined {
-            let arrival = Arrival {
+            let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
                 address: config.advertise.to_string(),
                 store: store.clone(),
                 incoming: incoming.clone(),
             };
             let stop = stop_serving.clone();
-            tokio::spawn(async move { stop.run_until_cancelled(arrival.follow()).await });
+            tokio::spawn(async move { stop.run_until_cancelled(progress.follow()).await });
         }
         let (watched, watching) = (member.clone(), stop_serving.clone());
         tokio::spawn(async move { watching.run_until_cancelled(watched.watch_turns()).await });
@@ -117,7 +116,7 @@ impl Manager {
             liveness: liveness.clone(),
             state_dir: config.state_dir.path().to_owned(),
         };
-        let metrics = start_metrics(&config, page, running, &stop_serving);
+        let metrics = start_metrics(&config, metrics_listener, running, &stop_serving);
         let checkpoints = Arc::new(Checkpoints::open(&config.state_dir).map_err(OpenError::from)?);
         let rekey = Rekey::start(
             config.security.key_file().clone(),
@@ -159,7 +158,7 @@ impl Manager {
             &config,
             &member,
             &store,
-            wiring::Upkeep {
+            wiring::LocalServices {
                 rekey: &rekey,
                 backups: &backups,
                 fingerprints: &fingerprints,
@@ -171,7 +170,14 @@ impl Manager {
             wiring::managers(&config, &member),
             incoming,
         );
-        if config.gossip { let rendezvous = wiring::rendezvous(&config, &member, &store); tokio::spawn(stop_serving.clone().run_until_cancelled_owned(rendezvous.run())); }
+        if config.gossip {
+            let rendezvous = wiring::rendezvous(&config, &member, &store);
+            tokio::spawn(
+                stop_serving
+                    .clone()
+                    .run_until_cancelled_owned(rendezvous.run()),
+            );
+        }
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), wiring::removed_nodes(&store))
                 .with_epoch(directory.epoch().id),
@@ -232,7 +238,7 @@ impl Manager {
             renew: config.renew.clone(),
         };
         tokio::spawn(autolock.run(stop_serving.clone()));
-        let address = join::keep_address(
+        let address = join::update_address(
             member.clone(),
             config.security.clone(),
             directory.clone(),
@@ -275,20 +281,22 @@ impl Manager {
         })
     }
 
+    /// Returns the replicated store.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
+    /// Returns the raft member.
     pub fn member(&self) -> &Handle {
         &self.member
     }
 
-    /// The exchange of this manager's data key.
+    /// Returns the data key rotation service.
     pub fn rekey(&self) -> &Rekey {
         &self.rekey
     }
 
-    /// Waits for the failure of a part that should run for ever, and says which.
+    /// Waits until a component fails, and returns the reason.
     pub async fn ended(&self) -> ManagerError {
         let mut failed = self.failed.clone();
         let failure = match failed.wait_for(Option::is_some).await {
@@ -305,43 +313,41 @@ impl Manager {
             }
             Some(Failure::RestartRequired) => ManagerError::RestartRequired,
             Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
-            None => ManagerError::Ended("the manager", "its parts are gone".to_owned()),
+            None => ManagerError::Ended("the manager", "all tasks exited".to_owned()),
         }
     }
 
-    /// Hands leadership to another member, so that nobody waits for an election. Alone there is nobody.
-    async fn hand_over(&self) {
+    /// Transfers leadership, if there is another voter, to spare the group an election timeout.
+    async fn transfer_leadership(&self) {
         let leads = self.member.leadership().borrow().term().is_some();
         if !leads || self.member.is_sole_voter() {
             return;
         }
-        let handing = self.member.transfer_leadership();
-        match tokio::time::timeout(HAND_OVER_TIMEOUT, handing).await {
-            Ok(Ok(())) => tracing::info!("another manager leads now"),
-            Ok(Err(error)) => tracing::warn!(%error, "stopping as the leader"),
-            Err(_) => tracing::warn!("stopping as the leader: nobody took over in time"),
+        let transfer = self.member.transfer_leadership();
+        match tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await {
+            Ok(Ok(())) => tracing::info!("leadership transferred"),
+            Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
+            Err(_) => tracing::warn!("leadership transfer timed out"),
         }
     }
 
-    /// Says so if the others have no quorum without this manager. That is no reason to stay: the machine may be going down.
-    fn tell_shortage(&self) {
+    /// Warns if stopping costs the group its quorum. The manager stops regardless, because the host
+    /// may be shutting down.
+    fn warn_if_quorum_lost(&self) {
         let status = self.member.status();
         let others = status.members.iter().filter(|member| !member.learner);
         let others = others.map(|other| other.reachable && other.raft_id != status.raft_id);
         let rest = QuorumStatus::of(others);
         if rest.members > 1 && !rest.holds() {
-            tracing::warn!(
-                "the managers have no quorum while this one is stopped ({rest}): tasks go on running, but nothing can \
-                 be changed until it or another one is back"
-            );
+            tracing::warn!("stopping this manager loses the quorum ({rest})");
         }
     }
 
-    /// Ends everything: leadership goes to another member; no new calls, running ones finish; the term's services in reverse order; the raft
-    /// member last, with everything on disk. Takes at most ten seconds.
+    /// Transfers leadership, drains requests, stops the leader services in reverse order, and
+    /// finally stops the member with its data synced. Takes at most ten seconds.
     pub async fn stop(self) -> Result<(), ManagerError> {
-        self.tell_shortage();
-        self.hand_over().await;
+        self.warn_if_quorum_lost();
+        self.transfer_leadership().await;
         self.stop_serving.cancel();
         self.proxy.end_streams();
         self.stop_terms.cancel();
@@ -350,16 +356,16 @@ impl Manager {
         self.checkpoints.stop().await;
         self.fingerprints.stop().await;
         if let Err(error) = self.terms.await {
-            tracing::error!(%error, "the term loop ended badly");
+            tracing::error!(%error, "term loop panicked");
         }
         for serving in self.serving {
             match serving.await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "a listener ended badly"),
-                Err(error) => tracing::error!(%error, "a listener's task ended badly"),
+                Ok(Err(error)) => tracing::warn!(%error, "listener failed"),
+                Err(error) => tracing::error!(%error, "listener panicked"),
             }
         }
-        // The socket may have been replaced by a newer process only if it did not answer; it answered.
+        // The path is still ours: another process replaces only a socket that does not respond.
         let _ = std::fs::remove_file(&self.control_socket);
         let end = self.member.stop().await;
         if let Err(error) = self.reclaim.await {
@@ -370,7 +376,7 @@ impl Manager {
     }
 }
 
-/// Takes the port of the metrics page, if there is to be one.
+/// Binds the metrics port, if one is configured.
 async fn bind_metrics(address: Option<SocketAddr>) -> Result<Option<TcpListener>, ManagerError> {
     let Some(address) = address else {
         return Ok(None);
@@ -381,35 +387,35 @@ async fn bind_metrics(address: Option<SocketAddr>) -> Result<Option<TcpListener>
     }
 }
 
-/// Serves the metrics page if it has a port; the gauges are kept in any case.
+/// Registers the gauges, and serves them if there is a listener.
 fn start_metrics(
     config: &ManagerConfig,
-    page: Option<TcpListener>,
+    metrics_listener: Option<TcpListener>,
     running: metrics::Running,
     stop: &CancellationToken,
 ) -> Option<Arc<Metrics>> {
     let metrics = match Metrics::of_process() {
         Ok(metrics) => metrics,
         Err(error) => {
-            tracing::warn!(%error, "metrics are not shown");
+            tracing::warn!(%error, "failed to register metrics");
             return None;
         }
     };
     let credentials = config.security.current();
     metrics.identify(credentials.cluster_id(), credentials.node_id());
     metrics.manager.set(1);
-    if let Some(listener) = page {
+    if let Some(listener) = metrics_listener {
         let serving = metrics::serve(listener, metrics.clone(), Some(running), stop.clone());
         tokio::spawn(async move {
             if let Err(error) = serving.await {
-                tracing::error!(%error, "the metrics page is gone");
+                tracing::error!(%error, "metrics server failed");
             }
         });
     }
     Some(metrics)
 }
 
-/// Reports when the member ends by itself: a manager without raft must not go on answering.
+/// Fails the manager if its raft member stops unexpectedly.
 fn watch_member(
     member: Handle,
     failure: watch::Sender<Option<Failure>>,

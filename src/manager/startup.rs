@@ -333,6 +333,7 @@ fn joiner(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Joiner<'_> {
         remote: &config.remote,
         advertise: config.advertise,
         capabilities: handshake::own(credentials.node_id(), raft_id, last_index, config.raft_tick),
+        allow_engine_managers: config.allow_engine_managers,
         stop: &config.stop,
     }
 }

@@ -1,7 +1,7 @@
-//! The loop that begins and ends leadership terms.
+//! The loop that runs the leader services once per leadership term.
 //!
-//! One term at a time: the next begins only after every service of the last one has ended. A term that
-//! failed while this member still leads begins anew after a pause that grows with each failure.
+//! A term starts only after all services of the previous one have stopped. If a term fails and this
+//! member remains leader, it restarts with exponential backoff.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,24 +22,24 @@ use crate::services::server::health::{Liveness, Unhealthy};
 use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
 
-/// Pause after the first failure of a term; doubled by each further one.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// How long founding may take: it is one transaction. Beyond that the store hangs.
-const FOUNDING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest pause: an operator who looks sees the reason in the log every half minute.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A term that ran this long was healthy: the next failure counts as the first again.
-const HEALTHY: Duration = Duration::from_secs(60);
+/// The initial backoff after a failed term.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// The timeout of the bootstrap transaction. Only a wedged store exceeds it.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum backoff, so that the cause is logged at least this often.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// A term that lasts this long resets the backoff.
+const BACKOFF_RESET: Duration = Duration::from_secs(60);
 
-/// What the terms of one manager share.
+/// The state shared by all terms of a manager.
 pub struct Terms {
     pub member: Handle,
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub root_key: RootKeyService,
-    /// A new cluster locks its managers with this key.
+    /// The unlock key for a new cluster with autolock.
     pub unlock_key: Option<UnlockKey>,
-    /// In the order in which they start.
+    /// The leader services, in start order.
     pub services: Vec<Arc<dyn LeaderService>>,
     pub availability: Availability,
     pub network: NetworkConfig,
@@ -53,47 +53,50 @@ pub struct Terms {
 /// Runs terms until `stop` fires.
 pub async fn run(terms: Terms, stop: CancellationToken) {
     let mut leadership = terms.member.leadership();
-    let mut pause = PAUSE_MIN;
-    while let Some(raft_term) = won(&mut leadership, &stop).await {
-        terms.show_leader(true);
+    let mut backoff = BACKOFF_MIN;
+    while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {
+        terms.set_leader_gauge(true);
         let cancel = stop.child_token();
-        let begin = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         let running = terms.run_one(raft_term, cancel.clone());
         let end = while_leading(running, &mut leadership, raft_term, &cancel).await;
-        terms.show_leader(false);
+        terms.set_leader_gauge(false);
         match end {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
-                if begin.elapsed() >= HEALTHY {
-                    pause = PAUSE_MIN;
+                if start.elapsed() >= BACKOFF_RESET {
+                    backoff = BACKOFF_MIN;
                 }
                 tracing::error!(
                     term = raft_term,
                     service,
                     reason,
-                    ?pause,
-                    "the term failed; leadership goes to another manager, this one starts afresh"
+                    ?backoff,
+                    "leader service failed; transferring leadership"
                 );
                 terms.liveness.set_service(Some(Unhealthy {
                     part: service,
                     reason,
                 }));
-                let afresh = async {
-                    tokio::join!(tokio::time::sleep(pause), hand_over(&terms.member));
+                let retry = async {
+                    tokio::join!(
+                        tokio::time::sleep(backoff),
+                        transfer_leadership(&terms.member)
+                    );
                 };
                 tokio::select! {
-                    () = afresh => {}
+                    () = retry => {}
                     () = stop.cancelled() => {}
                 }
                 terms.liveness.set_service(None);
-                pause = (pause * 2).min(PAUSE_MAX);
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
     }
 }
 
 impl Terms {
-    /// One term: founding, then all services.
+    /// Runs one term: bootstraps the cluster objects, then starts the services.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();
         let founder = Founder {
@@ -105,30 +108,34 @@ impl Terms {
             ca_passphrases: self.security.ca_passphrases().clone(),
             unlock_key: self.unlock_key.clone(),
         };
-        let founded = tokio::select! {
+        let result = tokio::select! {
             biased;
             () = cancel.cancelled() => return TermEnd::Cancelled,
-            founded = tokio::time::timeout(
-                FOUNDING_TIMEOUT,
+            result = tokio::time::timeout(
+                BOOTSTRAP_TIMEOUT,
                 bootstrap::found(&self.store, &founder),
-            ) => founded,
+            ) => result,
         };
-        let Ok(founded) = founded else {
+        let Ok(result) = result else {
             return TermEnd::Failed {
-                service: "founding",
-                reason: format!("not done within {} s", FOUNDING_TIMEOUT.as_secs()),
+                service: "bootstrap",
+                reason: format!("timed out after {} s", BOOTSTRAP_TIMEOUT.as_secs()),
             };
         };
-        match founded {
+        match result {
             Ok(is_new) => {
-                tracing::info!(term = raft_term, new_cluster = is_new, "this manager leads");
+                tracing::info!(
+                    term = raft_term,
+                    new_cluster = is_new,
+                    "leadership term started"
+                );
                 if let Err(error) = cluster_is_stored(&self.state_dir) {
-                    tracing::warn!(%error, "the sealed copy of the CA key could not be removed; it is not needed any more");
+                    tracing::warn!(%error, "failed to remove the pending CA key file");
                 }
             }
             Err(error) => {
                 return TermEnd::Failed {
-                    service: "founding",
+                    service: "bootstrap",
                     reason: error.to_string(),
                 };
             }
@@ -144,42 +151,42 @@ impl Terms {
         run_term(&term, &self.services).await
     }
 
-    /// Brings the CA key in the cluster object under the passphrase of this manager. A failure is logged: who
-    /// cannot sign can still lead.
+    /// Encrypts the root CA key with this manager's passphrase. A failure is only logged, because a
+    /// manager that cannot sign can still lead.
     async fn protect_root_key(&self, cancel: &CancellationToken) {
         let protecting = self.root_key.protect();
         let protected = tokio::select! {
             biased;
             () = cancel.cancelled() => return,
-            protected = tokio::time::timeout(FOUNDING_TIMEOUT, protecting) => protected,
+            protected = tokio::time::timeout(BOOTSTRAP_TIMEOUT, protecting) => protected,
         };
         match protected {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::error!(%error, "the key of the root CA stays as it is"),
-            Err(_) => tracing::error!("the key of the root CA stays as it is: the store hangs"),
+            Ok(Err(error)) => tracing::error!(%error, "failed to re-encrypt the root CA key"),
+            Err(_) => tracing::error!("re-encrypting the root CA key timed out"),
         }
     }
 
-    fn show_leader(&self, leads: bool) {
+    fn set_leader_gauge(&self, leads: bool) {
         if let Some(metrics) = &self.metrics {
             metrics.leader.set(leads.into());
         }
     }
 }
 
-/// Hands leadership over, if this member still has it and there is anybody else.
-async fn hand_over(member: &Handle) {
+/// Transfers leadership if this member leads and there is another voter.
+async fn transfer_leadership(member: &Handle) {
     let leads = member.leadership().borrow().term().is_some();
     if leads
         && !member.is_sole_voter()
         && let Err(error) = member.transfer_leadership().await
     {
-        tracing::warn!(%error, "leadership could not be handed over");
+        tracing::warn!(%error, "leadership transfer failed");
     }
 }
 
-/// Waits until this member leads; `None` when the loop should end.
-async fn won(
+/// Waits for leadership and returns its term, or `None` on shutdown.
+async fn await_leadership(
     leadership: &mut watch::Receiver<Leadership>,
     stop: &CancellationToken,
 ) -> Option<u64> {
@@ -190,8 +197,8 @@ async fn won(
     }
 }
 
-/// Runs a term for as long as this member leads in `raft_term`. Whatever fails because it leads no longer is no failure
-/// of the term: after one the next term would have to wait.
+/// Runs a term while this member leads in `raft_term`. Errors caused by losing leadership count as
+/// cancellation, so they do not delay the next term.
 async fn while_leading(
     running: impl Future<Output = TermEnd>,
     leadership: &mut watch::Receiver<Leadership>,
@@ -201,7 +208,7 @@ async fn while_leading(
     tokio::pin!(running);
     tokio::select! {
         biased;
-        () = lost(leadership, raft_term) => {
+        () = await_leadership_loss(leadership, raft_term) => {
             cancel.cancel();
             running.await;
             TermEnd::Cancelled
@@ -211,8 +218,8 @@ async fn while_leading(
 }
 
 /// Waits until this member no longer leads in `raft_term`.
-async fn lost(leadership: &mut watch::Receiver<Leadership>, raft_term: u64) {
-    // An error means that the member is gone, and with it the leadership.
+async fn await_leadership_loss(leadership: &mut watch::Receiver<Leadership>, raft_term: u64) {
+    // An error means that the member has stopped.
     let _ = leadership
         .wait_for(|state| state.term() != Some(raft_term))
         .await;
@@ -223,10 +230,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_fails_with_the_end_of_leadership_is_no_failure_of_the_term() {
+    async fn error_after_leadership_loss_counts_as_cancellation() {
         let failed = || async {
             TermEnd::Failed {
-                service: "founding",
+                service: "bootstrap",
                 reason: "node lost leader status".to_owned(),
             }
         };
@@ -236,7 +243,7 @@ mod tests {
         assert!(matches!(end, TermEnd::Failed { .. }));
         assert!(!cancel.is_cancelled());
         leads.send_replace(Leadership::Follower { leader: None });
-        // Both are known at once; which one is looked at first may not be left to chance.
+        // Both branches are ready, so an unbiased select would fail at random.
         for _ in 0..100 {
             let end = while_leading(failed(), &mut leadership, 5, &cancel).await;
             assert!(matches!(end, TermEnd::Cancelled));

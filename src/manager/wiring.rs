@@ -1,6 +1,5 @@
-//! Which services a manager consists of, in which order they start, and on which listener each answers.
-//!
-//! What parts of a manager know of nodes and managers, looked up when they ask.
+//! The services of a manager: their construction, start order and listeners, and the adapters
+//! through which they see the store and the raft group.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,8 +49,8 @@ use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::scheduler::Scheduler;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
-use crate::services::watch::WatchService;
 use crate::services::server::proxy::{Group, LeaderLookup};
+use crate::services::watch::WatchService;
 use crate::storage::inspect::state_hash::Fingerprints;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
@@ -76,8 +75,8 @@ pub struct Parts {
     explainer: Explainer,
 }
 
-/// What a manager does for itself, whoever leads.
-pub struct Upkeep<'a> {
+/// The services that run on every manager, regardless of leadership.
+pub struct LocalServices<'a> {
     pub rekey: &'a Rekey,
     pub backups: &'a Backups,
     pub fingerprints: &'a Fingerprints,
@@ -91,7 +90,7 @@ impl Parts {
         config: &ManagerConfig,
         member: &Handle,
         store: &Store,
-        upkeep: Upkeep<'_>,
+        local: LocalServices<'_>,
         started: Instant,
         managers: watch::Receiver<Vec<WeightedPeer>>,
         incoming: Arc<Incoming>,
@@ -101,11 +100,11 @@ impl Parts {
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
         let scheduler = Scheduler::default();
         let allocator = Allocator::default();
-        let companions = RaftCompanions {
+        let peers = RaftPeers {
             member: member.clone(),
             security: config.security.clone(),
         };
-        let consistency = ConsistencyCheck::new(Arc::new(companions), upkeep.fingerprints.clone());
+        let consistency = ConsistencyCheck::new(Arc::new(peers), local.fingerprints.clone());
         Parts {
             admin: AdminService::new(AdminParts {
                 node_id: credentials.node_id().to_owned(),
@@ -114,13 +113,13 @@ impl Parts {
                 state_dir: config.state_dir.path().to_owned(),
                 member: member.clone(),
                 store: store.clone(),
-                rekey: upkeep.rekey.clone(),
-                backups: upkeep.backups.clone(),
+                rekey: local.rekey.clone(),
+                backups: local.backups.clone(),
                 root_key: root_key.clone(),
                 consistency: consistency.clone(),
-                liveness: upkeep.liveness.clone(),
-                diagnostics: upkeep.diagnostics.clone(),
-                lookup: upkeep.lookup.clone(),
+                liveness: local.liveness.clone(),
+                diagnostics: local.diagnostics.clone(),
+                lookup: local.lookup.clone(),
             }),
             consistency,
             ca: CaService::new(store.clone(), config.security.clone()),
@@ -140,7 +139,7 @@ impl Parts {
                 Arc::new(SecureDialBack(config.security.clone())),
                 Some(incoming),
             )
-            .with_directory(upkeep.diagnostics.directory.clone())
+            .with_directory(local.diagnostics.directory.clone())
             .only_for(known_nodes(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
@@ -152,8 +151,8 @@ impl Parts {
         }
     }
 
-    /// The leader-gated services in the order in which they start; they end in reverse. The dispatcher
-    /// comes last: it must not answer before everything else has restored its state.
+    /// Returns the leader services in start order. They stop in reverse. The dispatcher is last,
+    /// because it must not serve before the others have restored their state.
     pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         vec![
             Arc::new(KeyManager),
@@ -175,15 +174,15 @@ impl Parts {
         ]
     }
 
-    /// What looks after the key of the root CA.
+    /// Returns the service that protects the root CA key.
     pub fn root_key(&self) -> RootKeyService {
         self.root_key.clone()
     }
 
-    /// What nodes of the cluster may call over TLS, until `stop`.
+    /// Returns the routes of the remote port. `stop` closes the peer streams.
     pub fn remote_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         let (node_id, member) = (self.node_id.clone(), self.member.clone());
-        let about = move || {
+        let capabilities = move || {
             let status = member.status();
             let own = handshake::own(&node_id, member.raft_id(), status.last, member.tick());
             Capabilities {
@@ -194,7 +193,7 @@ impl Parts {
                 ..own
             }
         };
-        let peer = PeerService::new(about, Some(self.raft.clone()), stop.clone());
+        let peer = PeerService::new(capabilities, Some(self.raft.clone()), stop.clone());
         self.shared_routes(health, stop)
             .add_service(peer.server())
             .add_service(self.consistency.server())
@@ -202,7 +201,7 @@ impl Parts {
             .add_service(self.raft.membership_server())
     }
 
-    /// What people and the local agent may call.
+    /// Returns the routes of the control socket.
     pub fn control_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         self.shared_routes(health, stop)
             .add_service(self.admin.server())
@@ -271,13 +270,13 @@ impl MembershipView for RaftMembers {
     }
 }
 
-/// The raft group, whose members are asked for their state.
-struct RaftCompanions {
+/// The raft group as the consistency check sees it.
+struct RaftPeers {
     member: Handle,
     security: Arc<SecurityConfig>,
 }
 
-impl Peers for RaftCompanions {
+impl Peers for RaftPeers {
     fn raft_id(&self) -> u64 {
         self.member.raft_id()
     }
@@ -321,15 +320,15 @@ impl GroupControl for RaftMembers {
     }
 }
 
-/// Weight of every manager in the list that workers get.
+/// The weight of each manager in the list sent to agents.
 const MANAGER_WEIGHT: i64 = 10;
 
-/// Longest wait until a change of the raft group shows in the list of managers that workers get.
+/// The poll interval for membership changes.
 const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
-/// The same while there is no list yet: the first session waits for it.
+/// The poll interval while the list is empty, which blocks the first session.
 const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Looks a node up among those that were removed from the cluster. Without a cluster object nobody is.
+/// Returns a predicate for nodes on the deny list.
 pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
@@ -338,7 +337,7 @@ pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Syn
     }
 }
 
-/// Whether the cluster has a node. When that cannot be found out, it has.
+/// Returns a predicate for nodes that exist. A read error counts as existing.
 pub(super) fn known_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
@@ -347,7 +346,7 @@ pub(super) fn known_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync 
     }
 }
 
-/// What people call a node: its host name, where one is known, and its ID.
+/// Returns a function that formats a node as `hostname (ID)`, or as its ID.
 pub(super) fn node_names(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
@@ -360,9 +359,8 @@ pub(super) fn node_names(store: &Store) -> impl Fn(&str) -> String + Send + Sync
     }
 }
 
-/// The managers that workers are told of: all members of the raft group, this one at the address that it
-/// has now. The list follows the group until nobody looks any more; it is empty only until the first entry
-/// of the log is applied.
+/// Watches the manager list for agents: all members, with this one at its current address. The list
+/// is empty until the first entry is applied.
 pub(super) fn managers(
     config: &ManagerConfig,
     member: &Handle,
@@ -372,9 +370,10 @@ pub(super) fn managers(
         let peers = book.members().map(|member| WeightedPeer {
             peer: Some(Peer {
                 node_id: member.node_id.clone(),
-                addr: match member.raft_id == own_id {
-                    true => own_addr.clone(),
-                    false => member.addr.clone(),
+                addr: if member.raft_id == own_id {
+                    own_addr.clone()
+                } else {
+                    member.addr.clone()
                 },
             }),
             weight: MANAGER_WEIGHT,
@@ -387,9 +386,10 @@ pub(super) fn managers(
     let member = member.clone();
     tokio::spawn(async move {
         loop {
-            let interval = match seen.is_empty() {
-                true => FIRST_MANAGER_INTERVAL,
-                false => MANAGERS_INTERVAL,
+            let interval = if seen.is_empty() {
+                FIRST_MANAGER_INTERVAL
+            } else {
+                MANAGERS_INTERVAL
             };
             tokio::select! {
                 () = list.closed() => return,

@@ -221,7 +221,7 @@ impl Supervisor {
             election_ticks: settings.election_ticks,
             availability: settings.availability,
             network: settings.network.clone(),
-            
+
             can_bootstrap,
             managers,
             join_addr: settings.join_addr.clone().filter(|_| is_first),

@@ -1,4 +1,4 @@
-//! A full disk is an ordinary event: writes are refused, reads go on, and all is well when space returns.
+//! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -8,7 +8,7 @@ use swarm_manager::api::types::*;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Size of the file system: the reserve of 96 MiB, what a manager uses, and some room.
+/// Fits the 96 MiB reserve and a manager's files.
 const DISK_SIZE: &str = "256m";
 
 async fn create(client: &mut ControlClient<Channel>, name: &str) -> Result<(), tonic::Status> {
@@ -17,7 +17,7 @@ async fn create(client: &mut ControlClient<Channel>, name: &str) -> Result<(), t
             name: name.into(),
             ..Default::default()
         }),
-        // Nothing that compresses.
+        // Incompressible.
         data: (0..10_000).map(|_| rand::random()).collect(),
         ..Default::default()
     };
@@ -34,7 +34,7 @@ async fn names(client: &mut ControlClient<Channel>) -> Vec<String> {
         .collect()
 }
 
-/// Creates configs until one is refused, which has to be for the right reason; gives their number.
+/// Creates configs until the disk is reported full, and returns their number.
 async fn create_until_refused(client: &mut ControlClient<Channel>, prefix: &str) -> usize {
     for number in 0..10_000 {
         if let Err(status) = create(client, &format!("{prefix}{number}")).await {
@@ -68,7 +68,7 @@ fn prepared() -> Option<(Swarmd, SmallDisk)> {
 }
 
 #[tokio::test]
-async fn writes_stop_before_the_disk_is_full_and_come_back_alone() {
+async fn writes_stop_at_the_reserve_and_resume() {
     let Some((mut node, disk)) = prepared() else {
         return;
     };
@@ -82,7 +82,6 @@ async fn writes_stop_before_the_disk_is_full_and_come_back_alone() {
     create_until_refused(&mut client, "refused").await;
     node.ctl(&["config", "rm", "obsolete"]);
     assert!(names(&mut client).await.contains(&"before".to_owned()));
-    // Now nothing at all is free, and nobody is surprised.
     disk.fill(0);
     assert_eq!(create_until_refused(&mut client, "full").await, 0);
     assert!(names(&mut client).await.contains(&"before".to_owned()));
@@ -97,7 +96,7 @@ async fn writes_stop_before_the_disk_is_full_and_come_back_alone() {
 }
 
 #[tokio::test]
-async fn a_kill_on_a_full_disk_loses_nothing() {
+async fn kill_on_a_full_disk_loses_nothing() {
     let Some((mut node, disk)) = prepared() else {
         return;
     };
@@ -110,15 +109,16 @@ async fn a_kill_on_a_full_disk_loses_nothing() {
     create_until_refused(&mut client, "full").await;
     node.kill();
 
-    // On a disk without a free byte it starts, or it says what is in the way and changes nothing.
+    // The manager either starts or reports the full disk.
     node.spawn();
     let started = wait_for("swarmd starts or ends on a full disk", SOON, || {
         if !node.is_running() {
             return Ok(false);
         }
-        match swarm_manager_ready(&mut node) {
-            true => Ok(true),
-            false => Err("neither".to_owned()),
+        if swarm_manager_ready(&mut node) {
+            Ok(true)
+        } else {
+            Err("neither".to_owned())
         }
     });
     if started {

@@ -1,5 +1,4 @@
-//! `--force-new-cluster`: the last survivor goes on alone, whatever happens on the way; and the guards that keep
-//! a group from needing it.
+//! Forced recovery, and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
     IDLE, config_count, content, create, group, id_of, raft_ids, status, twin_of,
@@ -46,7 +45,7 @@ fn create_service(node: &Swarmd, name: &str) {
     ]);
 }
 
-/// Services, secrets and configs of a manager that answers.
+/// Counts services, secrets and configs.
 async fn counts(node: &Swarmd) -> [usize; 3] {
     let mut control = node.control().await;
     let services = control.list_services(ListServicesRequest::default()).await;
@@ -58,7 +57,7 @@ async fn counts(node: &Swarmd) -> [usize; 3] {
     ]
 }
 
-/// What a dry run prints; it must change nothing.
+/// Returns the output of a dry run, and asserts that it wrote nothing.
 fn dry_run(node: &Swarmd, more: &[&str]) -> String {
     let before = content(&node.state_dir());
     let output = node
@@ -79,10 +78,8 @@ fn freeze(node: &Swarmd, signal: Signal) {
     kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("a signal");
 }
 
-// Killed at any step and repeated, with another address, it ends as a cluster of one with
-// every object; the flag acts once.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_survivor_goes_on_whatever_happens() {
+async fn recovery_at_a_new_address_survives_kills() {
     let mut nodes = group(3);
     let mut control = nodes[0].control().await;
     for name in ["s1", "s2", "s3"] {
@@ -100,13 +97,12 @@ async fn the_last_survivor_goes_on_whatever_happens() {
     let text = dry_run(&survivor, &[]);
     assert!(text.contains("Managers to remove: 2"), "{text}");
     assert!(gone.iter().all(|id| text.contains(id.as_str())), "{text}");
-    // Another address than the lost group knew.
     survivor.port = free_port();
     survivor.extra.push(FORCE.to_owned());
     let kills = scaled(60).max(6) as u64;
     for kill in 0..kills {
         survivor.spawn();
-        // The step is done within the first half second.
+        // The recovery takes less than half a second.
         tokio::time::sleep(Duration::from_millis(kill * 600 / kills)).await;
         survivor.kill();
     }
@@ -139,9 +135,8 @@ async fn the_last_survivor_goes_on_whatever_happens() {
     wait_whole(&[survivor, fresh]);
 }
 
-// 03-A18 (the tail), settled R4: entries of unknown outcome are kept, or dropped if that is asked for.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_becomes_of_entries_of_unknown_outcome() {
+async fn uncommitted_entries_are_kept_unless_discarded() {
     let mut nodes = group(3);
     create(&nodes[0], "known").await;
     let leads = |node: &Swarmd| status(node)["isLeader"] == true;
@@ -159,19 +154,20 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
         }
     }
     let request = CreateConfigRequest { spec: Some(spec) };
-    let answer = tokio::spawn(async move { control.create_config(request).await });
+    let response = tokio::spawn(async move { control.create_config(request).await });
     wait_for("its entry is in the log", SOON, || {
         let status = status(&nodes[leader]);
-        match status["lastIndex"].as_u64() > status["commitIndex"].as_u64() {
-            true => Ok(()),
-            false => Err(status.to_string()),
+        if status["lastIndex"].as_u64() > status["commitIndex"].as_u64() {
+            Ok(())
+        } else {
+            Err(status.to_string())
         }
     });
     for node in &mut nodes {
         node.kill();
     }
-    let answer = answer.await.expect("a caller");
-    assert!(answer.is_err(), "acknowledged without a quorum");
+    let response = response.await.expect("a caller");
+    assert!(response.is_err(), "acknowledged without a quorum");
     let mut survivor = nodes.remove(leader);
     let text = dry_run(&survivor, &[]);
     assert!(
@@ -181,11 +177,11 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
     let text = dry_run(&survivor, &["--discard-uncommitted"]);
     assert!(text.contains("are dropped"), "{text}");
 
-    let mut twin = twin_of(&survivor);
+    let mut copy = twin_of(&survivor);
     survivor.extra.push(FORCE.to_owned());
-    twin.extra
+    copy.extra
         .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
-    for (node, configs) in [(&mut survivor, 2), (&mut twin, 1)] {
+    for (node, configs) in [(&mut survivor, 2), (&mut copy, 1)] {
         node.restart();
         wait_whole(std::slice::from_ref(node));
         assert_eq!(config_count(node).await, configs);
@@ -197,13 +193,12 @@ async fn what_becomes_of_entries_of_unknown_outcome() {
     }
 }
 
-// With a majority barely there, whoever is needed stays; the numbers are told. It goes if somebody insists.
 #[test]
-fn managers_that_are_needed_stay() {
+fn demotion_that_costs_the_quorum_needs_force() {
     let mut nodes = group(4);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     nodes[3].kill();
-    // Three of four are up, and two of the three that stay are enough.
+    // Two of the three remaining members are up.
     nodes[0].ctl(&["node", "demote", &ids[1]]);
     wait_for("the demoted one is out", SOON, || {
         let status = status(&nodes[0]);
@@ -229,7 +224,7 @@ fn managers_that_are_needed_stay() {
     wait_whole(&[first, second]);
 }
 
-/// Starts a node that has to refuse, and returns what it logs.
+/// Starts a node, asserts that it fails, and returns its log.
 pub fn refused(node: &mut Swarmd) -> String {
     node.spawn();
     assert!(!node.ready_or_ended(), "it started");
@@ -237,10 +232,8 @@ pub fn refused(node: &mut Swarmd) -> String {
     node.drain().join("\n")
 }
 
-// An expired certificate is good for a recovery, which renews it, and for nothing else; one that is
-// not valid yet is good for nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_outlives_its_certificate() {
+async fn recovery_accepts_and_renews_an_expired_certificate() {
     const DAY: i64 = 24 * 3600;
     let mut node = Swarmd::prepare(IDLE);
     node.with_clock();
@@ -261,9 +254,10 @@ async fn a_recovery_outlives_its_certificate() {
     node.restart();
     assert_eq!(config_count(&node).await, 1);
     wait_for("another certificate", SOON, || {
-        match certificate() == before {
-            true => Err("the old one".to_owned()),
-            false => Ok(()),
+        if certificate() == before {
+            Err("the old one".to_owned())
+        } else {
+            Ok(())
         }
     });
     node.stop();
@@ -272,10 +266,8 @@ async fn a_recovery_outlives_its_certificate() {
     assert_eq!(config_count(&node).await, 1);
 }
 
-// Two recoveries at once. Where they cannot see each other both are told later that there are two clusters, and the
-// managers of one go over to the other; where it can be seen, another one is refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_recovery_is_refused_or_told() {
+async fn second_recovery_is_refused_or_raises_the_alarm() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     wait_applied(&nodes);
@@ -294,8 +286,8 @@ async fn a_second_recovery_is_refused_or_told() {
 
     let log = nodes[2].state_dir().join("raft/log");
     let before = content(&log).len();
-    let said = refused(&mut nodes[2]);
-    assert!(said.contains("has a leader"), "{said}");
+    let output = refused(&mut nodes[2]);
+    assert!(output.contains("has a leader"), "{output}");
     assert_eq!(content(&log).len(), before);
 
     create(&nodes[0], "after").await;
@@ -311,10 +303,8 @@ async fn a_second_recovery_is_refused_or_told() {
     assert!(nodes[1].state_dir().join("quarantine").exists());
 }
 
-// Former members that come back with their old data are told that they were struck off, keep these data
-// aside and join anew; the flag that is left in place acts once.
 #[tokio::test(flavor = "multi_thread")]
-async fn former_members_come_back_as_new_ones() {
+async fn covered_members_rejoin_by_themselves() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     wait_applied(&nodes);
@@ -339,10 +329,10 @@ async fn former_members_come_back_as_new_ones() {
     for (at, id) in ids.iter().enumerate() {
         assert_ne!(after[id], before[id], "node {at}");
         assert_eq!(config_count(&nodes[at]).await, 2, "node {at}");
-        let aside = nodes[at].state_dir().join("quarantine").exists();
-        assert_eq!(aside, at > 0, "node {at}");
+        let quarantined = nodes[at].state_dir().join("quarantine").exists();
+        assert_eq!(quarantined, at > 0, "node {at}");
     }
-    // The supervisor of the first one still has the flag in its unit file.
+    // The flag is still in the unit file.
     nodes[0].kill();
     nodes[0].spawn();
     nodes[0].wait_line("flag was already used");

@@ -1,4 +1,4 @@
-//! `--force-new-cluster`, killed at each of its durable steps and done again.
+//! Forced recovery with a crash at each durable write.
 
 use crate::failpoints::{arm, check};
 use crate::harness::members::{config_count, create, group, id_of, twin_of, wait_whole};
@@ -6,19 +6,18 @@ use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
 
 const FORCE: &str = "--force-new-cluster";
-/// Every write of a start comes to these.
+/// Every write passes these failpoints.
 const POINTS: [&str; 4] = [
     "log::before_append",
     "log::after_append",
     "db::before_write",
     "db::after_write",
 ];
-/// Writes until the manager is ready, of the full count.
+/// The number of writes to crash at in a full run.
 const PASSES: usize = 20;
 
-// It is not done or it is; a second start with the flag always succeeds with the same objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_that_is_killed_at_any_step_is_done_again() {
+async fn recovery_is_atomic() {
     let mut nodes = group(3);
     for at in 0..10 {
         create(&nodes[0], &format!("kept-{at}")).await;
@@ -30,28 +29,28 @@ async fn a_recovery_that_is_killed_at_any_step_is_done_again() {
     for point in POINTS {
         for pass in 1..=scaled(PASSES).max(3) {
             let when = format!("{point} at pass {pass}");
-            let mut twin = twin_of(&nodes[2]);
-            twin.extra.push(FORCE.to_owned());
-            arm(&mut twin, point, pass);
-            twin.spawn();
-            let was_ready = twin.ready_or_ended();
+            let mut copy = twin_of(&nodes[2]);
+            copy.extra.push(FORCE.to_owned());
+            arm(&mut copy, point, pass);
+            copy.spawn();
+            let was_ready = copy.ready_or_ended();
             if was_ready {
-                twin.kill();
+                copy.kill();
             } else {
-                let status = twin.wait_end();
-                assert_eq!(status.signal(), Some(9), "{when}: {:#?}", twin.drain());
+                let status = copy.wait_end();
+                assert_eq!(status.signal(), Some(9), "{when}: {:#?}", copy.drain());
             }
-            check(&twin, &when);
-            twin.variables.clear();
-            twin.restart();
-            wait_whole(std::slice::from_ref(&twin));
+            check(&copy, &when);
+            copy.variables.clear();
+            copy.restart();
+            wait_whole(std::slice::from_ref(&copy));
             assert_eq!(
-                (id_of(&twin), config_count(&twin).await),
+                (id_of(&copy), config_count(&copy).await),
                 (id.clone(), 10),
                 "{when}"
             );
-            create(&twin, "after").await;
-            // Later writes are those of an ordinary manager.
+            create(&copy, "after").await;
+            // Later writes are not part of the recovery.
             if was_ready {
                 break;
             }

@@ -1,4 +1,4 @@
-//! The recipes of `docs/operations.md` and the group of `README.md`, run as they are typed.
+//! Runs the command blocks of `docs/operations.md` and `README.md`.
 
 use crate::harness::members::{
     config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole,
@@ -20,7 +20,7 @@ fn commands(name: &str) -> String {
         .unwrap_or_else(|| panic!("no recipe {name}"))
 }
 
-/// The flags of a node besides its state directory.
+/// Returns a node's flags, without its state directory.
 fn flags(node: &Swarmd, with_address: bool) -> String {
     let socket = node.socket();
     let mut flags = vec![
@@ -35,7 +35,7 @@ fn flags(node: &Swarmd, with_address: bool) -> String {
     flags.join(" ")
 }
 
-/// Runs a recipe on the machine of a node, which it may start.
+/// Runs a recipe with the paths and flags of `node`.
 pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> Ran {
     let mut variables = vec![
         ("STATE", node.state_dir().display().to_string()),
@@ -48,20 +48,21 @@ pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> Ran {
     recipe::run(&commands(name), node.dir.path(), &variables)
 }
 
-/// Kills what a recipe started and starts it again in the harness, with the usual command.
-fn take_over(node: &mut Swarmd, ran: Ran) {
+/// Kills the process that a recipe started, and restarts the node in the harness.
+fn restart_in_harness(node: &mut Swarmd, ran: Ran) {
     drop(ran);
     wait_for("the directory is free", SOON, || {
         node.spawn();
-        match node.ready_or_ended() {
-            true => Ok(()),
-            false => Err(format!("{}", node.wait_end())),
+        if node.ready_or_ended() {
+            Ok(())
+        } else {
+            Err(format!("{}", node.wait_end()))
         }
     });
 }
 
-/// Damages the newest file of a stopped node's raft log.
-fn damage(node: &Swarmd) {
+/// Corrupts the newest log file of a stopped node.
+fn corrupt_log(node: &Swarmd) {
     let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("a log");
     let files = entries.flatten().map(|entry| entry.path());
     let is_log = |path: &PathBuf| path.extension().is_some_and(|end| end == "raftlog");
@@ -72,7 +73,7 @@ fn damage(node: &Swarmd) {
 }
 
 #[test]
-fn every_recipe_is_tried() {
+fn every_recipe_is_tested() {
     let names: Vec<String> = recipe::recipes(HANDBOOK)
         .into_iter()
         .map(|(name, _)| name)
@@ -85,9 +86,8 @@ fn every_recipe_is_tried() {
     }
 }
 
-// The survivor goes on, a former member and a new one complete the group.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_majority_is_recovered_by_the_book() {
+async fn recover_from_a_lost_majority() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     wait_applied(&nodes);
@@ -97,9 +97,10 @@ async fn a_lost_majority_is_recovered_by_the_book() {
     late.kill();
     wait_for("the loss is noticed", SOON, || {
         let seen = follow("look", &survivor, &[]);
-        match seen.output.contains("have no quorum") {
-            true => Ok(()),
-            false => Err(seen.output.clone()),
+        if seen.output.contains("have no quorum") {
+            Ok(())
+        } else {
+            Err(seen.output.clone())
         }
     });
     survivor.stop();
@@ -112,7 +113,7 @@ async fn a_lost_majority_is_recovered_by_the_book() {
     assert_eq!(config_count(&survivor).await, 1);
     create(&survivor, "after").await;
 
-    // A machine with an empty disk, and one that turns up after all.
+    // A new manager joins, and a former member returns.
     drop(lost);
     let new = Swarmd::prepare(&[]);
     let join = [
@@ -127,19 +128,18 @@ async fn a_lost_majority_is_recovered_by_the_book() {
         assert_eq!(config_count(node).await, 2);
     }
     let [mut survivor, mut new, late] = all;
-    // The usual commands are enough from now on.
+    // Later starts need no extra flags.
     survivor.extra = vec!["--executor".to_owned(), "none".to_owned()];
     new.extra = survivor.extra.clone();
-    take_over(&mut survivor, ran);
-    take_over(&mut new, joined);
+    restart_in_harness(&mut survivor, ran);
+    restart_in_harness(&mut new, joined);
     wait_whole(&[survivor, new, late]);
 }
 
-// A disk that is gone, and one that holds damaged data.
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_and_damaged_disks_are_replaced_by_the_book() {
+async fn replace_lost_and_corrupt_disks() {
     let mut nodes = group(3);
-    // Who leads knows first who is a member.
+    // The leader sees membership changes first.
     let leads = |node: &Swarmd| status(node)["isLeader"] == true;
     let leader = nodes.iter().position(leads).expect("a leader");
     nodes.swap(0, leader);
@@ -168,7 +168,7 @@ async fn lost_and_damaged_disks_are_replaced_by_the_book() {
     let before = raft_ids(&nodes[0]);
     let id = id_of(&nodes[1]);
     nodes[1].kill();
-    damage(&nodes[1]);
+    corrupt_log(&nodes[1]);
     let _rejoined = follow("corrupt-data", &nodes[1], &[]);
     wait_whole(&nodes);
     assert_eq!(config_count(&nodes[1]).await, 1);
@@ -179,9 +179,9 @@ async fn lost_and_damaged_disks_are_replaced_by_the_book() {
     assert_ne!(nodes[1].token("worker"), old);
 }
 
-// One manager after the other gets another address; then all at once.
+// Moves one manager at a time, then all at once.
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_are_changed_by_the_book() {
+async fn change_addresses() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     let before = raft_ids(&nodes[0]);
@@ -198,7 +198,7 @@ async fn addresses_are_changed_by_the_book() {
         wait_addresses(&nodes);
         assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
         assert_eq!(raft_ids(&nodes[0]), before, "no member joined anew");
-        take_over(&mut nodes[at], ran);
+        restart_in_harness(&mut nodes[at], ran);
         wait_whole(&nodes);
     }
     create(&nodes[leader], "moved").await;
@@ -215,7 +215,7 @@ async fn addresses_are_changed_by_the_book() {
     for node in &nodes {
         rejoined.push(follow("split-brain", node, &manager));
     }
-    take_over(&mut survivor, ran);
+    restart_in_harness(&mut survivor, ran);
     nodes.push(survivor);
     wait_whole(&nodes);
     wait_addresses(&nodes);
@@ -224,7 +224,7 @@ async fn addresses_are_changed_by_the_book() {
     }
 }
 
-/// Waits until all know all addresses.
+/// Waits until every node lists the current address of every other.
 fn wait_addresses(nodes: &[Swarmd]) {
     wait_for("the addresses are known", SOON, || {
         for node in nodes {
@@ -240,9 +240,8 @@ fn wait_addresses(nodes: &[Swarmd]) {
     });
 }
 
-// A backup becomes a cluster on another machine, at another address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_restored_by_the_book() {
+async fn restore_a_backup_at_a_new_address() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     wait_applied(&nodes);
@@ -269,9 +268,8 @@ async fn a_backup_is_restored_by_the_book() {
     wait_whole(&[machine, new]);
 }
 
-// The unlock key is asked for, and the passphrase over the CA key changed without a restart.
 #[test]
-fn keys_are_shown_and_changed_by_the_book() {
+fn change_passphrase_and_show_unlock_key() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     let secrets = node.dir.path().to_owned();
     for (variable, file, content) in [
@@ -292,19 +290,19 @@ fn keys_are_shown_and_changed_by_the_book() {
         ("SECRETS", secrets.display().to_string()),
     ];
     follow("passphrase-files", &node, &new);
-    let said = follow("passphrase", &node, &[]).output.clone();
+    let output = follow("passphrase", &node, &[]).output.clone();
     assert!(
-        said.contains("encrypted anew") && said.contains("under the passphrase"),
-        "{said}"
+        output.contains("encrypted anew") && output.contains("under the passphrase"),
+        "{output}"
     );
     std::fs::write(secrets.join("previous"), "").expect("a file");
-    let said = follow("passphrase", &node, &[]).output.clone();
-    assert!(said.contains("stays as it is"), "{said}");
+    let output = follow("passphrase", &node, &[]).output.clone();
+    assert!(output.contains("stays as it is"), "{output}");
     assert_eq!(state()["protection"], "current");
 
     node.ctl(&["cluster", "update", "--autolock"]);
-    let said = follow("lost-key", &node, &[]).output.clone();
-    assert!(said.contains("Unlock key: SWMKEY-1-"), "{said}");
+    let output = follow("lost-key", &node, &[]).output.clone();
+    assert!(output.contains("Unlock key: SWMKEY-1-"), "{output}");
 }
 
 fn only_entry(dir: &Path) -> PathBuf {
@@ -329,7 +327,7 @@ fn three_managers_on_one_machine_as_typed() {
         assert!(commands.contains(port));
         commands = commands.replace(port, &free_port().to_string());
     }
-    // Jobs are numbered where somebody types.
+    // Enable job control, as in an interactive shell.
     let commands = format!("set -m\n{commands}");
     let dir = leftovers::directory();
     let _cleanup = Cleanup(dir.path());
@@ -338,7 +336,7 @@ fn three_managers_on_one_machine_as_typed() {
     assert!(ran.output.contains("3 of 3 reachable"), "{}", ran.output);
 }
 
-/// Ends managers and tasks of the README's group, which run on when the shell has ended.
+/// A guard that kills the managers and tasks that outlive the shell.
 struct Cleanup<'a>(&'a Path);
 
 impl Drop for Cleanup<'_> {

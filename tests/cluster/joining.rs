@@ -58,7 +58,7 @@ async fn a_member_that_cannot_catch_up_names_its_stage() {
         node.release();
         node.wait_line(&format!("joining hangs at stage {stage}: "));
         group.network().heal();
-        node.wait_line("has the state of the group and is registered");
+        node.wait_line("join completed");
         group.nodes.push(node);
         group.wait_whole().await;
     }
@@ -75,7 +75,7 @@ async fn a_second_member_that_dies_at_once_comes_back() {
     node.release();
     create(&group.nodes[0], "written-without-the-learner").await;
     node.spawn();
-    node.wait_line("has the state of the group and is registered");
+    node.wait_line("join completed");
     group.nodes.push(node);
     group.wait_whole().await;
 }
@@ -94,7 +94,7 @@ async fn a_second_member_that_was_struck_off_at_once_joins_again() {
     first.extra.push("--force-new-cluster".to_owned());
     first.revive();
     node.spawn();
-    node.wait_line("has the state of the group and is registered");
+    node.wait_line("join completed");
     group.nodes.push(node);
     group.wait_whole().await;
 }
@@ -117,7 +117,7 @@ async fn a_second_member_that_dies_while_it_rejoins_comes_back() {
     create(&nodes[0], "written-without-the-learner").await;
     nodes[1].variables.clear();
     nodes[1].spawn();
-    nodes[1].wait_line("has the state of the group and is registered");
+    nodes[1].wait_line("join completed");
     wait_whole(&nodes);
 }
 

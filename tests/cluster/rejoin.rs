@@ -1,5 +1,4 @@
-//! Managers that lose their raft data and keep their certificates: they get a copy from their group, under
-//! another raft ID, and nothing is changed when that is not possible.
+//! Managers whose raft data is lost, corrupt, rolled back or copied.
 
 use crate::harness::members::{
     IDLE, config_count, content, create, group, id_of, raft_ids, status, twin_of,
@@ -12,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Overwrites a part of the newest file of the raft log.
-fn damage(node: &Swarmd) {
+fn corrupt_log(node: &Swarmd) {
     let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("a log");
     let logs = entries.flatten().map(|entry| entry.path());
     let newest = logs
@@ -30,7 +29,7 @@ fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).collect()
 }
 
-/// Runs a node that has to refuse to start, and returns what it says.
+/// Starts a node, asserts that it fails, and returns its log.
 fn refused(node: &Swarmd, flags: &[&str]) -> String {
     let output = node.command().args(flags).output().expect("it runs");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -38,11 +37,9 @@ fn refused(node: &Swarmd, flags: &[&str]) -> String {
     text
 }
 
-// The directory of a manager, copied and started elsewhere while the original lives, is refused; the original is
-// not affected. When the original is gone the copy takes its place: as another member, because it has less than the
-// original has acknowledged.
+// Once the original is gone, the copy needs a new raft ID, because it lacks acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_a_living_manager_is_refused() {
+async fn copy_of_a_running_manager_is_refused() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     nodes[2].stop();
@@ -51,8 +48,8 @@ async fn a_copy_of_a_living_manager_is_refused() {
     wait_whole(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = refused(&copy, &[]);
-    let told = format!("this manager already runs at {}", nodes[2].remote());
-    assert!(text.contains(&told), "{text}");
+    let expected = format!("this manager already runs at {}", nodes[2].remote());
+    assert!(text.contains(&expected), "{text}");
     wait_whole(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
     create(&nodes[2], "still-here").await;
@@ -70,9 +67,8 @@ async fn a_copy_of_a_living_manager_is_refused() {
     assert_eq!(config_count(&nodes[2]).await, 2);
 }
 
-// The same when the leader that knew what the original had acknowledged leads no more.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
+async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = group(3);
     nodes[2].stop();
     let copy = twin_of(&nodes[2]);
@@ -81,17 +77,17 @@ async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
     create(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
     nodes[2].kill();
-    // The two that are left elect one of them anew.
+    // Force an election.
     let (first, rest) = nodes.split_at_mut(1);
     first[0].stop();
     first[0].revive();
-    wait_for("somebody leads", SOON, || {
+    wait_for("a leader is elected", SOON, || {
         match [&first[0], &rest[0]]
             .iter()
             .any(|node| status(node)["isLeader"] == true)
         {
             true => Ok(()),
-            false => Err("nobody leads".to_owned()),
+            false => Err("no leader".to_owned()),
         }
     });
 
@@ -102,9 +98,8 @@ async fn a_copy_is_judged_by_a_leader_that_has_never_heard_of_the_original() {
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
-// A damaged member gets a fresh copy under another raft ID.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_member_joins_again() {
+async fn corrupt_member_rejoins_with_a_new_raft_id() {
     let mut nodes = group(3);
     for at in 0..20 {
         create(&nodes[0], &format!("c{at}")).await;
@@ -112,9 +107,8 @@ async fn a_damaged_member_joins_again() {
     let id = id_of(&nodes[2]);
     let before = raft_ids(&nodes[0]);
     nodes[2].kill();
-    damage(&nodes[2]);
-    let damaged = content(&nodes[2].state_dir().join("raft/log"));
-    // The process says why and ends in order.
+    corrupt_log(&nodes[2]);
+    let corrupt = content(&nodes[2].state_dir().join("raft/log"));
     let text = refused(&nodes[2], &[]);
     assert!(text.contains("--rejoin"), "{text}");
     assert!(!text.contains("panicked"), "{text}");
@@ -135,16 +129,16 @@ async fn a_damaged_member_joins_again() {
     };
     assert_eq!(others(&before), others(&after));
     assert_eq!(config_count(&nodes[2]).await, 20);
-    // The old data is whole, elsewhere.
+    // The old data is quarantined unchanged.
     let kept = quarantined(&nodes[2]);
     assert_eq!(kept.len(), 1, "{kept:?}");
     let moved = content(&kept[0].join("raft/log"));
     assert_eq!(
         moved.values().collect::<Vec<_>>(),
-        damaged.values().collect::<Vec<_>>()
+        corrupt.values().collect::<Vec<_>>()
     );
 
-    // The flag acts once, and is forgotten by a start without it.
+    // The flag acts once, and a start without it rearms it.
     for (flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
@@ -161,10 +155,8 @@ async fn a_damaged_member_joins_again() {
     assert_eq!(config_count(&nodes[0]).await, 21);
 }
 
-// On a disk that was put back to an earlier moment a manager lacks what it has acknowledged since. It says so
-// and stays up; with the flag it gets a copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_whose_disk_was_put_back_says_so() {
+async fn rolled_back_disk_is_reported() {
     let mut nodes = group(3);
     nodes[2].stop();
     let earlier = twin_of(&nodes[2]);
@@ -177,13 +169,14 @@ async fn a_manager_whose_disk_was_put_back_says_so() {
     std::fs::remove_dir_all(nodes[2].state_dir()).expect("a directory");
     std::fs::rename(earlier.state_dir(), nodes[2].state_dir()).expect("a disk put back");
     nodes[2].spawn();
-    wait_for("it is told", SOON, || {
+    wait_for("the rollback is detected", SOON, || {
         let log = nodes[2].drain().join("\n");
-        // A leader that came meanwhile does not know, and sends what is missing.
+        // A new leader cannot detect the rollback, and sends the missing entries.
         let is_new = status(&nodes[0])["term"].as_u64() > term;
-        match is_new || log.contains("holds log entries it does not have") {
-            true => Ok(()),
-            false => Err(log),
+        if is_new || log.contains("holds log entries it does not have") {
+            Ok(())
+        } else {
+            Err(log)
         }
     });
     assert!(nodes[2].is_running());
@@ -194,9 +187,8 @@ async fn a_manager_whose_disk_was_put_back_says_so() {
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
-// A member whose raft directory is gone joins by itself; the group is not harmed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_an_empty_disk_comes_back() {
+async fn member_without_raft_data_joins_again() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     for at in [2, 0] {
@@ -212,17 +204,17 @@ async fn a_member_with_an_empty_disk_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_changes_nothing() {
-    // Nobody has a copy.
+async fn refused_rejoin_changes_nothing() {
+    // A sole manager.
     let mut alone = Swarmd::start(IDLE);
     alone.stop();
     let text = refused(&alone, &["--rejoin"]);
     assert!(text.contains("the only manager of its group"), "{text}");
-    // Nothing to keep.
+    // An empty directory.
     let fresh = Swarmd::prepare(IDLE);
     let text = refused(&fresh, &["--rejoin"]);
     assert!(text.contains("--join-token"), "{text}");
-    // No manager.
+    // A worker.
     alone.restart();
     let (address, token) = (alone.remote(), alone.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
@@ -232,12 +224,12 @@ async fn a_refusal_changes_nothing() {
     let text = refused(&worker, &["--rejoin"]);
     assert!(text.contains("is a worker"), "{text}");
 
-    // No quorum without it.
+    // A group without a quorum.
     let mut nodes = group(2);
     create(&nodes[0], "kept").await;
     let ids = raft_ids(&nodes[0]);
     nodes[1].kill();
-    damage(&nodes[1]);
+    corrupt_log(&nodes[1]);
     let before = content(&nodes[1].state_dir().join("raft/log"));
     let text = refused(&nodes[1], &["--rejoin"]);
     assert!(text.contains("raft data unchanged"), "{text}");
@@ -246,16 +238,15 @@ async fn a_refusal_changes_nothing() {
     assert!(quarantined(&nodes[1]).is_empty());
 }
 
-// Killed at any step, it is done again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejoin_that_is_killed_is_repeated() {
+async fn rejoin_survives_kills() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     let rounds = scaled(20).max(2) as u64;
     for round in 0..rounds {
         nodes[2].kill();
         if round % 2 == 0 {
-            damage(&nodes[2]);
+            corrupt_log(&nodes[2]);
         }
         nodes[2].extra.retain(|known| known != "--rejoin");
         nodes[2].extra.push("--rejoin".to_owned());
@@ -270,7 +261,7 @@ async fn a_rejoin_that_is_killed_is_repeated() {
         wait_whole(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
         assert!(quarantined(&nodes[2]).len() <= 3);
-        // Without the flag it is an ordinary member.
+        // Without the flag, the raft ID stays.
         nodes[2].extra.retain(|known| known != "--rejoin");
         let before = raft_ids(&nodes[0]);
         nodes[2].kill();

@@ -92,7 +92,7 @@ fn the_survivor_with_the_longest_log_is_named() {
 
     for (names, reason) in [
         (&["long", "foreign"][..], "belongs to cluster other"),
-        (&["long", "twin"], "are of one member, 2"),
+        (&["long", "twin"], "copies of one member, 2"),
         (&["long", "missing"], "missing"),
         (&[], "--plan"),
     ] {

@@ -487,7 +487,7 @@ fn one_key_on_standard_input_opens_several_directories() {
     // Both were opened: only then it is seen that one is a copy.
     let output = with_key(&["recover", "--plan", first, second]);
     assert!(
-        stderr(&output).contains("are of one member"),
+        stderr(&output).contains("copies of one member"),
         "{}",
         stderr(&output)
     );

@@ -61,6 +61,11 @@ fn print_text(
         Part::Read(log) => facts.extend(log_facts(log)),
         Part::Unreadable(reason) => facts.push(("Log", format!("unreadable: {reason}"))),
     }
+    facts.extend(
+        inspection
+            .epoch()
+            .map(|epoch| ("Epoch", format!("{epoch:x}"))),
+    );
     match &report.database {
         Part::Read(db) => facts.extend(db_facts(db)),
         Part::Unreadable(reason) => facts.push(("Database", format!("unreadable: {reason}"))),

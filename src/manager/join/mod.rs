@@ -1,15 +1,8 @@
-//! Getting into a raft group that exists: the first steps of a manager that has no raft data.
+//! The client side of joining a raft group.
 //!
-//! The leader checks that a newcomer can be reached before it admits it, so the
-//! remote port must already answer. Until the raft ID is known there is no member to answer with; a small
-//! server stands in on the same port, says that the node is there, and drops raft messages, as a node does
-//! that is not a member. When the leader has answered it makes room for the real one. Raft repairs what
-//! was dropped.
-//!
-//! Nothing is written here: whoever is killed before the answer was stored asks again at the next start,
-//! and is recognised by its node ID.
-//!
-//! The unlock key of a manager that founds a cluster, or joins one.
+//! The leader dials a joiner before admitting it, but the joiner's raft member is not running yet.
+//! During the request, a stub server on the remote port reports the joiner's capabilities and drops
+//! raft messages, which the leader sends again.
 
 pub(super) mod progress;
 
@@ -41,14 +34,14 @@ use crate::raft::{Handle, RaftError};
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
 
-/// Rounds over all known managers before joining is given up.
+/// Rounds over the known managers before a join fails.
 pub(super) const ROUNDS_MAX: usize = 5;
-/// Pause between two rounds.
-pub(super) const ROUND_PAUSE: Duration = Duration::from_secs(2);
-/// Longest wait for the leader's answer: it commits a change of the group.
+/// The delay between rounds.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The timeout of a join request, which includes committing a configuration change.
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
-/// Longest wait for the stand-in to let go of its connections.
-const STAND_IN_END_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time the stub server has to close its connections.
+const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The group's response to a successful join.
 pub struct Admission {
@@ -57,67 +50,74 @@ pub struct Admission {
     pub epoch: Epoch,
 }
 
-/// Why a manager did not get into the group.
+/// A failed attempt to join the raft group.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinGroupError {
     #[error(
-        "this node has a manager's certificate but no raft data, and knows no manager to join \
-         through: start it with --join-addr and the address of a manager of its cluster"
+        "this manager has no raft data and knows no manager to join; start it with \
+         --join-addr, or restore a backup"
     )]
     NoManager,
+    #[error(
+        "cannot join as a manager: {0} is a Docker Engine, and mixed raft groups are meant for \
+         migrations only; pass --allow-engine-managers to proceed"
+    )]
+    EngineManager(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("manager {address} did not let this node into the raft group: {status}", status = .status.message())]
+    #[error("manager {address} rejected the join request: {status}", status = .status.message())]
     Refused {
         address: String,
         status: Box<Status>,
     },
-    #[error("manager {address} did not tell the unlock key of the cluster: {status}", status = .status.message())]
+    #[error("cannot get the unlock key from manager {address}: {status}", status = .status.message())]
     UnlockKey {
         address: String,
         status: Box<Status>,
     },
     #[error(transparent)]
     KeyFile(#[from] KeyFileError),
-    #[error("the manager {0} answered without a raft ID")]
+    #[error("manager {0} responded without a raft ID")]
     NoRaftId(String),
-    #[error("the raft group was not changed: {0}")]
+    #[error("configuration change failed: {0}")]
     Change(RaftError),
     #[error(transparent)]
     Serve(#[from] ServeError),
-    #[error("this node stops")]
+    #[error("node is stopping")]
     Stopped,
 }
 
 impl JoinGroupError {
-    /// Whether asking again would be in vain.
+    /// Returns whether a retry would fail in the same way.
     pub fn is_final(&self) -> bool {
         match self {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
             }
-            JoinGroupError::Stopped => true,
+            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) => true,
             _ => false,
         }
     }
 }
 
-/// Who wants to join.
+/// A manager that joins a group.
 pub struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
-    /// Its remote port, and where others reach it.
+    /// The remote port.
     pub remote: &'a Listener,
     pub advertise: SocketAddr,
-    /// What it tells the leader, who asks at that address: its raft ID, 0 without raft data, most of all.
+    /// The response to the leader's probe, including the requested raft ID.
     pub capabilities: Capabilities,
-    /// Ends the attempt, which may take minutes while nobody leads.
+    /// Whether to join through a Docker Engine.
+    pub allow_engine_managers: bool,
+    /// Cancels the attempt, which can take minutes without a leader.
     pub stop: &'a CancellationToken,
 }
 
-/// Asks the managers, one after the other, to let this node into the group; any of them passes the
-/// request on to the leader. All of them are asked up to `rounds` times.
+/// Requests admission from each of `managers` in turn, for up to `rounds` rounds. Any manager
+/// forwards the request to the leader.
 pub async fn join(
-    newcomer: Joiner<'_>,
+    joiner: Joiner<'_>,
     managers: &[String],
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
@@ -126,31 +126,38 @@ pub async fn join(
         remote,
         advertise,
         capabilities,
+        allow_engine_managers,
         stop: stopping,
-    } = newcomer;
+    } = joiner;
     if managers.is_empty() {
         return Err(JoinGroupError::NoManager);
     }
     JoinStage::RaftJoin.begin();
     let stop = CancellationToken::new();
-    let stand_in = tokio::spawn(server::serve(
+    let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
         security.clone(),
         Arc::new(Authorizer::new(security.clone(), |_| false)),
         None,
-        stand_in_routes(capabilities, stop.clone()),
+        stub_routes(capabilities, stop.clone()),
         stop.clone(),
     ));
-    let asking = ask_all(security, advertise, None, managers, rounds);
-    let result = stopping.run_until_cancelled(asking).await;
-    server::end(stand_in, &stop, STAND_IN_END_TIMEOUT).await;
+    let request = request_join_any(
+        security,
+        advertise,
+        None,
+        allow_engine_managers,
+        managers,
+        rounds,
+    );
+    let result = stopping.run_until_cancelled(request).await;
+    server::end(stub, &stop, STUB_SHUTDOWN_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
 }
 
-/// Tells the group when this member is reached at another address than the group knows, for instance after a
-/// start on a machine that was renumbered. Ends when they agree, or with `stop`. An error is a refusal for good:
-/// another process is this member.
-pub async fn keep_address(
+/// Updates this member's address in the configuration until it matches `advertise`. Fails only on a
+/// permanent rejection, such as another process running as this member.
+pub async fn update_address(
     member: Handle,
     security: Arc<SecurityConfig>,
     directory: Arc<PeerDirectory>,
@@ -163,7 +170,7 @@ pub async fn keep_address(
         let own = book.member(member.raft_id()).cloned();
         match own {
             Some(own) if own.addr == addr => return Ok(()),
-            // It has not read of its own admission yet.
+            // The entry that adds this member is not applied yet.
             None => {}
             Some(own) => {
                 let others: Vec<String> = book
@@ -175,15 +182,11 @@ pub async fn keep_address(
                             .unwrap_or_else(|| other.addr.clone())
                     })
                     .collect();
-                tracing::info!(
-                    from = own.addr,
-                    to = addr,
-                    "this manager has another address"
-                );
+                tracing::info!(from = own.addr, to = addr, "updating advertised address");
                 let mut leadership = member.leadership();
                 let leads = leadership.borrow_and_update().term().is_some();
                 if others.is_empty() && !leads {
-                    // Alone it tells itself, as soon as it leads.
+                    // A sole member proposes the update once it leads.
                     tokio::select! {
                         () = stop.cancelled() => return Ok(()),
                         changed = leadership.changed() => match changed {
@@ -192,7 +195,7 @@ pub async fn keep_address(
                         },
                     }
                 }
-                let told = async {
+                let update = async {
                     match leads {
                         true => {
                             let moved = RaftMember {
@@ -202,10 +205,11 @@ pub async fn keep_address(
                             let moved = member.update_member(moved).await;
                             moved.map_err(JoinGroupError::Change)
                         }
-                        false => ask_all(
+                        false => request_join_any(
                             &security,
                             advertise,
                             Some(directory.hello()),
+                            true,
                             &others,
                             ROUNDS_MAX,
                         )
@@ -213,10 +217,10 @@ pub async fn keep_address(
                         .map(drop),
                     }
                 };
-                match stop.run_until_cancelled(told).await {
+                match stop.run_until_cancelled(update).await {
                     Some(Err(error)) if error.is_final() => return Err(error),
                     Some(Err(error)) => {
-                        tracing::warn!(%error, "the group does not know the new address yet");
+                        tracing::warn!(%error, "address update failed");
                     }
                     Some(Ok(())) | None => {}
                 }
@@ -224,29 +228,30 @@ pub async fn keep_address(
         }
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(ROUND_PAUSE) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
         }
     }
 }
 
-async fn ask_all(
+async fn request_join_any(
     security: &SecurityConfig,
     advertise: SocketAddr,
     hello: Option<&Hello>,
+    allow_engine_managers: bool,
     managers: &[String],
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
     let mut last = JoinGroupError::NoManager;
     for round in 0..rounds {
         if round > 0 {
-            tokio::time::sleep(ROUND_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         for address in managers {
-            match ask(security, advertise, hello, address).await {
+            match request_join(security, advertise, hello, allow_engine_managers, address).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.is_final() => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, round, "not in the raft group yet");
+                    tracing::warn!(%error, round, "join attempt failed");
                     last = error;
                 }
             }
@@ -255,10 +260,11 @@ async fn ask_all(
     Err(last)
 }
 
-async fn ask(
+async fn request_join(
     security: &SecurityConfig,
     advertise: SocketAddr,
     hello: Option<&Hello>,
+    allow_engine_managers: bool,
     address: &str,
 ) -> Result<Admission, JoinGroupError> {
     let channel = connect_manager(security, address).await?;
@@ -274,17 +280,20 @@ async fn ask(
         address: address.to_owned(),
         status: Box::new(status),
     };
+    // SwarmKit's join response has no field for the epoch, so it is fetched separately.
+    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel.clone()))
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+        .map_err(refused)?;
+    if peer.is_none() && !allow_engine_managers {
+        return Err(JoinGroupError::EngineManager(address.to_owned()));
+    }
     let mut client =
-        RaftMembershipClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        RaftMembershipClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = client.join(request).await.map_err(refused)?.into_inner();
     if response.raft_id == 0 {
         return Err(JoinGroupError::NoRaftId(address.to_owned()));
     }
-    // SwarmKit's response has no field for the epoch.
-    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel))
-        .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
-        .map_err(refused)?;
     Ok(Admission {
         raft_id: response.raft_id,
         members: response.members,
@@ -292,19 +301,19 @@ async fn ask(
     })
 }
 
-fn stand_in_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {
+fn stub_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {
     let health = HealthService::default();
     health.set_serving(RAFT, true);
     Routes::new(health.server())
         .add_service(PeerService::new(move || capabilities.clone(), None, stop).server())
-        .add_service(RaftServer::new(StandIn).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(RaftServer::new(RaftStub).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// `Raft` of a node that is not a member yet.
-struct StandIn;
+/// The `Raft` service of a node that is not a member yet.
+struct RaftStub;
 
 #[tonic::async_trait]
-impl Raft for StandIn {
+impl Raft for RaftStub {
     async fn process_raft_message(
         &self,
         _request: Request<ProcessRaftMessageRequest>,
@@ -329,10 +338,9 @@ impl Raft for StandIn {
     }
 }
 
-/// The key that a cluster founded by this manager locks its managers with, if it is to. One that was given is in
-/// the key file already. Without one the key file is in clear until the key is safely stored: it would be lost
-/// for ever with a kill before that.
-pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, String> {
+/// Returns the unlock key for a new cluster with autolock. A provided key already protects the key
+/// file. A generated one does so only after it is committed, because a crash would lose it.
+pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, String> {
     if !config.autolock {
         return Ok(None);
     }
@@ -345,9 +353,8 @@ pub(super) fn founding_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, 
     }
 }
 
-/// Takes the unlock key over that the group has now. The one of this node may be from a time that the group has
-/// gone back behind, for instance to a backup, and nobody could look it up any more. `members` has the group with
-/// this one. The second of two asks once: if nobody leads it is because this member does not run yet.
+/// Adopts the group's unlock key. The local key may be newer than a restored group's, and operators
+/// could then no longer look it up.
 pub(super) async fn adopt_unlock_key(
     security: &SecurityConfig,
     managers: &[String],
@@ -355,13 +362,13 @@ pub(super) async fn adopt_unlock_key(
     let mut last = JoinGroupError::NoManager;
     for round in 0..ROUNDS_MAX {
         if round > 0 {
-            tokio::time::sleep(ROUND_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         for address in managers {
             match request_unlock_key(security, address).await {
                 Ok(kek) => return adopt(security, kek).await,
                 Err(error) => {
-                    tracing::warn!(%error, round, "the unlock key of the group is not known yet");
+                    tracing::warn!(%error, round, "failed to get the unlock key");
                     last = error;
                 }
             }
@@ -397,29 +404,30 @@ mod tests {
     use crate::identity::testutil::TestCluster;
 
     #[tokio::test]
-    async fn who_is_stopped_waits_for_no_manager() {
+    async fn join_is_cancelled_on_shutdown() {
         let node = TestCluster::new().node("node", Role::Manager);
         let remote = server::bind_remote("127.0.0.1:0".parse().unwrap());
         let remote = remote.await.unwrap();
-        // It takes connections and says nothing.
+        // Accepts connections and never responds.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let managers = [silent.local_addr().unwrap().to_string()];
         let stop = CancellationToken::new();
-        let newcomer = Joiner {
+        let joiner = Joiner {
             security: &node.security,
             remote: &remote,
             advertise: remote.local_addr().unwrap(),
             capabilities: Capabilities::default(),
+            allow_engine_managers: false,
             stop: &stop,
         };
-        let joining = join(newcomer, &managers, ROUNDS_MAX);
+        let joining = join(joiner, &managers, ROUNDS_MAX);
         tokio::pin!(joining);
         let pause = Duration::from_millis(100);
         assert!(tokio::time::timeout(pause, &mut joining).await.is_err());
         stop.cancel();
-        // One attempt alone would take five seconds.
+        // A single attempt would take five seconds.
         let joined = tokio::time::timeout(Duration::from_secs(4), joining).await;
-        let refused = joined.expect("the end of the attempt").err();
+        let refused = joined.expect("join is cancelled").err();
         assert!(matches!(refused, Some(JoinGroupError::Stopped)));
     }
 }

@@ -1,5 +1,4 @@
-//! The last stages of joining, after the leader has let this manager into the raft group: the state comes in, and the
-//! manager is registered. Both go on by themselves for as long as they take; here it is only told what is waited for.
+//! Progress logging for an admitted manager, while it catches up and registers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,53 +11,55 @@ use crate::identity::enroll::join::JoinStage;
 use crate::storage::Store;
 use crate::storage::snapshot::Incoming;
 
-/// Time between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A stage without progress is told after this time, and again each time it has passed.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// The interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between log lines.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A manager that has just been let into the group.
-pub struct Arrival {
+/// The progress of a manager that was just admitted.
+pub struct JoinProgress {
     pub node_id: String,
-    /// Where the others reach it.
+    /// The advertised address.
     pub address: String,
     pub store: Store,
     pub incoming: Arc<Incoming>,
 }
 
-impl Arrival {
-    /// Follows it until it is registered. The stage of the snapshot has begun.
+impl JoinProgress {
+    /// Logs the remaining stages until the manager is registered.
     pub async fn follow(self) {
-        self.wait(JoinStage::Snapshot, Arrival::has_state).await;
-        JoinStage::Promotion.begin();
-        self.wait(JoinStage::Promotion, Arrival::is_registered)
+        self.wait(JoinStage::Snapshot, JoinProgress::has_state)
             .await;
-        tracing::info!("joined: this manager has the state of the group and is registered");
+        JoinStage::Promotion.begin();
+        self.wait(JoinStage::Promotion, JoinProgress::is_registered)
+            .await;
+        tracing::info!("join completed");
     }
 
-    async fn wait(&self, stage: JoinStage, is_done: impl Fn(&Arrival) -> bool) {
+    async fn wait(&self, stage: JoinStage, is_done: impl Fn(&JoinProgress) -> bool) {
         let progress = || (self.incoming.progress(), self.store.applied());
         let mut last = (progress(), Instant::now());
         while !is_done(self) {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if last.1.elapsed() < TELL_EVERY {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if last.1.elapsed() < LOG_INTERVAL {
                 continue;
             }
             let now = progress();
-            match now == last.0 {
-                true => tracing::error!(
-                    "joining hangs at stage {stage}: nothing has come from the leader for {} s; the managers have to \
-                     reach this one at {}, and it has to reach them. It goes on by itself once they do",
-                    TELL_EVERY.as_secs(),
+            if now == last.0 {
+                tracing::error!(
+                    "joining hangs at stage {stage}: no data from the leader for {} s; \
+                     check connectivity in both directions between the managers and {}",
+                    LOG_INTERVAL.as_secs(),
                     self.address
-                ),
-                false => tracing::info!("joining, stage {stage}: still under way"),
+                )
+            } else {
+                tracing::info!("joining, stage {stage}: in progress")
             }
             last = (now, Instant::now());
         }
     }
 
-    /// Whether the state is there in which this node is a member.
+    /// Returns whether the applied configuration includes this node.
     fn has_state(&self) -> bool {
         let members = self.store.membership().members;
         members.iter().any(|member| member.node_id == self.node_id)

@@ -78,26 +78,28 @@ pub fn preview(
     })
 }
 
-/// The data keys in the headers of the node key, without touching the file.
+/// Reads the data keys from the node key file without modifying it.
 fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
-    let (text, kek) = opened_key(dir, keys)?;
-    let wrong = |reason: String| ManagerError::Key(reason);
-    let deks = text.deks(&kek).map_err(|error| wrong(error.to_string()))?;
-    deks.ring().map_err(|error| wrong(error.to_string()))
+    let (text, kek) = read_node_key(dir, keys)?;
+    let key_error = |reason: String| ManagerError::Key(reason);
+    let deks = text
+        .deks(&kek)
+        .map_err(|error| key_error(error.to_string()))?;
+    deks.ring().map_err(|error| key_error(error.to_string()))
 }
 
-/// The node key of a stopped manager, and the one of these keys that opens it.
-pub(super) fn opened_key(
+/// Returns the node key of a stopped manager and the KEK that opens it.
+pub(super) fn read_node_key(
     dir: &StateDir,
     keys: &[UnlockKey],
 ) -> Result<(KeyText, Kek), ManagerError> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
-    let wrong = |reason: String| ManagerError::Key(format!("{}: {reason}", path.display()));
+    let key_error = |reason: String| ManagerError::Key(format!("{}: {reason}", path.display()));
     let content = std::fs::read(&path).map(Zeroizing::new);
-    let content = content.map_err(|error| wrong(error.to_string()))?;
+    let content = content.map_err(|error| key_error(error.to_string()))?;
     let text = KeyText::parse(&content);
-    let text = text.ok_or_else(|| wrong("it is not a node key".to_owned()))?;
+    let text = text.ok_or_else(|| key_error("invalid node key".to_owned()))?;
     let kek = text.fitting(keys);
-    let kek = kek.map_err(|error| wrong(format!("{error}; give it with --unlock-key-file")))?;
+    let kek = kek.map_err(|error| key_error(format!("{error}; give it with --unlock-key-file")))?;
     Ok((text, kek))
 }

@@ -8,20 +8,21 @@ use serde::Serialize;
 use super::quorum;
 use crate::storage::inspect::{Inspection, LogReport, Part};
 
-/// What the comparison says.
+/// The result of comparing survivors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     pub survivors: Vec<Survivor>,
-    /// Place of the one to start from.
+    /// The index in `survivors` of the best one.
     pub start_from: usize,
-    /// Voters of the group as that one knows it, how many of them are here, and how many are needed to go on
-    /// without a recovery.
+    /// The number of voters in the best survivor's configuration.
     pub voters: usize,
+    /// The number of those voters among the survivors.
     pub present: usize,
+    /// The size of a quorum.
     pub needed: usize,
 }
 
-/// One directory.
+/// A summary of one state directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Survivor {
     pub state_dir: String,
@@ -29,18 +30,22 @@ pub struct Survivor {
     pub raft_id: u64,
     pub last: u64,
     pub last_term: u64,
-    /// Highest entry that it knows to be committed.
+    /// The known commit index.
     pub commit: u64,
-    /// Entries that would be lost if the cluster were made from this one.
+    /// The number of entries lost by recovering from this survivor.
     pub loses: u64,
 }
 
-/// Why directories cannot be compared.
+/// The reason why directories cannot be compared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    #[error("no directory was given: name the state directories of all survivors")]
-    Nothing,
-    #[error("{dir} cannot be started from: {reason}")]
+    #[error("no directory given; name the state directories of all survivors")]
+    Empty,
+    #[error(
+        "{dir} and {first_dir} belong to different recovery epochs; compare them with `swarm-db diff`"
+    )]
+    Epoch { dir: String, first_dir: String },
+    #[error("cannot recover from {dir}: {reason}")]
     Unusable { dir: String, reason: String },
     #[error("{dir} belongs to cluster {found}, {first_dir} to cluster {first}")]
     Cluster {
@@ -49,10 +54,8 @@ pub enum PlanError {
         first_dir: String,
         first: String,
     },
-    #[error(
-        "{dir} and {other} are of one member, {raft_id:x}: name one of them, the original or its copy"
-    )]
-    Twice {
+    #[error("{dir} and {other} are copies of one member, {raft_id:x}; name only one of them")]
+    Duplicate {
         dir: String,
         other: String,
         raft_id: u64,
@@ -87,8 +90,17 @@ impl RecoveryPlan {
                     first: cluster.clone(),
                 });
             }
-            if let Some(other) = found.iter().find(|one| one.raft_id == member.raft_id) {
-                return Err(PlanError::Twice {
+            if survivor.epoch() != survivors[0].epoch() {
+                return Err(PlanError::Epoch {
+                    dir,
+                    first_dir: first_dir.clone(),
+                });
+            }
+            if let Some(other) = found
+                .iter()
+                .find(|survivor| survivor.raft_id == member.raft_id)
+            {
+                return Err(PlanError::Duplicate {
                     dir,
                     other: other.state_dir.clone(),
                     raft_id: member.raft_id,
@@ -104,14 +116,15 @@ impl RecoveryPlan {
                 loses: 0,
             });
         }
-        // Of equals the first one.
+        // Reversed so that the first of equal logs wins.
         let furthest = (0..found.len()).rev();
         let furthest = furthest.max_by_key(|at| (found[*at].last_term, found[*at].last));
-        let start_from = furthest.ok_or(PlanError::Nothing)?;
+        let start_from = furthest.ok_or(PlanError::Empty)?;
         let best = &survivors[start_from];
         let last = found[start_from].last;
-        for (one, inspection) in found.iter_mut().zip(survivors) {
-            one.loses = last.saturating_sub(common(best, inspection, last.min(one.last)));
+        for (survivor, inspection) in found.iter_mut().zip(survivors) {
+            survivor.loses =
+                last.saturating_sub(last_common_index(best, inspection, last.min(survivor.last)));
         }
         let voters: Vec<u64> = match best.report().database {
             Part::Read(db) => {
@@ -120,7 +133,9 @@ impl RecoveryPlan {
             }
             Part::Unreadable(_) => Vec::new(),
         };
-        let present = found.iter().filter(|one| voters.contains(&one.raft_id));
+        let present = found
+            .iter()
+            .filter(|survivor| voters.contains(&survivor.raft_id));
         Ok(RecoveryPlan {
             present: present.count(),
             voters: voters.len(),
@@ -130,23 +145,24 @@ impl RecoveryPlan {
         })
     }
 
-    /// Whether the group can go on by itself, without losing anything.
+    /// Returns whether the survivors form a quorum and need no recovery.
     pub fn has_quorum(&self) -> bool {
         self.present >= self.needed
     }
 }
 
-/// The last entry that two logs have in common, up to `last`. Where both have an entry of the same term they are
-/// the same up to there; what either has dropped was committed, and the other has it or had it.
-fn common(one: &Inspection, other: &Inspection, last: u64) -> u64 {
-    let first = one.first_index().max(other.first_index());
+/// Returns the last index, up to `last`, at which two logs match. Equal terms at an index imply
+/// equal prefixes, and compacted entries are committed.
+fn last_common_index(survivor: &Inspection, other: &Inspection, last: u64) -> u64 {
+    let first = survivor.first_index().max(other.first_index());
     let (mut same, mut beyond) = (first.saturating_sub(1), last + 1);
     while same + 1 < beyond {
         let middle = same + (beyond - same) / 2;
-        let term = one.term_at(middle);
-        match term.is_some() && term == other.term_at(middle) {
-            true => same = middle,
-            false => beyond = middle,
+        let term = survivor.term_at(middle);
+        if term.is_some() && term == other.term_at(middle) {
+            same = middle
+        } else {
+            beyond = middle
         }
     }
     same.min(last)

@@ -168,7 +168,7 @@ impl Inbox {
     /// Queues a proposal of the accepted term.
     pub fn propose(&self, proposal: Proposal) -> Result<(), ProposeError> {
         if proposal.data.len() > MAX_REQUEST_BYTES {
-            return Err(ProposeError::TooLarge);
+            return Err(ProposeError::TooLarge(proposal.data.len()));
         }
         let mut state = self.state.lock();
         if state.closed || state.stopping {
@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn oversized_proposal_is_rejected() {
         let next = accepting(1).propose(proposal(1, MAX_REQUEST_BYTES + 1));
-        assert_eq!(next, Err(ProposeError::TooLarge));
+        assert_eq!(next, Err(ProposeError::TooLarge(MAX_REQUEST_BYTES + 1)));
     }
 
     #[test]

@@ -118,7 +118,10 @@ fn refused_proposals() {
         Err(ProposeError::LostLeadership)
     );
     let large = vec![0; MAX_REQUEST_BYTES + 1];
-    assert_eq!(subject.propose(term, &large), Err(ProposeError::TooLarge));
+    assert_eq!(
+        subject.propose(term, &large),
+        Err(ProposeError::TooLarge(large.len()))
+    );
     subject.stop();
     assert_eq!(subject.propose(term, b"x"), Err(ProposeError::Stopped));
     assert_eq!(subject.member.position(), None);

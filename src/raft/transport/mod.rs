@@ -1,19 +1,14 @@
-//! Carries messages between the members of the group, over mutual TLS.
+//! The transport for raft messages, over mutual TLS.
 //!
-//! Each other member has a bounded queue and a connection of its own over which one message follows another, so that a slow or dead member delays nobody else. What cannot be delivered is dropped and
-//! reported to the library, which then probes instead of streaming. A member to which nothing was sent
-//! for a moment is asked for a sign of life, so that every member knows whom it could reach, not only the leader.
+//! Each peer has its own bounded queue and connection, so a slow peer delays no other.
+//! Undeliverable messages are dropped and reported to raft-rs, which falls back to probing. Idle
+//! connections carry keepalives, so followers also know which peers are reachable. Snapshots bypass
+//! the queue and do not delay heartbeats.
 //!
-//! A connection that is closed is the first sign of a process that has died. If the member takes no new one, the
-//! raft thread is told, so that nobody waits for the next election timeout (`early`).
+//! A peer that closes its connection and refuses a new one has exited. Reporting that lets the
+//! member campaign before the election timeout.
 //!
-//! A snapshot goes its own way beside the queue, so that heartbeats are not held up; at most
-//! [`peer::SNAPSHOTS_MAX`] are under way, each read piece by piece from a view of the store.
-//!
-//! The members come from the committed configuration. A member that has just joined has none yet; until it
-//! has read of its own admission it uses what the leader told it, or it could not answer.
-//!
-//! Where the member's messages for other members go.
+//! Addresses come from the committed configuration and from the [`handshake`].
 
 pub mod handshake;
 mod peer;
@@ -54,31 +49,32 @@ pub struct Transport {
     next_reroute: Instant,
 }
 
-/// What the peers' tasks share.
+/// The state shared by the peer tasks.
 struct Shared {
     security: Arc<SecurityConfig>,
     runtime: tokio::runtime::Handle,
-    /// Where snapshots are read from.
+    /// The source of snapshots.
     store: Store,
     snapshots: Arc<Semaphore>,
     /// Set right after the member has started.
     member: OnceLock<Handle>,
-    /// Who answered last time.
+    /// The reachability of each peer.
     active: Mutex<BTreeMap<u64, bool>>,
-    /// What members have said of themselves.
+    /// The capabilities of each peer.
     about: Mutex<BTreeMap<u64, Arc<Capabilities>>>,
     directory: Arc<PeerDirectory>,
 }
 
 impl Shared {
-    /// Notes whether a peer can be reached; reports the loss of contact to the library.
-    fn note(&self, raft_id: u64, active: bool) {
+    /// Records a peer's reachability, and reports an unreachable peer to raft-rs.
+    fn set_reachable(&self, raft_id: u64, active: bool) {
         let before = self.active.lock().insert(raft_id, active);
         if before != Some(active) {
             let id = format!("{raft_id:x}");
-            match active {
-                true => tracing::info!(raft_id = id, "the manager can be reached"),
-                false => tracing::warn!(raft_id = id, "the manager cannot be reached"),
+            if active {
+                tracing::info!(raft_id = id, "peer became reachable")
+            } else {
+                tracing::warn!(raft_id = id, "peer became unreachable")
             }
         }
         if !active && let Some(member) = self.member.get() {
@@ -86,8 +82,8 @@ impl Shared {
         }
     }
 
-    /// A member has told what it is able to do.
-    fn learn(&self, raft_id: u64, about: Capabilities) {
+    /// Records a peer's capabilities.
+    fn set_capabilities(&self, raft_id: u64, about: Capabilities) {
         self.about.lock().insert(raft_id, Arc::new(about));
     }
 
@@ -100,21 +96,21 @@ impl Shared {
         }
     }
 
-    /// Reports what became of a snapshot.
+    /// Reports the outcome of a snapshot transfer.
     fn snapshot_sent(&self, raft_id: u64, delivered: bool) {
         if let Some(member) = self.member.get() {
             member.report_snapshot(raft_id, delivered);
         }
     }
 
-    /// A member's process has ended.
+    /// Reports that a peer's process has exited.
     fn gone(&self, raft_id: u64) {
         if let Some(member) = self.member.get() {
             member.report_gone(raft_id);
         }
     }
 
-    /// Another member says that this one was removed.
+    /// Reports that a peer rejected this member as removed.
     fn removed(&self) {
         if let Some(member) = self.member.get() {
             member.report_removed();
@@ -122,7 +118,7 @@ impl Shared {
     }
 }
 
-/// Gives the transport the member that it works for.
+/// The link from a transport to its member, which is started after it.
 pub struct Attach(Arc<Shared>);
 
 impl Attach {
@@ -206,7 +202,7 @@ impl Outbox for Transport {
             if let Some(peer) = self.peers.get(&to)
                 && !peer.send(message)
             {
-                self.shared.note(to, false);
+                self.shared.set_reachable(to, false);
             }
         }
     }
@@ -220,16 +216,17 @@ impl Outbox for Transport {
                 self.connect(member.raft_id, &member.addr);
             }
         }
-        // A leader that has left the group ends at once, and the others may need its last word to go on without it.
-        let is_out = book.is_removed(self.own);
-        if book.member(self.own).is_none() && !is_out {
+        // A removed leader stops at once. Retiring its links lets the final commit index reach the
+        // others.
+        let is_removed = book.is_removed(self.own);
+        if book.member(self.own).is_none() && !is_removed {
             return;
         }
         let gone: Vec<u64> = self
             .peers
             .keys()
             .copied()
-            .filter(|id| is_out || book.member(*id).is_none())
+            .filter(|id| is_removed || book.member(*id).is_none())
             .collect();
         for id in gone {
             if let Some(peer) = self.peers.remove(&id) {
@@ -249,28 +246,27 @@ impl Outbox for Transport {
     }
 }
 
-/// Takes messages for other members off the raft thread.
+/// The sink for a member's outgoing messages.
 ///
-/// Nothing here blocks: an implementation has a bounded queue per peer and drops what does not fit,
-/// which the protocol repairs by itself. Messages of one call keep their order per receiver.
+/// Methods must not block. An implementation preserves the order per peer, and may drop messages.
 pub trait Outbox: Send + 'static {
     fn send(&mut self, messages: Vec<raftpb::Message>);
 
-    /// The group has these members, at these addresses.
+    /// Applies a new configuration.
     fn follow(&mut self, _book: &Members) {}
 
-    /// Whether there is contact with a member, if the implementation knows.
+    /// Returns whether a peer is reachable, if known.
     fn is_active(&self, _raft_id: u64) -> Option<bool> {
         None
     }
 
-    /// What a member has said of itself, if it was heard.
+    /// Returns a peer's capabilities, if known.
     fn about(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
         None
     }
 }
 
-/// The outbox of a member without a transport: there is nobody to reach.
+/// An outbox that drops all messages.
 pub struct NoPeers;
 
 impl Outbox for NoPeers {
@@ -279,7 +275,7 @@ impl Outbox for NoPeers {
             tracing::debug!(
                 to = message.to.unwrap_or_default(),
                 kind = message.r#type.unwrap_or_default(),
-                "dropping a raft message: this manager has no transport to other managers"
+                "dropping raft message: no transport"
             );
         }
     }

@@ -1,8 +1,8 @@
-//! One other member: its queue, and the task that keeps in contact with it.
+//! The connection to one peer.
 //!
-//! All messages for a member go through one long call, in their order. The member tells now and then how many
-//! have arrived; when it falls silent, or its connection ends, the task begins anew. A manager that does not know
-//! such calls gets a call for each message.
+//! Messages travel in order over one stream, and the peer periodically acknowledges their count.
+//! The task reconnects if acknowledgements stop or the connection closes. A peer without the
+//! streaming RPC gets one call per message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,34 +25,34 @@ use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
 use crate::raft::error::RaftError;
 
-/// Longest time for sending one message, connecting included.
+/// The timeout for sending a message, including connecting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it is looked whether what was sent has arrived.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// A member to which nothing was sent for this long gets an empty message, and has to confirm it.
+/// The interval between checks for overdue acknowledgements.
+const ACK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The idle time after which an empty message is sent as a keepalive.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often, and after which pause, a member whose connection was closed is dialled: the sockets of a process
-/// that dies are closed one after another, so that a new connection may still be taken, and cut off again.
-const LOOKS: u32 = 3;
-const LOOK_PAUSE: Duration = Duration::from_millis(5);
-/// How much later than the error that it causes the end of a connection may be noticed.
+/// Dial attempts after a connection closes. A dying process closes its sockets one by one, so it
+/// may still accept a connection and then reset it.
+const REDIAL_ATTEMPTS: u32 = 3;
+const REDIAL_DELAY: Duration = Duration::from_millis(5);
+/// The longest delay between a stream error and the close notification that explains it.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
-/// Pause after a failure, in which messages are dropped; doubles up to the second one.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long the last messages for a removed member are still tried (spec 03 section 9 allows 16 s).
+/// The initial backoff after a failure. Messages are dropped during a backoff.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The time allowed for flushing messages to a removed member.
 const RETIRE_AFTER: Duration = Duration::from_secs(2);
-/// Snapshots under way at a time, over all members: each reads the whole state.
+/// Concurrent outgoing snapshots. Each reads the whole store.
 pub const SNAPSHOTS_MAX: usize = 2;
 
-/// One member. Its task ends when this is dropped.
+/// A handle to a peer's task, which stops when this is dropped.
 pub struct Peer {
-    line: Arc<PeerLink>,
+    link: Arc<PeerLink>,
     cancel: CancellationToken,
     retired: bool,
 }
 
-/// What leads to one member.
+/// The state shared by a [`Peer`] and its task.
 struct PeerLink {
     shared: Arc<Shared>,
     raft_id: u64,
@@ -64,7 +64,7 @@ struct PeerLink {
 
 impl Peer {
     pub fn start(shared: Arc<Shared>, raft_id: u64, addr: &str) -> Peer {
-        let line = Arc::new(PeerLink {
+        let link = Arc::new(PeerLink {
             shared,
             raft_id,
             addr: addr.to_owned(),
@@ -72,45 +72,45 @@ impl Peer {
             failing: AtomicBool::new(false),
         });
         let worker = Worker {
-            line: line.clone(),
-            heard: false,
-            pause: PAUSE_MIN,
+            link: link.clone(),
+            responded: false,
+            backoff: BACKOFF_MIN,
         };
         let cancel = CancellationToken::new();
         let stop = cancel.clone();
-        line.shared.runtime.spawn(async move {
+        link.shared.runtime.spawn(async move {
             stop.run_until_cancelled(worker.run()).await;
         });
         Peer {
-            line,
+            link,
             cancel,
             retired: false,
         }
     }
 
     pub fn addr(&self) -> &str {
-        &self.line.addr
+        &self.link.addr
     }
 
     pub fn is_failing(&self) -> bool {
-        self.line.failing.load(Ordering::Relaxed)
+        self.link.failing.load(Ordering::Relaxed)
     }
 
-    /// Queues a message; false if it had to be dropped. A snapshot is never in the queue, which is emptied when
-    /// there is no contact: the library waits until it is told what became of it.
+    /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, which
+    /// is cleared on failure: raft-rs must learn the outcome of each one.
     pub fn send(&self, message: raftpb::Message) -> bool {
         if message.snapshot.is_some() {
-            self.line.send_snapshot(message);
+            self.link.send_snapshot(message);
             return true;
         }
-        self.line.queue.push(message)
+        self.link.queue.push(message)
     }
 
-    /// Lets what waits go out, for a moment.
+    /// Stops the task after a grace period for queued messages.
     pub fn retire(mut self) {
         self.retired = true;
         let cancel = self.cancel.clone();
-        self.line.shared.runtime.spawn(async move {
+        self.link.shared.runtime.spawn(async move {
             tokio::time::sleep(RETIRE_AFTER).await;
             cancel.cancel();
         });
@@ -134,136 +134,141 @@ impl PeerLink {
 }
 
 struct Worker {
-    line: Arc<PeerLink>,
-    /// Whether the member has answered on this connection.
-    heard: bool,
-    pause: Duration,
+    link: Arc<PeerLink>,
+    /// Whether the peer has responded on this connection.
+    responded: bool,
+    backoff: Duration,
 }
 
-/// A channel, and what tells that its connection has ended. Each has its own: that one which was given up is
-/// closed says nothing about the next.
+/// A channel with its own close notification, so that an abandoned connection cannot affect the
+/// next.
 struct Connected {
     channel: Channel,
     closed: CancellationToken,
 }
 
-/// Why there is no contact any more.
-enum End {
-    /// The member has closed the connection.
+/// The reason why a connection ended.
+enum Disconnect {
+    /// The peer closed it.
     Closed,
-    /// It says that this member was removed from the group.
+    /// The peer rejected this member as removed.
     Removed,
     Failed(Status),
 }
 
 impl Worker {
-    /// Keeps in contact until this member is told that it was removed.
+    /// Reconnects until the peer reports this member's removal.
     async fn run(mut self) {
         let mut is_closed = false;
         loop {
-            let connected = match is_closed {
-                true => self.look_again().await,
-                false => within(async { self.connect().await.map_err(unavailable) }).await,
+            let connected = if is_closed {
+                self.redial().await
+            } else {
+                within(async { self.connect().await.map_err(unavailable) }).await
             };
             let end = match connected {
-                Ok(connected) => self.talk(&connected).await,
-                Err(status) => End::Failed(status),
+                Ok(connected) => self.serve(&connected).await,
+                Err(status) => Disconnect::Failed(status),
             };
-            is_closed = matches!(end, End::Closed);
+            is_closed = matches!(end, Disconnect::Closed);
             match end {
-                End::Closed => {}
-                End::Removed => return self.line.shared.removed(),
-                End::Failed(status) => self.rest(&status).await,
+                Disconnect::Closed => {}
+                Disconnect::Removed => return self.link.shared.removed(),
+                Disconnect::Failed(status) => self.back_off(&status).await,
             }
         }
     }
 
-    /// Waits a little after a failure.
-    async fn rest(&mut self, status: &Status) {
-        let line = &self.line;
-        tracing::debug!(addr = line.addr, error = status.message(), "no contact");
-        line.failing.store(true, Ordering::Relaxed);
-        line.shared.note(line.raft_id, false);
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        // What has gathered meanwhile is old; the library sends anew.
-        line.queue.clear();
+    /// Marks the peer unreachable and backs off.
+    async fn back_off(&mut self, status: &Status) {
+        let link = &self.link;
+        tracing::debug!(
+            addr = link.addr,
+            error = status.message(),
+            "peer connection failed"
+        );
+        link.failing.store(true, Ordering::Relaxed);
+        link.shared.set_reachable(link.raft_id, false);
+        tokio::time::sleep(self.backoff).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        // The queued messages are stale, and raft-rs retransmits.
+        link.queue.clear();
     }
 
-    /// The member has answered.
-    fn hear(&mut self) {
-        self.heard = true;
-        self.line.failing.store(false, Ordering::Relaxed);
-        self.pause = PAUSE_MIN;
-        self.line.shared.note(self.line.raft_id, true);
+    /// Marks the peer reachable.
+    fn on_response(&mut self) {
+        self.responded = true;
+        self.link.failing.store(false, Ordering::Relaxed);
+        self.backoff = BACKOFF_MIN;
+        self.link.shared.set_reachable(self.link.raft_id, true);
     }
 
-    /// Its connection was closed. If the system of a member says that nobody listens there any more, its process
-    /// has ended; one that only does not answer may be busy, or the way to it is interrupted.
-    async fn look_again(&mut self) -> Result<Connected, Status> {
-        for _ in 0..LOOKS {
+    /// Dials again after a close. A refused connection proves that the process has exited, whereas
+    /// a timeout may be load or a partition.
+    async fn redial(&mut self) -> Result<Connected, Status> {
+        for _ in 0..REDIAL_ATTEMPTS {
             match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
                 Ok(Ok(connected)) => return Ok(connected),
                 Ok(Err(error)) if error.is_refused() => {
-                    self.line.shared.gone(self.line.raft_id);
+                    self.link.shared.gone(self.link.raft_id);
                     return Err(unavailable(error));
                 }
-                Ok(Err(_)) => tokio::time::sleep(LOOK_PAUSE).await,
+                Ok(Err(_)) => tokio::time::sleep(REDIAL_DELAY).await,
                 Err(_) => break,
             }
         }
-        Err(Status::unavailable("its connection was closed"))
+        Err(Status::unavailable("connection closed"))
     }
 
     async fn connect(&self) -> Result<Connected, ConnectError> {
         let closed = CancellationToken::new();
-        let told = closed.clone();
-        let told: OnClose = Arc::new(move || told.cancel());
-        let line = &self.line;
-        let channel = connect_watched(&line.shared.security, &line.addr, told).await?;
+        let on_close = closed.clone();
+        let on_close: OnClose = Arc::new(move || on_close.cancel());
+        let link = &self.link;
+        let channel = connect_watched(&link.shared.security, &link.addr, on_close).await?;
         Ok(Connected { channel, closed })
     }
 
-    /// Sends what is queued for as long as the connection lasts.
-    async fn talk(&mut self, connected: &Connected) -> End {
-        self.heard = false;
-        let (shared, raft_id) = (self.line.shared.clone(), self.line.raft_id);
+    /// Sends queued messages until the connection ends.
+    async fn serve(&mut self, connected: &Connected) -> Disconnect {
+        self.responded = false;
+        let (shared, raft_id) = (self.link.shared.clone(), self.link.raft_id);
         let ended = match within(handshake::ask(connected.channel.clone())).await {
-            // A node that is not a member yet has none, and is about to learn its own.
+            // A joiner of version 0.1 reports raft ID 0.
             Ok(Some(found)) if found.raft_id != 0 && found.raft_id != raft_id => {
-                Err(Status::unavailable("another member answers at its address"))
+                Err(Status::unavailable("address is used by another member"))
             }
             Ok(Some(found)) => {
-                shared.learn(raft_id, found);
+                shared.set_capabilities(raft_id, found);
                 self.stream(connected).await
             }
-            Ok(None) => self.calls(connected).await,
+            Ok(None) => self.send_unary(connected).await,
             Err(status) => Err(status),
         };
         match ended {
-            Err(status) if is_removal(&status) => End::Removed,
+            Err(status) if is_removal(&status) => Disconnect::Removed,
             ended => {
                 let closed = tokio::time::timeout(CLOSED_WITHIN, connected.closed.cancelled());
                 match closed.await {
-                    // One that never answers is not dialled again at once.
-                    Ok(()) if self.heard => End::Closed,
-                    _ => End::Failed(match ended {
+                    // Redial without backoff only if the peer has responded before.
+                    Ok(()) if self.responded => Disconnect::Closed,
+                    _ => Disconnect::Failed(match ended {
                         Err(status) => status,
-                        Ok(()) => Status::unavailable("it has ended the call"),
+                        Ok(()) => Status::unavailable("stream closed by peer"),
                     }),
                 }
             }
         }
     }
 
-    /// One call for all messages.
+    /// Sends messages over one stream.
     async fn stream(&mut self, connected: &Connected) -> Result<(), Status> {
         let stop = CancellationToken::new();
-        // Else a call that was given up would go on taking messages from the queue.
+        // Stops an abandoned stream from draining the queue.
         let _stop = stop.clone().drop_guard();
         let sent = Arc::new(AtomicU64::new(0));
         let outgoing = Outgoing {
-            line: self.line.clone(),
+            link: self.link.clone(),
             sent: sent.clone(),
             idle: Duration::ZERO,
         };
@@ -273,39 +278,39 @@ impl Worker {
         });
         let messages = messages.take_until(stop.cancelled_owned());
         let mut client = PeerClient::new(connected.channel.clone());
-        let request = self.line.shared.directory.request(messages);
-        let mut receipts = within(client.messages(request)).await?.into_inner();
-        let mut debt = Unacked::new(Instant::now());
-        let mut looks = tokio::time::interval(LOOK_INTERVAL);
+        let request = self.link.shared.directory.request(messages);
+        let mut acks = within(client.messages(request)).await?.into_inner();
+        let mut unacked = Unacked::new(Instant::now());
+        let mut checks = tokio::time::interval(ACK_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
-                receipt = receipts.message() => match receipt? {
-                    Some(receipt) => {
-                        debt.received = receipt.received;
-                        self.line.shared.set_fault(self.line.raft_id, receipt.fault);
-                        self.hear();
+                ack = acks.message() => match ack? {
+                    Some(ack) => {
+                        unacked.received = ack.received;
+                        self.link.shared.set_fault(self.link.raft_id, ack.fault);
+                        self.on_response();
                     }
                     None => return Ok(()),
                 },
                 () = connected.closed.cancelled() => return Ok(()),
-                _ = looks.tick() => {
-                    if debt.is_overdue(sent.load(Ordering::Relaxed), Instant::now()) {
-                        return Err(no_answer());
+                _ = checks.tick() => {
+                    if unacked.is_overdue(sent.load(Ordering::Relaxed), Instant::now()) {
+                        return Err(timed_out());
                     }
                 }
             }
         }
     }
 
-    /// A call for each message, one after the other.
-    async fn calls(&mut self, connected: &Connected) -> Result<(), Status> {
-        let line = self.line.clone();
+    /// Sends each message in its own call.
+    async fn send_unary(&mut self, connected: &Connected) -> Result<(), Status> {
+        let link = self.link.clone();
         let mut idle = Duration::ZERO;
         loop {
             let channel = connected.channel.clone();
             let sending = async {
-                match tokio::time::timeout(idle, line.queue.next()).await {
+                match tokio::time::timeout(idle, link.queue.next()).await {
                     Ok(message) => within(deliver(channel, message)).await.map(|()| true),
                     Err(_) => within(handshake::serves(channel)).await,
                 }
@@ -318,24 +323,24 @@ impl Worker {
             if !serves {
                 return Err(Status::unavailable(handshake::NOT_SERVING));
             }
-            self.hear();
+            self.on_response();
             idle = PROBE_INTERVAL;
         }
     }
 }
 
-/// The messages of one long call.
+/// The source of a message stream.
 struct Outgoing {
-    line: Arc<PeerLink>,
-    /// How many there were.
+    link: Arc<PeerLink>,
+    /// The number of messages sent.
     sent: Arc<AtomicU64>,
-    /// How long there may be none.
+    /// The idle time before the next keepalive.
     idle: Duration,
 }
 
 impl Outgoing {
     async fn next(&mut self) -> PeerMessage {
-        let message = tokio::time::timeout(self.idle, self.line.queue.next()).await;
+        let message = tokio::time::timeout(self.idle, self.link.queue.next()).await;
         let message = message.ok();
         self.idle = PROBE_INTERVAL;
         self.sent.fetch_add(1, Ordering::Relaxed);
@@ -343,7 +348,7 @@ impl Outgoing {
     }
 }
 
-/// What a member has yet to confirm: everything up to `upto`, which was sent before `since`.
+/// Acknowledgement tracking. The first `upto` messages were sent before `since`.
 struct Unacked {
     received: u64,
     upto: u64,
@@ -359,7 +364,7 @@ impl Unacked {
         }
     }
 
-    /// Whether something is not confirmed that was sent a long time ago.
+    /// Returns whether a message has been unacknowledged for longer than the send timeout.
     fn is_overdue(&mut self, sent: u64, now: Instant) -> bool {
         if self.received >= self.upto {
             (self.upto, self.since) = (sent, now);
@@ -372,11 +377,11 @@ fn unavailable(error: ConnectError) -> Status {
     Status::unavailable(error.to_string())
 }
 
-fn no_answer() -> Status {
-    Status::deadline_exceeded("no answer in time")
+fn timed_out() -> Status {
+    Status::deadline_exceeded("peer timed out")
 }
 
-/// Delivers a message with a call of its own.
+/// Sends one message in a unary call.
 pub(super) async fn deliver(channel: Channel, message: raftpb::Message) -> Result<(), Status> {
     let mut client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = ProcessRaftMessageRequest {
@@ -386,14 +391,14 @@ pub(super) async fn deliver(channel: Channel, message: raftpb::Message) -> Resul
 }
 
 pub(super) async fn within<T>(
-    trying: impl Future<Output = Result<T, Status>>,
+    future: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    tokio::time::timeout(SEND_TIMEOUT, trying)
+    tokio::time::timeout(SEND_TIMEOUT, future)
         .await
-        .unwrap_or_else(|_| Err(no_answer()))
+        .unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// Whether the answer says that this member was removed from the group.
+/// Returns whether `status` reports this member's removal.
 fn is_removal(status: &Status) -> bool {
     status.code() == Code::NotFound && status.message() == RaftError::MemberRemoved.to_string()
 }
@@ -409,9 +414,9 @@ mod tests {
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;
 
-    // A snapshot that went with the queue of a member without contact left the member without a state for ever.
+    // A snapshot dropped with the queue would stall the follower forever.
     #[tokio::test]
-    async fn a_snapshot_does_not_wait_in_the_queue() {
+    async fn snapshot_bypasses_the_queue() {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
@@ -424,12 +429,12 @@ mod tests {
         };
         assert!(peer.send(message(1, Some(raftpb::Snapshot::default()))));
         assert!(peer.send(message(2, None)));
-        assert_eq!(peer.line.queue.next().await, message(2, None));
+        assert_eq!(peer.link.queue.next().await, message(2, None));
     }
 
-    // The second of two members cannot lead before it has heard that the first one, which led, is out.
+    // The other of two members cannot lead until it learns that the removal is committed.
     #[tokio::test]
-    async fn the_last_words_of_a_member_that_has_left_go_out() {
+    async fn removed_leader_flushes_its_messages() {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();
@@ -447,23 +452,23 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_noticed_and_slowness_is_not() {
+    fn silent_peer_times_out_but_slow_peer_does_not() {
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
-        let mut debt = Unacked::new(begin);
-        assert!(!debt.is_overdue(0, at(60_000)), "nothing was sent");
-        assert!(!debt.is_overdue(5, at(60_200)));
-        assert!(!debt.is_overdue(9, at(62_100)));
-        // A little behind all the time.
-        debt.received = 6;
-        assert!(!debt.is_overdue(12, at(62_150)));
-        assert!(!debt.is_overdue(15, at(64_100)));
-        debt.received = 13;
-        assert!(!debt.is_overdue(20, at(64_200)));
-        assert!(!debt.is_overdue(20, at(66_100)));
-        assert!(debt.is_overdue(20, at(66_200)));
-        // All that was sent is there.
-        debt.received = 20;
-        assert!(!debt.is_overdue(20, at(90_000)));
+        let mut unacked = Unacked::new(begin);
+        assert!(!unacked.is_overdue(0, at(60_000)), "nothing was sent");
+        assert!(!unacked.is_overdue(5, at(60_200)));
+        assert!(!unacked.is_overdue(9, at(62_100)));
+        // The peer lags but makes progress.
+        unacked.received = 6;
+        assert!(!unacked.is_overdue(12, at(62_150)));
+        assert!(!unacked.is_overdue(15, at(64_100)));
+        unacked.received = 13;
+        assert!(!unacked.is_overdue(20, at(64_200)));
+        assert!(!unacked.is_overdue(20, at(66_100)));
+        assert!(unacked.is_overdue(20, at(66_200)));
+        // All messages are acknowledged.
+        unacked.received = 20;
+        assert!(!unacked.is_overdue(20, at(90_000)));
     }
 }

@@ -1,8 +1,7 @@
-//! Messages that wait for one member, joined where the later one continues the earlier one.
+//! A per-peer send queue that coalesces messages.
 //!
-//! A call costs about the same whatever it carries. While one is under way, what gathers behind it becomes one
-//! message: entries that follow each other, a commit index that overtakes another, an acknowledgement of more.
-//! The receiver sees what it would see if the messages had come one after the other at once.
+//! Sending costs about the same for any small message, so consecutive appends are merged and a
+//! later acknowledgement replaces an earlier one. The effect on the receiver is unchanged.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,57 +12,55 @@ use tokio::time::Instant;
 
 use crate::api::raftpb::{Message, MessageType};
 
-/// Messages that may wait for one member.
+/// The capacity of a queue, in messages.
 const QUEUE_MAX: usize = 4096;
-/// How long the news that entries are committed waits for entries to travel with: a caller that writes again
-/// has done so by then, and nobody waits for a member that is so much behind.
-const NEWS_WAIT: Duration = Duration::from_millis(2);
+/// The time a commit-only append waits to be merged with new entries. A sequential writer has sent
+/// its next request by then.
+const COMMIT_DELAY: Duration = Duration::from_millis(2);
 
-/// Bytes of entries up to which messages are joined: what is longer does not gain from it. Far below the
-/// longest message that a member takes.
-const JOINED_BYTES_MAX: usize = 512 * 1024;
+/// The limit for a merged message, well below the gRPC limit. Larger messages gain nothing.
+const MERGED_BYTES_MAX: usize = 512 * 1024;
 
-/// The queue of one member: filled by the raft thread, emptied by whoever sends.
+/// The queue between the raft thread and one peer's task.
 #[derive(Default)]
 pub struct Queue {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<Pending>,
     arrived: Notify,
 }
 
 impl Queue {
-    /// Queues a message; false if there is no room.
+    /// Queues a message, or returns false if the queue is full.
     pub fn push(&self, message: Message) -> bool {
         {
-            let mut waiting = self.waiting.lock();
-            if waiting.messages.len() >= QUEUE_MAX {
+            let mut pending = self.pending.lock();
+            if pending.messages.len() >= QUEUE_MAX {
                 return false;
             }
-            waiting.push(message);
+            pending.push(message);
         }
         self.arrived.notify_one();
         true
     }
 
-    /// Waits for the next message to send. Nothing is lost if this is given up.
+    /// Waits for the next message. Cancel-safe.
     pub async fn next(&self) -> Message {
-        let mut news_until = None;
+        let mut deadline = None;
         loop {
             {
-                let mut waiting = self.waiting.lock();
-                match waiting.is_only_news() {
-                    true => {
-                        let until = *news_until.get_or_insert_with(|| Instant::now() + NEWS_WAIT);
-                        news_until = (Instant::now() < until).then_some(until);
-                    }
-                    false => news_until = None,
+                let mut pending = self.pending.lock();
+                if pending.is_commit_only() {
+                    let until = *deadline.get_or_insert_with(|| Instant::now() + COMMIT_DELAY);
+                    deadline = (Instant::now() < until).then_some(until);
+                } else {
+                    deadline = None
                 }
-                if news_until.is_none()
-                    && let Some(message) = waiting.pop()
+                if deadline.is_none()
+                    && let Some(message) = pending.pop()
                 {
                     return message;
                 }
             }
-            match news_until {
+            match deadline {
                 Some(until) => {
                     let _ = tokio::time::timeout_at(until, self.arrived.notified()).await;
                 }
@@ -73,23 +70,23 @@ impl Queue {
     }
 
     pub fn clear(&self) {
-        self.waiting.lock().messages.clear();
+        self.pending.lock().messages.clear();
     }
 }
 
-/// The messages of one queue, in their order.
+/// The queued messages, oldest first.
 #[derive(Default)]
-struct Waiting {
+struct Pending {
     messages: VecDeque<Message>,
-    /// Bytes of the entries of the last one.
+    /// The size of the last message's entries.
     last_bytes: usize,
 }
 
-impl Waiting {
+impl Pending {
     fn push(&mut self, message: Message) {
         let bytes = message.entries.iter().map(entry_bytes).sum();
         if let Some(last) = self.messages.back_mut()
-            && self.last_bytes + bytes <= JOINED_BYTES_MAX
+            && self.last_bytes + bytes <= MERGED_BYTES_MAX
         {
             if continues(last, &message) {
                 last.entries.extend(message.entries);
@@ -110,8 +107,8 @@ impl Waiting {
         self.messages.pop_front()
     }
 
-    /// Whether nothing waits but the news that entries are committed, which the receiver already has.
-    fn is_only_news(&self) -> bool {
+    /// Returns whether the only message is an append without entries.
+    fn is_commit_only(&self) -> bool {
         match (self.messages.len(), self.messages.front()) {
             (1, Some(only)) => is_kind(only, MessageType::MsgApp) && only.entries.is_empty(),
             _ => false,
@@ -127,7 +124,7 @@ fn is_kind(message: &Message, kind: MessageType) -> bool {
     message.r#type == Some(kind as i32)
 }
 
-/// Whether both are from one term and say nothing beside what their kind is for.
+/// Returns whether both messages have the given type, the same term and no optional payload.
 fn is_plain_pair(one: &Message, other: &Message, kind: MessageType) -> bool {
     let is_plain = |message: &Message| {
         is_kind(message, kind)
@@ -141,7 +138,7 @@ fn is_plain_pair(one: &Message, other: &Message, kind: MessageType) -> bool {
         && (one.from, one.to, one.term) == (other.from, other.to, other.term)
 }
 
-/// Whether the entries of `next` begin where those of `last` end.
+/// Returns whether the entries of `next` directly follow those of `last`.
 fn continues(last: &Message, next: &Message) -> bool {
     let (index, term) = match last.entries.last() {
         Some(entry) => (entry.index, entry.term),
@@ -150,7 +147,7 @@ fn continues(last: &Message, next: &Message) -> bool {
     is_plain_pair(last, next, MessageType::MsgApp) && (index, term) == (next.index, next.log_term)
 }
 
-/// Whether `next` says that everything is there that `last` speaks of, and perhaps more.
+/// Returns whether the acknowledgement `next` implies `last`.
 fn acknowledges_more(last: &Message, next: &Message) -> bool {
     is_plain_pair(last, next, MessageType::MsgAppResp)
         && last.index <= next.index
@@ -162,7 +159,7 @@ mod tests {
     use super::*;
     use crate::api::raftpb::Entry;
 
-    /// Entries `from..=to` of term 3 after the entry before, with a commit index.
+    /// Returns an append of entries `from..=to` in term 3.
     fn append(from: u64, to: u64, commit: u64) -> Message {
         let entry = |index| Entry {
             term: Some(3),
@@ -197,18 +194,18 @@ mod tests {
         }
     }
 
-    fn joined(messages: impl IntoIterator<Item = Message>) -> Vec<Message> {
-        let mut waiting = Waiting::default();
+    fn merged(messages: impl IntoIterator<Item = Message>) -> Vec<Message> {
+        let mut pending = Pending::default();
         for message in messages {
-            waiting.push(message);
+            pending.push(message);
         }
-        std::iter::from_fn(|| waiting.pop()).collect()
+        std::iter::from_fn(|| pending.pop()).collect()
     }
 
     #[test]
-    fn entries_that_follow_each_other_become_one_message() {
-        // Entries, the news that some are committed, more entries, news.
-        let found = joined([
+    fn consecutive_appends_are_merged() {
+        // Appends alternate with commit-only messages.
+        let found = merged([
             append(5, 6, 3),
             append(7, 6, 5),
             append(7, 9, 5),
@@ -217,35 +214,35 @@ mod tests {
         assert_eq!(found, [append(5, 9, 8)]);
         // A commit index never goes back.
         assert_eq!(
-            joined([append(5, 6, 4), append(7, 7, 2)]),
+            merged([append(5, 6, 4), append(7, 7, 2)]),
             [append(5, 7, 4)]
         );
     }
 
     #[test]
-    fn what_does_not_follow_stays_apart() {
+    fn unrelated_messages_are_not_merged() {
         let gap = [append(5, 6, 3), append(8, 9, 3)];
-        assert_eq!(joined(gap.clone()), gap);
+        assert_eq!(merged(gap.clone()), gap);
         let again = [append(5, 6, 3), append(5, 6, 3)];
-        assert_eq!(joined(again.clone()), again);
+        assert_eq!(merged(again.clone()), again);
         let mut other_term = append(7, 7, 3);
         other_term.term = Some(4);
         let terms = [append(5, 6, 3), other_term];
-        assert_eq!(joined(terms.clone()), terms);
+        assert_eq!(merged(terms.clone()), terms);
         let mut other_log = append(7, 7, 3);
         other_log.log_term = Some(2);
         let logs = [append(5, 6, 3), other_log];
-        assert_eq!(joined(logs.clone()), logs);
+        assert_eq!(merged(logs.clone()), logs);
         let mut heartbeat = append(7, 6, 3);
         heartbeat.r#type = Some(MessageType::MsgHeartbeat as i32);
         let kinds = [append(5, 6, 3), heartbeat, append(7, 7, 3)];
-        assert_eq!(joined(kinds.clone()), kinds);
+        assert_eq!(merged(kinds.clone()), kinds);
     }
 
     #[test]
-    fn an_acknowledgement_of_more_replaces_the_one_before() {
+    fn later_ack_replaces_earlier_ack() {
         assert_eq!(
-            joined([response(5, false), response(5, false), response(9, false)]),
+            merged([response(5, false), response(5, false), response(9, false)]),
             [response(9, false)]
         );
         for apart in [
@@ -253,25 +250,24 @@ mod tests {
             [response(5, false), response(9, true)],
             [response(5, true), response(9, false)],
         ] {
-            assert_eq!(joined(apart.clone()), apart);
+            assert_eq!(merged(apart.clone()), apart);
         }
     }
 
     #[test]
-    fn joined_messages_stay_short() {
+    fn merged_size_is_bounded() {
         let long = |index| {
             let mut message = append(index, index, 1);
-            message.entries[0].data = Some(vec![1; JOINED_BYTES_MAX / 2 - 100]);
+            message.entries[0].data = Some(vec![1; MERGED_BYTES_MAX / 2 - 100]);
             message
         };
-        let found = joined((1..=5).map(long));
+        let found = merged((1..=5).map(long));
         let lengths: Vec<usize> = found.iter().map(|message| message.entries.len()).collect();
         assert_eq!(lengths, [2, 2, 1]);
     }
 
-    // The news that entries are committed waits a moment for entries; everything else goes at once.
     #[tokio::test(start_paused = true)]
-    async fn news_waits_for_company() {
+    async fn only_commit_updates_are_delayed() {
         let queue = Queue::default();
         let begin = Instant::now();
         for message in [append(5, 5, 3), response(5, false)] {
@@ -281,34 +277,34 @@ mod tests {
         }
         assert!(queue.push(append(6, 5, 4)));
         assert_eq!(queue.next().await, append(6, 5, 4));
-        assert!(begin.elapsed() >= NEWS_WAIT);
+        assert!(begin.elapsed() >= COMMIT_DELAY);
 
         let begin = Instant::now();
         assert!(queue.push(append(6, 5, 5)));
         let (message, _) = tokio::join!(queue.next(), async {
-            tokio::time::sleep(NEWS_WAIT / 2).await;
+            tokio::time::sleep(COMMIT_DELAY / 2).await;
             queue.push(append(6, 7, 5))
         });
         assert_eq!(message, append(6, 7, 5));
-        assert!(begin.elapsed() < NEWS_WAIT);
+        assert!(begin.elapsed() < COMMIT_DELAY);
     }
 
     #[test]
-    fn the_queue_is_bounded() {
+    fn queue_is_bounded() {
         let queue = Queue::default();
-        let room = (0..=QUEUE_MAX).position(|_| !queue.push(response(5, true)));
-        assert_eq!(room, Some(QUEUE_MAX));
+        let capacity = (0..=QUEUE_MAX).position(|_| !queue.push(response(5, true)));
+        assert_eq!(capacity, Some(QUEUE_MAX));
         queue.clear();
         assert!(queue.push(response(5, true)));
     }
 
     #[test]
-    fn news_is_told_from_entries() {
-        let mut waiting = Waiting::default();
-        assert!(!waiting.is_only_news());
-        waiting.push(append(5, 4, 3));
-        assert!(waiting.is_only_news());
-        waiting.push(append(5, 5, 3));
-        assert!(!waiting.is_only_news());
+    fn commit_only_append_is_detected() {
+        let mut pending = Pending::default();
+        assert!(!pending.is_commit_only());
+        pending.push(append(5, 4, 3));
+        assert!(pending.is_commit_only());
+        pending.push(append(5, 5, 3));
+        assert!(!pending.is_commit_only());
     }
 }

@@ -243,9 +243,9 @@ mod tests {
                 "raft: failed to process the request: node is stopped",
             ),
             (
-                ProposeError::TooLarge.into(),
+                ProposeError::TooLarge(2_000_000).into(),
                 Code::Unknown,
-                "raft: raft message is too large and can't be sent",
+                "raft: raft message is too large and can't be sent: 2000000 bytes, limit 1572864",
             ),
             (
                 ProposeError::Busy.into(),

@@ -282,7 +282,7 @@ impl Writer {
             return Ok(());
         }
         let mut left = Vec::new();
-        if matches!(result, Err(StoreError::Propose(ProposeError::TooLarge))) {
+        if matches!(result, Err(StoreError::Propose(ProposeError::TooLarge(_)))) {
             (result, left) = self.write_singly(writes).await;
         } else {
             left.extend(writes);
@@ -325,7 +325,7 @@ impl Writer {
             let result = self.store.update(|tx| write.apply(tx, &context)).await;
             let outcome = match result {
                 Ok(outcome) => outcome,
-                Err(StoreError::Propose(ProposeError::TooLarge)) => {
+                Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
                     error!(
                         write = write.subject(),
                         "a report is too large to be stored"

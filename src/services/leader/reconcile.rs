@@ -497,7 +497,7 @@ fn concerns_one_object(failure: &StoreError) -> bool {
         | StoreError::SequenceConflict { .. }
         | StoreError::NoKind
         | StoreError::Rule(_)
-        | StoreError::Propose(ProposeError::TooLarge) => true,
+        | StoreError::Propose(ProposeError::TooLarge(_)) => true,
         StoreError::Propose(_) | StoreError::Disk(_) | StoreError::Closed => false,
     }
 }

@@ -213,6 +213,11 @@ impl Inspection {
         warnings
     }
 
+    /// Returns the ID of the recovery epoch, if the log is readable.
+    pub fn epoch(&self) -> Option<u64> {
+        Some(self.engines.log.as_ref().ok()?.epoch().ok()?.id)
+    }
+
     fn checkpoints(&self) -> Vec<CheckpointReport> {
         // Where they cannot be listed the verdict has said why.
         let listed = checkpoints::list(&self.dir).unwrap_or_default();

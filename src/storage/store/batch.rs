@@ -137,13 +137,14 @@ impl Batch {
 
         let result = match result {
             Ok(value) if tx.request_bytes() > MAX_REQUEST_BYTES => {
+                let bytes = tx.request_bytes();
                 match self.split(&mut tx, &before, origin) {
                     Some(rest) => {
                         store.propose_open(self.open(tx, origin));
                         (tx, origin) = rest;
                         Ok(value)
                     }
-                    None => Err(E::from(ProposeError::TooLarge.into())),
+                    None => Err(E::from(ProposeError::TooLarge(bytes).into())),
                 }
             }
             result => result,

@@ -398,7 +398,7 @@ impl Store {
         };
         let bytes = tx.request_bytes();
         if bytes > MAX_REQUEST_BYTES {
-            return Err(ProposeError::TooLarge.into());
+            return Err(ProposeError::TooLarge(bytes).into());
         }
         let Some(stamp) = origin.stamp else {
             return Err(ProposeError::Stopped.into());

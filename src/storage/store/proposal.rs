@@ -56,8 +56,10 @@ pub enum ProposeError {
     /// Not the signalled leader, and nothing was done: another manager may do it.
     #[error("raft: failed to process the request: node lost leader status")]
     NotLeader,
-    #[error("raft: raft message is too large and can't be sent")]
-    TooLarge,
+    #[error(
+        "raft: raft message is too large and can't be sent: {0} bytes, limit {MAX_REQUEST_BYTES}"
+    )]
+    TooLarge(usize),
     /// The library refused (no leader, transfer in progress).
     #[error("raft proposal dropped")]
     Dropped,

@@ -112,7 +112,7 @@ async fn the_largest_request_passes_and_one_byte_more_does_not() {
                 deleted.unwrap();
                 assert_eq!(groups(&mut events).len(), 2);
             }
-            Err(StoreError::Propose(ProposeError::TooLarge)) => {
+            Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
                 refused += 1;
                 assert_eq!(store.len(Table::Service), 0);
                 assert!(events.try_recv().unwrap().is_none());
