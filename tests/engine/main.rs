@@ -9,7 +9,6 @@ mod failover;
 mod lifecycle;
 mod logs;
 mod modes;
-mod modes;
 mod overlay;
 mod pair;
 mod roles;
