@@ -82,10 +82,9 @@ fn unknown_objects_and_refused_specs() {
         "true",
     ]);
     assert_one_line(&again, "name conflicts");
-    assert_one_line(
-        &node.ctl_output(&["service", "update", "web"]),
-        "no changes detected",
-    );
+    // Requesting the current state succeeds.
+    node.ctl(&["service", "update", "web"]);
+    node.ctl(&["node", "activate", "self"]);
 }
 
 /// Managers write to a service too, which moves its version. Here somebody writes what is there already.

@@ -292,12 +292,12 @@ fn change_passphrase_and_show_unlock_key() {
     follow("passphrase-files", &node, &new);
     let output = follow("passphrase", &node, &[]).output.clone();
     assert!(
-        output.contains("encrypted anew") && output.contains("under the passphrase"),
+        output.contains("re-encrypted") && output.contains("under the passphrase"),
         "{output}"
     );
     std::fs::write(secrets.join("previous"), "").expect("a file");
     let output = follow("passphrase", &node, &[]).output.clone();
-    assert!(output.contains("stays as it is"), "{output}");
+    assert!(output.contains("is unchanged"), "{output}");
     assert_eq!(state()["protection"], "current");
 
     node.ctl(&["cluster", "update", "--autolock"]);

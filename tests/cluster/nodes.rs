@@ -294,7 +294,7 @@ fn a_dead_node_is_told_from_the_living() {
 
     let listed = manager.ctl_output(&["node", "ls"]);
     let hint = String::from_utf8_lossy(&listed.stderr).into_owned();
-    assert!(hint.contains("1 of the nodes that are down"), "{hint}");
+    assert!(hint.contains("1 down nodes share"), "{hint}");
     let found = manager.ctl_json(&["node", "inspect", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
     let wrong = manager.ctl_output(&["node", "rm", "twinn"]);

@@ -21,7 +21,7 @@ fn worker(manager: &Swarmd) -> Swarmd {
 
 /// Waits until all nodes but so many have gone over to the next root.
 fn wait_left(manager: &Swarmd, left: usize) {
-    wait_for("all other nodes have gone over", SOON, || {
+    wait_for("all other nodes rotated", SOON, || {
         let output = manager.ctl_output(&["--format", "json", "ca", "show"]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let shown: serde_json::Value = serde_json::from_str(&text).map_err(|_| text.clone())?;
@@ -69,7 +69,7 @@ fn the_root_is_replaced_under_way() {
     assert_eq!(managers[other].token("worker"), old_token);
     let late = managers[other].ctl_output(&["ca", "wait", "--timeout", "1s"]);
     let late = String::from_utf8_lossy(&late.stderr).into_owned();
-    assert!(late.contains("4 of 5 nodes have gone over"), "{late}");
+    assert!(late.contains("4 of 5 nodes rotated"), "{late}");
 
     // Given up, and begun anew with a root that was brought along: those that have gone over once go again.
     managers[leader].ctl(&["ca", "abort"]);

@@ -105,7 +105,7 @@ fn containers_are_updated_and_rolled_back() {
     let flags = ["--image", missing, "--update-on-failure=rollback"];
     let reason = refused(&manager, &flags);
     assert!(
-        reason.contains("runs as before the update") && reason.contains("missing"),
+        reason.contains("the update was rolled back") && reason.contains("missing"),
         "{reason}"
     );
     wait_for("only the old containers run", SOON, || {

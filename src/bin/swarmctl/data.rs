@@ -12,7 +12,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text};
 use swarm_manager::cli::units::age;
 
-/// More than any secret or config may hold; reading stops there instead of filling memory.
+/// Limit on the input, above the maximum size of a secret or config.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Args)]
@@ -139,8 +139,8 @@ pub async fn run_secret(context: &mut Context, command: SecretCommand) -> anyhow
             print_json(&message_json("docker.swarmkit.v1.Secret", &secret)?)?;
         }
         SecretCommand::Rm { secrets } => {
-            for wanted in secrets {
-                let secret = resolve::secret(context, &wanted).await?;
+            for reference in secrets {
+                let secret = resolve::secret(context, &reference).await?;
                 let request = RemoveSecretRequest {
                     secret_id: secret.id.clone(),
                 };
@@ -193,8 +193,8 @@ pub async fn run_config(context: &mut Context, command: ConfigCommand) -> anyhow
             print_json(&message_json("docker.swarmkit.v1.Config", &config)?)?;
         }
         ConfigCommand::Rm { configs } => {
-            for wanted in configs {
-                let config = resolve::config(context, &wanted).await?;
+            for reference in configs {
+                let config = resolve::config(context, &reference).await?;
                 let request = RemoveConfigRequest {
                     config_id: config.id.clone(),
                 };

@@ -1,4 +1,4 @@
-//! Why something does not run, and where it would: `task explain`, `service explain`, `service simulate`.
+//! `swarmctl task explain`, `service explain` and `service simulate`.
 
 use prost::Message as _;
 
@@ -12,34 +12,33 @@ use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::cli::explain;
 use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
 
-/// What a service is called that is only tried, unless it is given a name.
-const NAMELESS: &str = "simulated";
+const DEFAULT_SIMULATED_NAME: &str = "simulated";
 
-pub async fn task(context: &mut Context, desired: &str) -> anyhow::Result<()> {
-    let task = resolve::task(context, desired).await?;
+pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<()> {
+    let task = resolve::task(context, reference).await?;
     let request = ExplainTaskRequest { task_id: task.id };
-    let answer = context
+    let response = context
         .orchestration
         .explain_task(request)
         .await?
         .into_inner();
-    let told = answer.explanation.unwrap_or_default();
-    let text = || explain::task(&told, &time::now());
-    print(context, "TaskExplanation", &told, text)
+    let result = response.explanation.unwrap_or_default();
+    let text = || explain::task(&result, &time::now());
+    print(context, "TaskExplanation", &result, text)
 }
 
-pub async fn service(context: &mut Context, desired: &str) -> anyhow::Result<()> {
-    let service = resolve::service(context, desired).await?;
+pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<()> {
+    let service = resolve::service(context, reference).await?;
     let request = ExplainServiceRequest {
         service_id: service.id,
     };
-    let told = context
+    let result = context
         .orchestration
         .explain_service(request)
         .await?
         .into_inner();
-    let text = || explain::service(&told, &time::now());
-    print(context, "ExplainServiceResponse", &told, text)
+    let text = || explain::service(&result, &time::now());
+    print(context, "ExplainServiceResponse", &result, text)
 }
 
 pub async fn simulate(context: &mut Context, flags: &SpecFlags) -> anyhow::Result<()> {
@@ -47,30 +46,33 @@ pub async fn simulate(context: &mut Context, flags: &SpecFlags) -> anyhow::Resul
     flags.apply(context, &mut spec).await?;
     let name = &mut spec.annotations.get_or_insert_default().name;
     if name.is_empty() {
-        NAMELESS.clone_into(name);
+        DEFAULT_SIMULATED_NAME.clone_into(name);
     }
     let request = SimulateServiceRequest {
         spec: spec.encode_to_vec(),
     };
-    let told = context
+    let result = context
         .orchestration
         .simulate_service(request)
         .await?
         .into_inner();
-    print(context, "SimulateServiceResponse", &told, || {
-        explain::simulation(&told)
+    print(context, "SimulateServiceResponse", &result, || {
+        explain::simulation(&result)
     })
 }
 
 fn print<M: prost::Message>(
     context: &Context,
     message: &str,
-    told: &M,
+    result: &M,
     text: impl Fn() -> String,
 ) -> anyhow::Result<()> {
     match context.format {
         Format::Table => print_text(&text())?,
-        Format::Json => print_json(&message_json(&format!("swarmmanager.v1.{message}"), told)?)?,
+        Format::Json => print_json(&message_json(
+            &format!("swarmmanager.v1.{message}"),
+            result,
+        )?)?,
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
-//! `swarmctl`: the day-to-day command line of a cluster, over the control socket of a manager.
-//!
-//! Argument parsing and printing only; every decision is the manager's.
-// Help texts write options as NAME[:FILE], which the documentation would take for a link.
+//! `swarmctl`: the command-line client of a manager's control socket.
+// Rustdoc would parse NAME[:FILE] in help texts as a link.
 #![allow(rustdoc::broken_intra_doc_links)]
 
 mod cluster;
@@ -34,9 +32,8 @@ use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::control::error::{METADATA_VERSION_GIVEN, METADATA_VERSION_STORED};
 use swarm_manager::services::server::proxy::NO_LEADER;
 
-/// Answers with many objects are large; nothing between two processes of one machine needs a cap, but a
-/// bound keeps a mistake from eating all memory.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// Maximum response size. Lists of a large cluster exceed gRPC's default.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -81,10 +78,10 @@ enum Command {
     /// The cluster: state, settings, join tokens
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// The root CA: show it, replace it while everything goes on
+    /// Root CA: show, rotate
     #[command(subcommand)]
     Ca(cluster::ca::Command),
-    /// Join tokens with an end, a number of uses, and labels for the nodes
+    /// Join tokens with an expiry, a use limit and node labels
     #[command(subcommand)]
     Token(cluster::token::Command),
     /// Nodes: list, drain, label, remove
@@ -108,15 +105,15 @@ enum Command {
     /// Print changes to the cluster as they are committed
     #[command(after_help = "Example:\n  swarmctl events --filter type=service")]
     Events(events::Args),
-    /// Give a locked manager its unlock key
+    /// Unlock a locked manager
     #[command(
         after_help = "Examples:\n  swarmctl unlock\n  swarmctl unlock --unlock-key-file /run/secrets/swarm.key"
     )]
     Unlock(UnlockArgs),
-    /// Show the key that managers need at their start, or replace it
+    /// Show or rotate the unlock key
     #[command(after_help = "Example:\n  swarmctl unlock-key --rotate")]
     UnlockKey(cluster::unlock::UnlockKeyArgs),
-    /// Backups: make, list, verify
+    /// Backups: create, list, verify
     #[command(subcommand)]
     Backup(cluster::backup::Command),
     /// Print a completion script for a shell
@@ -126,7 +123,7 @@ enum Command {
     Completion { shell: clap_complete::Shell },
 }
 
-/// What every command works with.
+/// The clients and output options shared by all commands.
 pub struct Context {
     pub channel: Channel,
     pub control: ControlClient<Channel>,
@@ -168,12 +165,12 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let channel = connect::control_socket(&cli.socket).await?;
     let mut context = Context {
         channel: channel.clone(),
-        control: ControlClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX),
+        control: ControlClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
         ca: CaClient::new(channel.clone()),
         root_key: RootKeyClient::new(channel.clone()),
         orchestration: OrchestrationClient::new(channel.clone()),
         tokens: JoinTokensClient::new(channel.clone()),
-        nodes: NodesClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX),
+        nodes: NodesClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
         admin: AdminClient::new(channel),
         format: cli.format,
         no_resolve: cli.no_resolve,
@@ -197,14 +194,14 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     .with_context(String::new)
 }
 
-/// The error as one line: the message of the manager where there is one, else the chain of causes.
+/// Formats an error as one line: the manager's message, or else the chain of causes.
 fn one_line(error: &anyhow::Error) -> String {
     let status = error
         .chain()
         .find_map(|cause| cause.downcast_ref::<tonic::Status>());
     let text = match status {
         Some(status) if status.message().is_empty() => {
-            format!("the manager answered {}", status.code())
+            format!("the manager returned {}", status.code())
         }
         Some(status) => status_text(status),
         None => output::causes(error),
@@ -212,22 +209,21 @@ fn one_line(error: &anyhow::Error) -> String {
     text.replace(['\n', '\r'], " ")
 }
 
-/// A refused stale update also says which two versions met.
+/// Formats a status, adding both versions for a version conflict.
 fn status_text(status: &tonic::Status) -> String {
     match stale_update(status) {
         Some((given, stored)) => format!(
-            "{} (version {given} was changed, the stored one is {stored}; look again and retry)",
+            "{} (sent version {given}, current version {stored}; retry)",
             status.message()
         ),
         None => status.message().to_string(),
     }
 }
 
-/// How often a change is tried because its object changed meanwhile: it also holds what the managers observe, such as
-/// how far an update is, or a node that joins.
+/// Number of attempts on version conflicts, which the managers' own status updates can cause.
 const ATTEMPTS: usize = 10;
 
-/// The version that was changed and the one that is stored, if that is why an update was refused.
+/// Returns the sent and stored versions if the status is a version conflict.
 fn stale_update(status: &tonic::Status) -> Option<(&str, &str)> {
     let version = |key| status.metadata().get(key)?.to_str().ok();
     Some((

@@ -1,4 +1,4 @@
-//! From what a person typed, a name or an ID, to the one object that is meant.
+//! Resolution of names, IDs and ID prefixes to objects.
 
 use std::collections::HashMap;
 
@@ -11,46 +11,45 @@ use swarm_manager::api::types::*;
 
 pub use swarm_manager::api::naming::node_name;
 
-/// Why a look-up did not end in one object.
-fn none(kind: &str, wanted: &str) -> anyhow::Error {
-    anyhow::anyhow!("{kind} {wanted} not found")
+fn not_found(kind: &str, reference: &str) -> anyhow::Error {
+    anyhow::anyhow!("{kind} {reference} not found")
 }
 
-fn one<T>(kind: &str, wanted: &str, mut found: Vec<T>) -> anyhow::Result<T> {
+fn one<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Result<T> {
     match found.len() {
         1 => Ok(found.remove(0)),
-        0 => Err(none(kind, wanted)),
-        n => bail!("{kind} {wanted} is ambiguous ({n} matches found)"),
+        0 => Err(not_found(kind, reference)),
+        n => bail!("{kind} {reference} is ambiguous ({n} matches found)"),
     }
 }
 
-/// Turns "no such ID" into `None` and passes every other failure on.
-fn absent<T>(answer: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Result<Option<T>> {
-    match answer {
+/// Maps `NOT_FOUND` to `None`.
+fn absent<T>(response: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Result<Option<T>> {
+    match response {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
         Err(status) => Err(status.into()),
     }
 }
 
-pub async fn service(context: &mut Context, wanted: &str) -> anyhow::Result<Service> {
+pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<Service> {
     let request = GetServiceRequest {
-        service_id: wanted.to_string(),
+        service_id: reference.to_string(),
         ..Default::default()
     };
     if let Some(found) = absent(context.control.get_service(request).await)? {
-        return found.service.ok_or_else(|| none("service", wanted));
+        return found.service.ok_or_else(|| not_found("service", reference));
     }
     let request = ListServicesRequest {
         filters: Some(list_services_request::Filters {
-            names: vec![wanted.to_string()],
+            names: vec![reference.to_string()],
             ..Default::default()
         }),
     };
     let found = context.control.list_services(request).await?;
     let found = found.into_inner().services;
     if !found.is_empty() {
-        return one("service", wanted, found);
+        return one("service", reference, found);
     }
     let all = context
         .control
@@ -62,11 +61,11 @@ pub async fn service(context: &mut Context, wanted: &str) -> anyhow::Result<Serv
         let name = service_name(service).to_string();
         (vec![name.to_lowercase(), service.id.clone()], name)
     });
-    Err(no_such("service", wanted, candidates))
+    Err(no_such("service", reference, candidates))
 }
 
-pub async fn node(context: &mut Context, wanted: &str) -> anyhow::Result<Node> {
-    if wanted == "self" {
+pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node> {
+    if reference == "self" {
         let status = context
             .admin
             .status(swarm_manager::api::admin::StatusRequest::default())
@@ -75,14 +74,14 @@ pub async fn node(context: &mut Context, wanted: &str) -> anyhow::Result<Node> {
         return Box::pin(node(context, &status.node_id)).await;
     }
     let request = GetNodeRequest {
-        node_id: wanted.to_string(),
+        node_id: reference.to_string(),
     };
     if let Some(found) = absent(context.control.get_node(request).await)? {
-        return found.node.ok_or_else(|| none("node", wanted));
+        return found.node.ok_or_else(|| not_found("node", reference));
     }
     let request = ListNodesRequest {
         filters: Some(list_nodes_request::Filters {
-            names: vec![wanted.to_string()],
+            names: vec![reference.to_string()],
             ..Default::default()
         }),
     };
@@ -93,38 +92,38 @@ pub async fn node(context: &mut Context, wanted: &str) -> anyhow::Result<Node> {
         .into_inner()
         .nodes;
     if !found.is_empty() {
-        return one("node", wanted, found);
+        return one("node", reference, found);
     }
     let all = context.control.list_nodes(ListNodesRequest::default());
     let mut all = all.await?.into_inner().nodes;
-    // Names that were given to nodes; the managers look for host names only.
-    let called = all.iter().filter(|node| node_name(node) == wanted);
+    // The name filter only matches hostnames, not assigned names.
+    let called = all.iter().filter(|node| node_name(node) == reference);
     let called: Vec<Node> = called.cloned().collect();
     if !called.is_empty() {
-        return one("node", wanted, called);
+        return one("node", reference, called);
     }
-    let begun = all.iter().filter(|node| node.id.starts_with(wanted));
-    match begun.count() {
-        1 if wanted.len() >= PREFIX_MIN => {
-            all.retain(|node| node.id.starts_with(wanted));
-            one("node", wanted, all)
+    let by_prefix = all.iter().filter(|node| node.id.starts_with(reference));
+    match by_prefix.count() {
+        1 if reference.len() >= PREFIX_MIN => {
+            all.retain(|node| node.id.starts_with(reference));
+            one("node", reference, all)
         }
-        count if count > 1 && wanted.len() >= PREFIX_MIN => {
-            bail!("node {wanted} is ambiguous ({count} matches found)")
+        count if count > 1 && reference.len() >= PREFIX_MIN => {
+            bail!("node {reference} is ambiguous ({count} matches found)")
         }
-        _ => Err(no_node(wanted, &all)),
+        _ => Err(no_node(reference, &all)),
     }
 }
 
-/// Shortest beginning of an ID that may stand for it.
+/// Minimum length of an ID prefix.
 const PREFIX_MIN: usize = 4;
-/// Objects that are proposed when none is found.
-const PROPOSED_MAX: usize = 3;
-/// Letters that two names must begin with alike to be proposed for each other.
-const ALIKE_MIN: usize = 3;
+/// Maximum number of suggestions in a "not found" error.
+const SUGGESTIONS_MAX: usize = 3;
+/// Minimum [`similarity`] of a suggestion.
+const SIMILARITY_MIN: usize = 3;
 
-/// Says that there is no such node, and which ones may have been meant.
-fn no_node(wanted: &str, all: &[Node]) -> anyhow::Error {
+/// Returns a "not found" error that suggests similar nodes.
+fn no_node(reference: &str, all: &[Node]) -> anyhow::Error {
     let candidates = all.iter().map(|node| {
         let name = node_name(node);
         let status = node.status.clone().unwrap_or_default();
@@ -132,36 +131,36 @@ fn no_node(wanted: &str, all: &[Node]) -> anyhow::Error {
         let shown = format!("{name} ({}, {state})", node.id);
         (vec![name.to_lowercase(), node.id.clone()], shown)
     });
-    no_such("node", wanted, candidates)
+    no_such("node", reference, candidates)
 }
 
-/// Says that there is no such object, and which ones may have been meant: of each, what it is called in
-/// lower case, and how it is shown.
+/// Returns a "not found" error with suggestions. Each candidate has its lowercase names and its
+/// display text.
 fn no_such(
     kind: &str,
-    wanted: &str,
+    reference: &str,
     candidates: impl Iterator<Item = (Vec<String>, String)>,
 ) -> anyhow::Error {
-    let lower = wanted.to_lowercase();
+    let lower = reference.to_lowercase();
     let near = candidates.filter_map(|(texts, shown)| {
-        let likeness = texts.iter().map(|text| likeness(&lower, text)).max()?;
-        (likeness >= ALIKE_MIN).then_some((likeness, shown))
+        let similarity = texts.iter().map(|text| similarity(&lower, text)).max()?;
+        (similarity >= SIMILARITY_MIN).then_some((similarity, shown))
     });
     let mut near: Vec<(usize, String)> = near.collect();
     near.sort_by(|(a, name_a), (b, name_b)| (b, name_a).cmp(&(a, name_b)));
-    let near = near.into_iter().take(PROPOSED_MAX);
+    let near = near.into_iter().take(SUGGESTIONS_MAX);
     let near: Vec<String> = near.map(|(_, shown)| shown).collect();
     match near.is_empty() {
-        true => none(kind, wanted),
+        true => not_found(kind, reference),
         false => anyhow::anyhow!(
-            "{kind} {wanted} not found; did you mean {}?",
+            "{kind} {reference} not found; did you mean {}?",
             near.join(" or ")
         ),
     }
 }
 
-/// Letters with which both begin, or all of the shorter one when the longer one contains it.
-fn likeness(one: &str, other: &str) -> usize {
+/// Returns the length of the common prefix, or of the shorter string if the other contains it.
+fn similarity(one: &str, other: &str) -> usize {
     if other.contains(one) || one.contains(other) {
         return one.chars().count().min(other.chars().count());
     }
@@ -189,7 +188,7 @@ pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Networ
     one("network", name, all)
 }
 
-pub async fn cluster(context: &mut Context, wanted: &str) -> anyhow::Result<Cluster> {
+pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<Cluster> {
     let request = ListClustersRequest::default();
     let found = context
         .control
@@ -199,20 +198,20 @@ pub async fn cluster(context: &mut Context, wanted: &str) -> anyhow::Result<Clus
         .clusters;
     let matching = found
         .into_iter()
-        .filter(|cluster| cluster.id == wanted || cluster_name(cluster) == wanted)
+        .filter(|cluster| cluster.id == reference || cluster_name(cluster) == reference)
         .collect();
-    one("cluster", wanted, matching)
+    one("cluster", reference, matching)
 }
 
-/// By ID or its beginning, or by service and slot, such as `web.3`: then the newest task there.
-pub async fn task(context: &mut Context, wanted: &str) -> anyhow::Result<Task> {
+/// Finds a task by ID, ID prefix, or slot such as `web.3` (the newest task there).
+pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task> {
     let request = GetTaskRequest {
-        task_id: wanted.to_string(),
+        task_id: reference.to_string(),
     };
     if let Some(found) = absent(context.control.get_task(request).await)? {
-        return found.task.ok_or_else(|| none("task", wanted));
+        return found.task.ok_or_else(|| not_found("task", reference));
     }
-    if let Some((name, slot)) = wanted.rsplit_once('.')
+    if let Some((name, slot)) = reference.rsplit_once('.')
         && let Ok(slot) = slot.parse::<u64>()
     {
         let service = service(context, name).await?;
@@ -227,16 +226,16 @@ pub async fn task(context: &mut Context, wanted: &str) -> anyhow::Result<Task> {
             stamp.map(|stamp| (stamp.seconds, stamp.nanos))
         };
         let newest = tasks.into_iter().max_by_key(created);
-        return newest.ok_or_else(|| none("task", wanted));
+        return newest.ok_or_else(|| not_found("task", reference));
     }
-    if wanted.len() < PREFIX_MIN {
-        return Err(none("task", wanted));
+    if reference.len() < PREFIX_MIN {
+        return Err(not_found("task", reference));
     }
     let filters = list_tasks_request::Filters {
-        id_prefixes: vec![wanted.to_string()],
+        id_prefixes: vec![reference.to_string()],
         ..Default::default()
     };
-    one("task", wanted, tasks(context, filters).await?)
+    one("task", reference, tasks(context, filters).await?)
 }
 
 pub async fn tasks(
@@ -250,8 +249,8 @@ pub async fn tasks(
     Ok(found.into_inner().tasks)
 }
 
-/// By name or ID prefix; an exact ID wins over an exact name, that over a prefix.
-pub async fn secret(context: &mut Context, wanted: &str) -> anyhow::Result<Secret> {
+/// Finds a secret by ID, name or ID prefix, in that order.
+pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Secret> {
     let filters = |names: Vec<String>, id_prefixes: Vec<String>| ListSecretsRequest {
         filters: Some(list_secrets_request::Filters {
             names,
@@ -261,28 +260,28 @@ pub async fn secret(context: &mut Context, wanted: &str) -> anyhow::Result<Secre
     };
     let mut found = context
         .control
-        .list_secrets(filters(vec![], vec![wanted.to_string()]))
+        .list_secrets(filters(vec![], vec![reference.to_string()]))
         .await?
         .into_inner()
         .secrets;
-    if let Some(at) = found.iter().position(|secret| secret.id == wanted) {
+    if let Some(at) = found.iter().position(|secret| secret.id == reference) {
         return Ok(found.remove(at));
     }
     let named = context
         .control
-        .list_secrets(filters(vec![wanted.to_string()], vec![]))
+        .list_secrets(filters(vec![reference.to_string()], vec![]))
         .await?
         .into_inner()
         .secrets;
     one(
         "secret",
-        wanted,
+        reference,
         if named.is_empty() { found } else { named },
     )
 }
 
-/// As [`secret`].
-pub async fn config(context: &mut Context, wanted: &str) -> anyhow::Result<Config> {
+/// Finds a config by ID, name or ID prefix, in that order.
+pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Config> {
     let filters = |names: Vec<String>, id_prefixes: Vec<String>| ListConfigsRequest {
         filters: Some(list_configs_request::Filters {
             names,
@@ -292,22 +291,22 @@ pub async fn config(context: &mut Context, wanted: &str) -> anyhow::Result<Confi
     };
     let mut found = context
         .control
-        .list_configs(filters(vec![], vec![wanted.to_string()]))
+        .list_configs(filters(vec![], vec![reference.to_string()]))
         .await?
         .into_inner()
         .configs;
-    if let Some(at) = found.iter().position(|config| config.id == wanted) {
+    if let Some(at) = found.iter().position(|config| config.id == reference) {
         return Ok(found.remove(at));
     }
     let named = context
         .control
-        .list_configs(filters(vec![wanted.to_string()], vec![]))
+        .list_configs(filters(vec![reference.to_string()], vec![]))
         .await?
         .into_inner()
         .configs;
     one(
         "config",
-        wanted,
+        reference,
         if named.is_empty() { found } else { named },
     )
 }
@@ -365,7 +364,7 @@ impl Names {
             .unwrap_or_else(|| id.to_string())
     }
 
-    /// Since when at the latest nothing is heard from a node, if it is down.
+    /// Returns the last update time of a node that is down.
     pub fn down_since(&self, node_id: &str) -> Option<&prost_types::Timestamp> {
         self.down.get(node_id)
     }
@@ -394,7 +393,7 @@ pub fn cluster_name(cluster: &Cluster) -> &str {
         .map_or("", |annotations| &annotations.name)
 }
 
-/// The stamp to send along with an update of an object that was just read.
+/// Returns the object version for an update request.
 pub fn version(meta: &Option<types::Meta>) -> Option<Version> {
     meta.as_ref().and_then(|meta| meta.version)
 }
@@ -404,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_node_is_answered_with_near_ones() {
+    fn unknown_node_error_suggests_similar_names() {
         let node = |id: &str, hostname: &str| Node {
             id: id.to_string(),
             description: Some(NodeDescription {
@@ -425,7 +424,7 @@ mod tests {
             text.contains("did you mean worker-2 (bbbb2, UNKNOWN) or "),
             "{text}"
         );
-        assert_eq!(text.matches("worker-").count(), PROPOSED_MAX, "{text}");
+        assert_eq!(text.matches("worker-").count(), SUGGESTIONS_MAX, "{text}");
         assert_eq!(
             no_node("nothing", &all).to_string(),
             "node nothing not found"

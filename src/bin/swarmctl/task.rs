@@ -23,12 +23,12 @@ pub enum Command {
     },
     /// Show one task
     Inspect { task: String },
-    /// Say what a task waits for, since when, and what would help
+    /// Explain what a task is waiting for and suggest fixes
     #[command(
         after_help = "Examples:\n  swarmctl task explain web.3\n  swarmctl task explain 7aujwhxx --format json"
     )]
     Explain {
-        /// Its ID or the beginning of it, or service and slot: web.3
+        /// Task ID, ID prefix, or service and slot such as web.3
         task: String,
     },
     /// Remove a task from the store
@@ -48,7 +48,7 @@ struct TaskRow {
     desired_state: String,
     state: String,
     since: String,
-    /// The node is down since then: what the task does now is not known. Empty if the state is current.
+    /// The time at which the task's node went down; empty if the state is current.
     stale_since: String,
     node: String,
     message: String,
@@ -95,8 +95,8 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         }
         Command::Explain { task } => crate::explain::task(context, &task).await,
         Command::Rm { tasks } => {
-            for wanted in tasks {
-                let task = resolve::task(context, &wanted).await?;
+            for reference in tasks {
+                let task = resolve::task(context, &reference).await?;
                 let request = RemoveTaskRequest {
                     task_id: task.id.clone(),
                 };
@@ -117,7 +117,7 @@ pub fn print(
     quiet: bool,
 ) -> anyhow::Result<()> {
     if !all {
-        // Tasks of jobs are wanted complete, and are worth showing when they are.
+        // This keeps completed job tasks.
         tasks.retain(|task| task.desired_state <= TaskState::Complete as i32);
     }
     let created = |task: &Task| {

@@ -1,15 +1,9 @@
-//! Why something does not run: the service `swarmmanager.v1.Orchestration`.
+//! The `swarmmanager.v1.Orchestration` service: explains why tasks are not running, simulates
+//! placement and rebalances services.
 //!
-//! Every answer comes from one view of the store and from what the scheduler of the present term knows; the
-//! filters and the placement are the scheduler's own. Nothing is written, but for the moves that somebody asks
-//! for. Bounded: few explanations at a
-//! time, one look at every node for each task that is explained, and lists that say what was left out.
-//!
-//! - [`task`]: what one task waits for
-//! - [`service`]: the tasks of a service that wait, equal ones together
-//! - [`simulate`]: where the tasks of a spec would go
-//! - [`rebalance`]: which tasks would have to move for nodes to be used evenly, and the first steps
-//! - [`text`]: reasons in words
+//! Each response is computed from one store view and the leader's scheduler state, using the
+//! scheduler's own filters. Only rebalancing writes to the store. Concurrency and the length of all
+//! lists are bounded.
 
 mod rebalance;
 mod service;
@@ -41,18 +35,18 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreError};
 
 pub use text::amount;
 
-/// Explanations that are worked on at a time; others wait for their turn.
-const AT_ONCE: usize = 2;
+/// Number of requests served concurrently.
+const CONCURRENCY_MAX: usize = 2;
 
-/// Explains what the leader does. Cheap to clone.
+/// The gRPC service. Cheap to clone.
 #[derive(Clone)]
 pub struct Explainer {
     store: Store,
     scheduler: SchedulerView,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-/// What an explanation rests on.
+/// The state that one request is answered from.
 struct ExplainContext<'a> {
     view: &'a ReadTx,
     scheduler: &'a SchedulerView,
@@ -60,7 +54,7 @@ struct ExplainContext<'a> {
 }
 
 impl ExplainContext<'_> {
-    /// Makes tasks as the orchestrators would now.
+    /// Returns a task factory with the cluster's current defaults.
     fn maker(&self) -> ControlResult<TaskMaker> {
         Ok(TaskMaker {
             cluster: default_cluster(self.view)?,
@@ -75,7 +69,7 @@ impl Explainer {
         Explainer {
             store,
             scheduler,
-            turns: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
         }
     }
 
@@ -84,11 +78,11 @@ impl Explainer {
     }
 
     pub async fn task(&self, request: ExplainTaskRequest) -> ControlResult<ExplainTaskResponse> {
-        self.explain(move |ground| {
+        self.explain(move |context| {
             let id = required(&request.task_id)?;
-            let task = fetch::<Task>(ground.view, "task", id)?;
+            let task = fetch::<Task>(context.view, "task", id)?;
             Ok(ExplainTaskResponse {
-                explanation: Some(task::explain(ground, &task)?),
+                explanation: Some(task::explain(context, &task)?),
             })
         })
         .await
@@ -98,10 +92,10 @@ impl Explainer {
         &self,
         request: ExplainServiceRequest,
     ) -> ControlResult<ExplainServiceResponse> {
-        self.explain(move |ground| {
+        self.explain(move |context| {
             let id = required(&request.service_id)?;
-            let service = fetch::<Service>(ground.view, "service", id)?;
-            service::explain(ground, &service)
+            let service = fetch::<Service>(context.view, "service", id)?;
+            service::explain(context, &service)
         })
         .await
     }
@@ -111,19 +105,18 @@ impl Explainer {
         request: SimulateServiceRequest,
     ) -> ControlResult<SimulateServiceResponse> {
         let spec = ServiceSpec::decode(request.spec.as_slice());
-        let spec = spec.map_err(|error| {
-            ControlError::invalid(format!("the spec is not that of a service: {error}"))
-        })?;
+        let spec =
+            spec.map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
         control::check_service_spec(&spec)?;
-        self.explain(move |ground| simulate::run(ground, spec))
+        self.explain(move |context| simulate::run(context, spec))
             .await
     }
 
     pub async fn updates(&self, request: ListUpdatesRequest) -> ControlResult<ListUpdatesResponse> {
-        self.explain(move |ground| {
+        self.explain(move |context| {
             let id = required(&request.service_id)?;
-            fetch::<Service>(ground.view, "service", id)?;
-            let resource = ground.view.get::<Resource>(id)?;
+            fetch::<Service>(context.view, "service", id)?;
+            let resource = context.view.get::<Resource>(id)?;
             let updates = resource.as_deref().map(records::read);
             Ok(ListUpdatesResponse {
                 updates: updates.unwrap_or_default(),
@@ -133,26 +126,26 @@ impl Explainer {
     }
 
     pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planned = self.explain(move |ground| rebalance::plan(ground, &request));
-        let (mut answer, beginnings) = planned.await?;
-        let started = rebalance::begin(&self.store, beginnings).await?;
-        answer.in_progress += started.len() as u64;
-        answer.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
-        answer.moves.retain(|one| !started.contains(&one.task_id));
-        Ok(answer)
+        let planned = self.explain(move |context| rebalance::plan(context, &request));
+        let (mut response, ready) = planned.await?;
+        let started = rebalance::begin(&self.store, ready).await?;
+        response.in_progress += started.len() as u64;
+        response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
+        response.moves.retain(|one| !started.contains(&one.task_id));
+        Ok(response)
     }
 
-    /// Works on a thread that may block, when it is this call's turn.
+    /// Runs `f` on the blocking pool, within the concurrency limit.
     async fn explain<R: Send + 'static>(
         &self,
         f: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<R> {
         let interrupted = || ControlError::Internal("the explanation was interrupted".to_owned());
-        let turn = self.turns.clone().acquire_owned().await;
-        let turn = turn.map_err(|_| interrupted())?;
+        let permit = self.permits.clone().acquire_owned().await;
+        let permit = permit.map_err(|_| interrupted())?;
         let (store, scheduler) = (self.store.clone(), self.scheduler.clone());
         let work = move || {
-            let _turn = turn;
+            let _permit = permit;
             store.view(|view| {
                 f(&ExplainContext {
                     view,
@@ -200,12 +193,12 @@ impl Orchestration for Explainer {
         &self,
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
-        let answer = Explainer::rebalance(self, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let response = Explainer::rebalance(self, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 }
 
-/// This manager does not lead, or not yet: whoever asks again finds the one that does.
+/// Returns the retryable error for a manager whose scheduler is not running.
 fn not_leading() -> ControlError {
     ControlError::Store(StoreError::Propose(ProposeError::NotLeader))
 }

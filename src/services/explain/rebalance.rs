@@ -1,8 +1,8 @@
-//! Using nodes evenly: what would have to move, and the first steps.
+//! Planning and starting the moves that spread tasks evenly over nodes.
 //!
-//! Each call plans anew from what is stored and begins no more than may be under way together. Nothing is remembered
-//! between two calls, so whoever asks for the whole may ask any leader for the rest. Never begins
-//! anything for a service whose update is under way or paused, nor anything by itself.
+//! Each call plans from the store and starts as many moves as the parallelism allows. There is no
+//! state between calls, so a client can continue with any leader. Services with an unfinished
+//! update are skipped.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use crate::services::orchestrator::updater::is_busy;
 use crate::services::scheduler::rebalance::{Movable, Move};
 use crate::storage::{By, Store};
 
-/// Moves that are planned at a time.
+/// Maximum number of moves per plan.
 const MOVES_MAX: usize = 1_000;
 
-/// Services that are named in notes.
+/// Maximum number of skipped services to report.
 const NOTES_MAX: usize = 20;
 
-/// What is to be begun.
-pub(super) struct Beginnings {
+/// The moves to start now.
+pub(super) struct ReadyMoves {
     steps: Vec<Step>,
     maker: TaskMaker,
 }
@@ -44,12 +44,12 @@ impl AsRef<str> for Step {
     }
 }
 
-/// A service, and what one look at its tasks has shown.
+/// A service whose tasks may be moved.
 struct Candidate {
     service: Arc<Service>,
-    /// Tasks that are meant to run and do not.
+    /// Number of runnable tasks that are not running.
     waiting: u64,
-    /// Moves that are under way.
+    /// Number of moves in progress.
     moving: u64,
 }
 
@@ -58,8 +58,8 @@ impl Candidate {
         self.service.spec.as_ref().and_then(|spec| spec.update)
     }
 
-    /// How many moves of the service may be begun now. Its update configuration counts if it has one.
-    fn room(&self) -> u64 {
+    /// Returns the number of further moves that the service's update parallelism allows.
+    fn capacity(&self) -> u64 {
         match self.config().map(|config| config.parallelism) {
             None | Some(0) => u64::MAX,
             Some(parallelism) => parallelism.saturating_sub(self.waiting.max(self.moving)),
@@ -72,36 +72,36 @@ impl Candidate {
     }
 }
 
-/// Plans, and picks what may be begun now.
+/// Plans all moves and selects those that can start now.
 pub(super) fn plan(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     request: &RebalanceRequest,
-) -> ControlResult<(RebalanceResponse, Beginnings)> {
-    let mut answer = RebalanceResponse::default();
+) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
+    let mut response = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, Candidate> = BTreeMap::new();
     let mut movable = Vec::new();
-    for service in services(ground, &request.service_ids)? {
-        if let Some(reason) = unfit(&service) {
-            if answer.notes.len() < NOTES_MAX {
+    for service in services(context, &request.service_ids)? {
+        if let Some(reason) = skip_reason(&service) {
+            if response.notes.len() < NOTES_MAX {
                 let name = text::service_name(&service);
-                answer.notes.push(format!("{name} is left out: {reason}"));
+                response.notes.push(format!("skipping {name}: {reason}"));
             }
             continue;
         }
-        let (candidate, tasks) = survey(ground, service)?;
-        answer.in_progress += candidate.moving;
+        let (candidate, tasks) = survey(context, service)?;
+        response.in_progress += candidate.moving;
         movable.extend(tasks);
         candidates.insert(candidate.service.id.clone(), candidate);
     }
-    let moves = ground.scheduler.rebalance(movable, MOVES_MAX);
+    let moves = context.scheduler.rebalance(movable, MOVES_MAX);
     let moves = moves.ok_or_else(not_leading)?;
 
     let parallelism = u64::from(request.parallelism_max.max(1));
-    let mut room = parallelism.saturating_sub(answer.in_progress);
+    let mut capacity = parallelism.saturating_sub(response.in_progress);
     let mut started: BTreeMap<String, u64> = BTreeMap::new();
     let mut steps = Vec::new();
-    for one in moves {
-        let Some(task) = ground.view.get::<Task>(&one.task_id)? else {
+    for planned in moves {
+        let Some(task) = context.view.get::<Task>(&planned.task_id)? else {
             continue;
         };
         let Some(candidate) = candidates.get(&task.service_id) else {
@@ -110,32 +110,32 @@ pub(super) fn plan(
         let delay = candidate.config().and_then(|config| config.delay);
         let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
         let delay = u64::try_from(delay).unwrap_or(u64::MAX);
-        answer.delay_milliseconds = answer.delay_milliseconds.max(delay);
+        response.delay_milliseconds = response.delay_milliseconds.max(delay);
         let of_service = started.entry(task.service_id.clone()).or_default();
-        if candidate.waiting > candidate.moving && candidate.room() == 0 && *of_service == 0 {
+        if candidate.waiting > candidate.moving && candidate.capacity() == 0 && *of_service == 0 {
             *of_service = 1;
             let name = text::service_name(&candidate.service);
             let waiting = candidate.waiting;
-            let note = format!("{name} has to wait: {waiting} of its tasks do not run");
-            answer.notes.push(note);
-        } else if !request.dry_run && room > 0 && *of_service < candidate.room() {
-            room -= 1;
+            let note = format!("{name} is blocked: {waiting} of its tasks are not running");
+            response.notes.push(note);
+        } else if !request.dry_run && capacity > 0 && *of_service < candidate.capacity() {
+            capacity -= 1;
             *of_service += 1;
             steps.push(Step {
                 task_id: task.id.clone(),
                 stop_first: candidate.stops_first(),
             });
         }
-        answer.moves.push(shown(ground, &task, &one)?);
+        response.moves.push(to_proto(context, &task, &planned)?);
     }
-    let maker = ground.maker()?;
-    Ok((answer, Beginnings { steps, maker }))
+    let maker = context.maker()?;
+    Ok((response, ReadyMoves { steps, maker }))
 }
 
-/// Begins the first moves. Returns the tasks that move: what has changed meanwhile is left alone.
-pub(super) async fn begin(store: &Store, beginnings: Beginnings) -> ControlResult<HashSet<String>> {
-    let maker = beginnings.maker;
-    let done = each_in_batches(store, beginnings.steps, "move a task", |tx, step: &Step| {
+/// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
+pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
+    let maker = ready.maker;
+    let done = each_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
         rebalance::begin(tx, &step.task_id, step.stop_first, &maker)
     })
     .await?;
@@ -145,21 +145,21 @@ pub(super) async fn begin(store: &Store, beginnings: Beginnings) -> ControlResul
     Ok(started.map(|(step, _)| step.task_id).collect())
 }
 
-fn services(ground: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
+fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
     if ids.is_empty() {
-        let mut all = ground.view.find::<Service>(By::All)?;
+        let mut all = context.view.find::<Service>(By::All)?;
         all.retain(|service| task::is_replicated(service));
         return Ok(all);
     }
     let find = |id: &String| {
-        let service = ground.view.get::<Service>(id)?;
+        let service = context.view.get::<Service>(id)?;
         service.ok_or_else(|| ControlError::not_found("service", id))
     };
     ids.iter().map(find).collect()
 }
 
-/// Why the tasks of a service stay where they are.
-fn unfit(service: &Service) -> Option<&'static str> {
+/// Returns the reason why a service cannot be rebalanced.
+fn skip_reason(service: &Service) -> Option<&'static str> {
     if !task::is_replicated(service) {
         Some("only the tasks of replicated services can move")
     } else if is_busy(service) {
@@ -169,15 +169,15 @@ fn unfit(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Reads no more of the tasks than their states and nodes, and one of them.
+/// Counts a service's tasks from their digests and collects the movable ones.
 fn survey(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     service: Arc<Service>,
 ) -> ControlResult<(Candidate, Option<Movable>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
-    for (id, found) in ground.view.task_digests(by)? {
+    for (id, found) in context.view.task_digests(by)? {
         if found.desired_state > RUNNING {
             continue;
         }
@@ -188,14 +188,14 @@ fn survey(
             waiting.push(id);
         }
     }
-    // New tasks that run beside the old ones, and those that do not run yet.
+    // Move targets that already run beside their old task; those still starting are added below.
     let mut moving = running.saturating_sub(task::replicas(&service));
     for id in waiting.iter().take(MOVES_MAX) {
-        let task = ground.view.get::<Task>(id)?;
+        let task = context.view.get::<Task>(id)?;
         moving += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
     }
     let example = match tasks.values().flatten().next() {
-        Some(id) => ground.view.get::<Task>(id)?,
+        Some(id) => context.view.get::<Task>(id)?,
         None => None,
     };
     let example = example.map(|example| Arc::new(as_placed_now(&example, &service)));
@@ -207,8 +207,8 @@ fn survey(
     Ok((candidate, example.map(|example| Movable { example, tasks })))
 }
 
-/// A task with the placement of its service as it is now, which counts for the one that takes its place. A change of
-/// nothing else leaves the tasks that may stay as they are.
+/// Returns the task with the service's current placement, which its replacement will use. The two
+/// can differ, since a placement change does not replace tasks that still satisfy it.
 fn as_placed_now(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
     let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
@@ -217,15 +217,19 @@ fn as_placed_now(task: &Task, service: &Service) -> Task {
     task
 }
 
-fn shown(ground: &ExplainContext<'_>, task: &Task, one: &Move) -> ControlResult<PlannedMove> {
+fn to_proto(
+    context: &ExplainContext<'_>,
+    task: &Task,
+    planned: &Move,
+) -> ControlResult<PlannedMove> {
     let node = |id: &str| {
-        let node = ground.view.get::<Node>(id)?;
+        let node = context.view.get::<Node>(id)?;
         Ok::<_, ControlError>(node.map_or_else(|| id.to_owned(), |node| text::name(&node)))
     };
     Ok(PlannedMove {
         task_id: task.id.clone(),
         name: short_task_name(task),
-        from_node: node(&one.from)?,
-        to_node: node(&one.to)?,
+        from_node: node(&planned.from)?,
+        to_node: node(&planned.to)?,
     })
 }

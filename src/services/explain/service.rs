@@ -1,4 +1,4 @@
-//! What keeps the tasks of a service from running. Tasks that wait for the same are told together.
+//! Explanation of a service, with tasks grouped by what they are waiting for.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -13,39 +13,38 @@ use crate::services::control::ControlResult;
 use crate::services::orchestrator::task::{self, COMPLETE};
 use crate::storage::By;
 
-/// Groups that are explained: each may mean a look at every node.
+/// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
 
-/// What tasks have in common that wait for the same: stage, state, last error, version of the service, and
-/// the node if that is silent.
+/// Stage, state, error, spec version and, if it is unreachable, the node.
 type GroupKey = (Stage, i32, String, Option<u64>, String);
 
-/// What is learnt in one walk over a service's tasks.
+/// The result of scanning a service's tasks.
 #[derive(Default)]
-struct Walk {
+struct TaskScan {
     desired: u64,
     running: u64,
     slots: BTreeSet<u64>,
-    /// Tasks that wait: their number, and the first of them.
+    /// Size and first task of each group of waiting tasks.
     waiting: HashMap<GroupKey, (u64, Arc<Task>)>,
     /// The task that ended last.
     ended: Option<Arc<Task>>,
 }
 
 pub(super) fn explain(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<ExplainServiceResponse> {
-    let walk = walk(ground, service)?;
-    let missing = task::replicas(service).saturating_sub(walk.slots.len() as u64);
+    let scan = scan(context, service)?;
+    let missing = task::replicas(service).saturating_sub(scan.slots.len() as u64);
     let update = service.update_status.clone().unwrap_or_default();
     let spec = service.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    let mut told = ExplainServiceResponse {
+    let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: annotations.map_or(String::new(), |annotations| annotations.name.clone()),
-        desired: walk.desired + missing,
-        running: walk.running,
+        desired: scan.desired + missing,
+        running: scan.running,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
             state => state.as_str_name().to_owned(),
@@ -55,29 +54,29 @@ pub(super) fn explain(
         ..ExplainServiceResponse::default()
     };
     if missing > 0 {
-        told.unfilled_reason = unfilled_reason(walk.ended.as_deref());
+        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
-    let mut groups: Vec<(u64, Arc<Task>)> = walk.waiting.into_values().collect();
+    let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting.into_values().collect();
     groups.sort_by(|(a, task_a), (b, task_b)| {
         (Reverse(a), task_a.slot, &task_a.id).cmp(&(Reverse(b), task_b.slot, &task_b.id))
     });
-    told.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
+    explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
-        told.waiting.push(WaitingTasks {
+        explanation.waiting.push(WaitingTasks {
             tasks,
-            example: Some(one::explain(ground, &example)?),
+            example: Some(one::explain(context, &example)?),
         });
     }
-    told.summary = summary(&told, update.state);
-    Ok(told)
+    explanation.summary = summary(&explanation, update.state);
+    Ok(explanation)
 }
 
-fn walk(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Walk> {
+fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskScan> {
     let mut tasks = Vec::new();
     let mut ended: Option<Arc<Task>> = None;
     let by = By::ServiceId(service.id.clone());
-    ground.view.each::<Task>(by, |task| {
-        // What the managers want is there for a reason; the rest is history, of which the end counts.
+    context.view.each::<Task>(by, |task| {
+        // Of the stopped tasks, only the most recent one is relevant.
         if task.desired_state <= COMPLETE {
             tasks.push(Arc::clone(task));
         } else if task::is_terminal(task)
@@ -88,9 +87,9 @@ fn walk(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Walk> {
             ended = Some(Arc::clone(task));
         }
     })?;
-    let mut walk = Walk {
+    let mut scan = TaskScan {
         ended,
-        ..Walk::default()
+        ..TaskScan::default()
     };
     let mut nodes: HashMap<&str, Option<Arc<Node>>> = HashMap::new();
     for task in &tasks {
@@ -98,22 +97,22 @@ fn walk(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Walk> {
             Some(node) => node.clone(),
             None if task.node_id.is_empty() => None,
             None => {
-                let node = ground.view.get::<Node>(&task.node_id)?;
+                let node = context.view.get::<Node>(&task.node_id)?;
                 nodes.insert(&task.node_id, node.clone());
                 node
             }
         };
-        walk.slots.insert(task.slot);
-        walk.note(task, node.as_deref());
+        scan.slots.insert(task.slot);
+        scan.note(task, node.as_deref());
     }
-    Ok(walk)
+    Ok(scan)
 }
 
-impl Walk {
+impl TaskScan {
     fn note(&mut self, task: &Arc<Task>, node: Option<&Node>) {
         let stage = Stage::of(task, node);
         if stage == Stage::Ended {
-            // Of a job and complete, or replaced in a moment.
+            // A completed job task, or one that is about to be replaced.
             return;
         }
         self.desired += 1;
@@ -122,17 +121,17 @@ impl Walk {
             return;
         }
         let silent = match stage {
-            Stage::SilentNode => task.node_id.clone(),
+            Stage::UnreachableNode => task.node_id.clone(),
             _ => String::new(),
         };
-        let likeness = (
+        let key = (
             stage,
             task::observed(task),
             one::error_of(task),
             task.spec_version.map(|version| version.index),
             silent,
         );
-        let group = self.waiting.entry(likeness);
+        let group = self.waiting.entry(key);
         let (tasks, first) = group.or_insert_with(|| (0, Arc::clone(task)));
         *tasks += 1;
         if task.slot < first.slot {
@@ -143,7 +142,7 @@ impl Walk {
 
 fn unfilled_reason(ended: Option<&Task>) -> String {
     let Some(ended) = ended else {
-        return "their tasks are created in a moment".to_owned();
+        return "their tasks are being created".to_owned();
     };
     let error = match one::error_of(ended) {
         none if none.is_empty() => String::new(),
@@ -155,25 +154,25 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
     )
 }
 
-fn summary(told: &ExplainServiceResponse, update: i32) -> String {
-    let mut summary = match (told.running, told.desired) {
-        (_, 0) => "no task is wanted".to_owned(),
-        (running, desired) if running == desired => format!("all {desired} tasks run"),
-        (running, desired) => format!("{running} of {desired} tasks run"),
+fn summary(explanation: &ExplainServiceResponse, update: i32) -> String {
+    let mut summary = match (explanation.running, explanation.desired) {
+        (_, 0) => "no tasks are desired".to_owned(),
+        (running, desired) if running == desired => format!("all {desired} tasks are running"),
+        (running, desired) => format!("{running} of {desired} tasks are running"),
     };
     let stopped = [UpdateState::Paused, UpdateState::RollbackPaused].map(|state| state as i32);
     if stopped.contains(&update) {
-        summary.push_str("; its update has stopped, and goes on when the service is changed again");
+        summary.push_str("; its update is paused until the service is updated or rolled back");
     }
-    if let Some(first) = told.waiting.first()
+    if let Some(first) = explanation.waiting.first()
         && let Some(example) = &first.example
     {
         let what = if first.tasks == 1 { "task" } else { "tasks" };
         summary.push_str(&format!("; {} {what}: {}", first.tasks, example.summary));
-    } else if told.unfilled > 0 {
+    } else if explanation.unfilled > 0 {
         summary.push_str(&format!(
             "; {} replicas: {}",
-            told.unfilled, told.unfilled_reason
+            explanation.unfilled, explanation.unfilled_reason
         ));
     }
     summary

@@ -1,6 +1,4 @@
-//! Where the tasks of a spec would go if the service were created now.
-//!
-//! The scheduler's own pass places them on a copy of what it knows. The store is only read.
+//! Placement simulation for a service spec, using a copy of the scheduler's state.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -19,14 +17,14 @@ use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::survey::Trial;
 use crate::storage::By;
 
-/// Tasks that are tried: what the scheduler places in one pass. Of a service on every node, one per node.
+/// Maximum number of replicas to simulate, equal to one scheduler pass.
 const TASKS_MAX: u64 = 10_000;
 
-/// Nodes that are listed.
+/// Maximum number of nodes to list.
 const NODES_MAX: usize = 100;
 
 pub(super) fn run(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     spec: ServiceSpec,
 ) -> ControlResult<SimulateServiceResponse> {
     let service = Service {
@@ -35,18 +33,18 @@ pub(super) fn run(
         spec_version: Some(Version::default()),
         ..Service::default()
     };
-    let notes = notes(ground, &service)?;
-    let trial = ground.scheduler.trial(&service);
+    let notes = notes(context, &service)?;
+    let trial = context.scheduler.trial(&service);
     let mut trial = trial.ok_or_else(not_leading)?;
     let (desired, places) = places(&service, &trial);
-    let tasks = tasks(ground, &service, &places)?;
+    let tasks = tasks(context, &service, &places)?;
     let placed = trial.place(&tasks, Instant::now());
 
     let mut per_node: BTreeMap<Arc<str>, u64> = BTreeMap::new();
     for (_, node_id) in &placed {
         *per_node.entry(Arc::clone(node_id)).or_default() += 1;
     }
-    let mut answer = SimulateServiceResponse {
+    let mut response = SimulateServiceResponse {
         desired,
         tried: tasks.len() as u64,
         placed: placed.len() as u64,
@@ -56,7 +54,7 @@ pub(super) fn run(
     if placed.len() < tasks.len()
         && let Some(task) = tasks.first()
     {
-        // A service on every node has no business on those that have a task already.
+        // A global service needs no second task on a node.
         let is_global = !task.node_id.is_empty();
         let except: HashSet<Arc<str>> = match is_global {
             true => per_node.keys().cloned().collect(),
@@ -64,15 +62,15 @@ pub(super) fn run(
         };
         let survey = trial.survey(&service.id, &Requirements::of(task), &except);
         let spec = task.spec.clone().unwrap_or_default();
-        answer.refusals = text::refusals(&survey.refusals, &spec);
+        response.refusals = text::refusals(&survey.refusals, &spec);
     }
-    answer.nodes = shares(&trial, &per_node);
-    let omitted = per_node.len() - answer.nodes.len();
-    answer.nodes_left_out = u32::try_from(omitted).unwrap_or(u32::MAX);
-    Ok(answer)
+    response.nodes = shares(&trial, &per_node);
+    let omitted = per_node.len() - response.nodes.len();
+    response.nodes_left_out = u32::try_from(omitted).unwrap_or(u32::MAX);
+    Ok(response)
 }
 
-/// How many tasks the service would want now, and for which slot or node each is that is tried.
+/// Returns the desired task count and the (slot, node ID) of each task to simulate.
 fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
     let desired = match task::mode(service) {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
@@ -90,13 +88,13 @@ fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
     (desired, slots.map(|slot| (slot, String::new())).collect())
 }
 
-/// The tasks as the orchestrator would make them and the allocator would pass them on.
+/// Builds the tasks as the scheduler would receive them.
 fn tasks(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     service: &Service,
     places: &[(u64, String)],
 ) -> ControlResult<Vec<Task>> {
-    let maker = ground.maker()?;
+    let maker = context.maker()?;
     let tasks = places.iter().map(|(slot, node_id)| {
         let mut task = maker.make(service, *slot, node_id);
         task.status.get_or_insert_default().state = PENDING;
@@ -110,7 +108,7 @@ fn tasks(
     Ok(tasks.collect())
 }
 
-fn notes(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
+fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
     let spec = service.spec.as_ref();
     let template = spec.and_then(|spec| spec.task.as_ref());
@@ -120,9 +118,9 @@ fn notes(ground: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<St
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
     let name = annotations.map_or("", |annotations| &annotations.name);
     let same_name = By::Name(name.to_owned());
-    if ground.view.count::<Service>(same_name)? > 0 {
+    if context.view.count::<Service>(same_name)? > 0 {
         notes.push(format!(
-            "there is a service {name} already; its tasks stay where they are in this picture"
+            "service {name} already exists; the simulation leaves its tasks in place"
         ));
     }
     Ok(notes)

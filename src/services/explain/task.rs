@@ -1,4 +1,4 @@
-//! What one task waits for.
+//! Explanation of a single task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,22 +19,22 @@ use crate::services::orchestrator::task::{
 
 use crate::services::scheduler::requirements::Requirements;
 
-/// How long a node may take for a step before it is worth a look.
-const STEP_IS_LONG: Duration = Duration::from_secs(60);
+/// Time in one state after which the node's log is suggested.
+const SLOW_STEP: Duration = Duration::from_secs(60);
 
-/// Where a task stands.
+/// The stage of a task's lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Stage {
-    /// It needs something that its service has to be given first.
+    /// Waiting for addresses or ports.
     Allocation,
-    /// It needs a node.
+    /// Waiting for a node.
     Scheduling,
-    /// It is a replacement whose time has not come.
+    /// Waiting for the restart delay or a predecessor.
     StartDelay,
-    /// Its node works on it.
+    /// Being prepared or started by its agent.
     Node,
-    /// Its node is not heard from.
-    SilentNode,
+    /// On a node that is not ready.
+    UnreachableNode,
     Running,
     Stopping,
     Ended,
@@ -52,7 +52,7 @@ impl Stage {
         match state {
             NEW => Stage::Allocation,
             PENDING => Stage::Scheduling,
-            _ if !node.is_some_and(is_heard) => Stage::SilentNode,
+            _ if !node.is_some_and(is_ready) => Stage::UnreachableNode,
             RUNNING => Stage::Running,
             _ if task.desired_state == READY => Stage::StartDelay,
             _ => Stage::Node,
@@ -65,7 +65,7 @@ impl Stage {
             Stage::Scheduling => "scheduling",
             Stage::StartDelay => "start delay",
             Stage::Node => "node",
-            Stage::SilentNode => "silent node",
+            Stage::UnreachableNode => "unreachable node",
             Stage::Running => "running",
             Stage::Stopping => "stopping",
             Stage::Ended => "ended",
@@ -73,20 +73,20 @@ impl Stage {
     }
 }
 
-fn is_heard(node: &Node) -> bool {
+fn is_ready(node: &Node) -> bool {
     let state = node.status.as_ref().map(|status| status.state);
     state == Some(node_status::State::Ready as i32)
 }
 
-/// Explains one task. Asks every node once if the task has none.
-pub(super) fn explain(ground: &ExplainContext<'_>, task: &Task) -> ControlResult<TaskExplanation> {
+/// Explains one task. For a pending task, evaluates every node once.
+pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResult<TaskExplanation> {
     let node = match task.node_id.as_str() {
         "" => None,
-        id => ground.view.get::<Node>(id)?,
+        id => context.view.get::<Node>(id)?,
     };
     let node = node.as_deref();
     let stage = Stage::of(task, node);
-    let mut told = TaskExplanation {
+    let mut explanation = TaskExplanation {
         task_id: task.id.clone(),
         name: naming::short_task_name(task),
         state: state_name(task::observed(task)),
@@ -99,59 +99,62 @@ pub(super) fn explain(ground: &ExplainContext<'_>, task: &Task) -> ControlResult
         ..TaskExplanation::default()
     };
     match stage {
-        Stage::Allocation => explain_allocation(ground, task, &mut told)?,
-        Stage::Scheduling => explain_scheduling(ground, task, &mut told)?,
-        Stage::StartDelay => explain_delay(ground, task, &mut told)?,
-        Stage::Node => explain_node(ground, task, &mut told),
-        Stage::SilentNode => explain_silence(node, &mut told),
-        Stage::Running => told.summary = "it runs".to_owned(),
-        Stage::Stopping => explain_stop(task, node, &mut told),
-        Stage::Ended => explain_end(ground, task, &mut told)?,
+        Stage::Allocation => explain_allocation(context, task, &mut explanation)?,
+        Stage::Scheduling => explain_scheduling(context, task, &mut explanation)?,
+        Stage::StartDelay => explain_delay(context, task, &mut explanation)?,
+        Stage::Node => explain_node(context, task, &mut explanation),
+        Stage::UnreachableNode => explain_unreachable(node, &mut explanation),
+        Stage::Running => explanation.summary = "running".to_owned(),
+        Stage::Stopping => explain_stop(task, node, &mut explanation),
+        Stage::Ended => explain_end(context, task, &mut explanation)?,
     }
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Ended.reason()
     {
-        told.summary
-            .push_str(&format!("; it had to stop because {detail}"));
+        explanation
+            .summary
+            .push_str(&format!("; stopped because {detail}"));
     }
-    Ok(told)
+    Ok(explanation)
 }
 
 fn explain_allocation(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     task: &Task,
-    told: &mut TaskExplanation,
+    explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     let service_id = &task.service_id;
-    if !service_id.is_empty() && ground.view.get::<Service>(service_id)?.is_none() {
-        told.summary = "its service does not exist".to_owned();
-    } else if told.error.is_empty() {
-        told.summary = "waiting for the allocator".to_owned();
+    if !service_id.is_empty() && context.view.get::<Service>(service_id)?.is_none() {
+        explanation.summary = "its service does not exist".to_owned();
+    } else if explanation.error.is_empty() {
+        explanation.summary = "waiting for the allocator".to_owned();
     } else {
-        told.summary = format!("allocation failed: {}", told.error);
-        told.help.push(allocator::remedy(&told.error).to_owned());
+        explanation.summary = format!("allocation failed: {}", explanation.error);
+        explanation
+            .help
+            .push(allocator::remedy(&explanation.error).to_owned());
     }
     Ok(())
 }
 
 fn explain_scheduling(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     task: &Task,
-    told: &mut TaskExplanation,
+    explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     let requirements = Requirements::of(task);
     let own_node = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
-    let survey = ground
+    let survey = context
         .scheduler
         .survey(&task.service_id, &requirements, own_node)
         .ok_or_else(not_leading)?;
     let none = TaskSpec::default();
     let spec = task.spec.as_ref().unwrap_or(&none);
-    told.nodes = survey.nodes;
-    told.suitable_nodes = survey.suitable;
-    told.refusals = text::refusals(&survey.refusals, spec);
+    explanation.nodes = survey.nodes;
+    explanation.suitable_nodes = survey.suitable;
+    explanation.refusals = text::refusals(&survey.refusals, spec);
     let reasons = text::reasons(&survey.refusals, spec);
-    told.summary = match (own_node, survey.suitable) {
+    explanation.summary = match (own_node, survey.suitable) {
         (Some(_), 0) if survey.nodes == 0 => "its node is gone".to_owned(),
         (Some(_), 0) => {
             let refusals = survey.refusals.iter();
@@ -160,134 +163,135 @@ fn explain_scheduling(
                 .collect();
             format!("its node cannot take it: {reason}")
         }
-        (Some(_), _) => "its node can take it; it is confirmed there in a moment".to_owned(),
+        (Some(_), _) => "its node is suitable; waiting for the scheduler".to_owned(),
         (None, 0) if survey.nodes == 0 => "there are no nodes".to_owned(),
         (None, 0) => format!("no suitable node: {reasons}"),
         (None, suitable) => {
             let nodes = survey.nodes;
-            format!("{suitable} of {nodes} nodes can take it; it is placed in a moment")
+            format!("{suitable} of {nodes} nodes are suitable; waiting for the scheduler")
         }
     };
     if survey.suitable == 0 {
-        told.help = text::help(&survey.refusals, spec);
+        explanation.help = text::help(&survey.refusals, spec);
     }
     Ok(())
 }
 
 fn explain_delay(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     task: &Task,
-    told: &mut TaskExplanation,
+    explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    let predecessor = slot_mates(ground, task)?.into_iter().find(|other| {
+    let predecessor = slot_peers(context, task)?.into_iter().find(|other| {
         other.desired_state > COMPLETE && (ASSIGNED..=RUNNING).contains(&task::observed(other))
     });
     let delay = task::own_delay(task);
     let created = task.meta.as_ref().and_then(|meta| meta.created_at);
-    let waited = created.and_then(|created| time::to_std(&time::between(&created, &ground.now)));
+    let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
     let left = delay.saturating_sub(waited.unwrap_or_default());
     if !left.is_zero() {
-        told.summary = format!(
-            "it takes the place of a task that has ended, and starts {} after it: in {} s",
+        explanation.summary = format!(
+            "waiting for the restart delay of {}: {} s left",
             humantime::format_duration(delay),
             left.as_secs() + 1
         );
-        told.help
+        explanation
+            .help
             .push("a shorter delay for the service (--restart-delay)".to_owned());
     } else if let Some(old) = predecessor {
-        told.summary = format!("it waits for its predecessor {} to stop", old.id);
+        explanation.summary = format!("waiting for its predecessor {} to stop", old.id);
     } else {
-        told.summary = "it is prepared and about to start".to_owned();
+        explanation.summary = "prepared and about to start".to_owned();
     }
     Ok(())
 }
 
-fn explain_node(ground: &ExplainContext<'_>, task: &Task, told: &mut TaskExplanation) {
+fn explain_node(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
     let message = task.status.as_ref().map_or("", |status| &status.message);
-    told.summary = match task::observed(task) {
-        ASSIGNED => format!("node {} has not taken it up yet", told.node_name),
-        _ => format!("node {} is working on it: {message}", told.node_name),
+    explanation.summary = match task::observed(task) {
+        ASSIGNED => format!("node {} has not accepted it yet", explanation.node_name),
+        _ => format!("node {} is starting it: {message}", explanation.node_name),
     };
     let since = task::status_time(task);
-    let since = since.and_then(|since| time::to_std(&time::between(&since, &ground.now)));
-    if since.is_some_and(|since| since >= STEP_IS_LONG) {
-        let name = &told.node_name;
-        told.help
-            .push(format!("the log of node {name} says what takes so long"));
+    let since = since.and_then(|since| time::to_std(&time::between(&since, &context.now)));
+    if since.is_some_and(|since| since >= SLOW_STEP) {
+        let name = &explanation.node_name;
+        explanation
+            .help
+            .push(format!("check the log of node {name}"));
     }
 }
 
-fn explain_silence(node: Option<&Node>, told: &mut TaskExplanation) {
+fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
     let Some(node) = node else {
-        told.summary = "its node has been removed; it is replaced in a moment".to_owned();
+        explanation.summary = "its node was removed; it is being replaced".to_owned();
         return;
     };
     let name = text::name(node);
     let status = node.status.clone().unwrap_or_default();
     let state = match task::is_down(node) {
         true => "down",
-        false => "not heard from",
+        false => "unreachable",
     };
     let message = match status.message.as_str() {
         "" => String::new(),
         message => format!(" ({message})"),
     };
-    told.summary = format!("node {name} is {state}{message}: what the task does is not known");
-    told.help.push(format!(
-        "start node {name} again, or remove it for good (swarmctl node rm --force {name})"
+    explanation.summary = format!("node {name} is {state}{message}: the task's state is unknown");
+    explanation.help.push(format!(
+        "restart node {name}, or remove it (swarmctl node rm --force {name})"
     ));
 }
 
-fn explain_stop(task: &Task, node: Option<&Node>, told: &mut TaskExplanation) {
-    told.summary = if task::is_inactive(task) {
-        "nobody wants it any more, and no node has it; it is forgotten in a while".to_owned()
-    } else if node.is_some_and(is_heard) {
-        format!("it is to end; node {} is stopping it", told.node_name)
+fn explain_stop(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanation) {
+    explanation.summary = if task::is_inactive(task) {
+        "stopped before it was assigned; waiting to be deleted".to_owned()
+    } else if node.is_some_and(is_ready) {
+        format!("node {} is stopping it", explanation.node_name)
     } else {
-        "it is to end, but its node is not heard from".to_owned()
+        "it should stop, but its node is unreachable".to_owned()
     };
 }
 
 fn explain_end(
-    ground: &ExplainContext<'_>,
+    context: &ExplainContext<'_>,
     task: &Task,
-    told: &mut TaskExplanation,
+    explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    let mut summary = "it has ended".to_owned();
-    if !told.error.is_empty() {
-        summary.push_str(&format!(": {}", told.error));
+    let mut summary = "terminated".to_owned();
+    if !explanation.error.is_empty() {
+        summary.push_str(&format!(": {}", explanation.error));
     }
-    let mates = slot_mates(ground, task)?.into_iter();
-    let successor = mates
+    let peers = slot_peers(context, task)?.into_iter();
+    let successor = peers
         .filter(|other| other.desired_state <= COMPLETE)
         .max_by_key(|other| task::creation(other));
     match successor {
         Some(successor) => {
             let state = state_name(task::observed(&successor));
-            summary.push_str(&format!("; task {} has its place: {state}", successor.id));
+            summary.push_str(&format!("; replaced by task {}: {state}", successor.id));
         }
-        None => summary.push_str("; nothing has taken its place"),
+        None => summary.push_str("; not replaced"),
     }
     if task::restart_condition(task) == RestartCondition::None {
-        summary.push_str("; its policy is never to restart");
+        summary.push_str("; its restart condition is none");
     }
-    told.summary = summary;
+    explanation.summary = summary;
     Ok(())
 }
 
-/// The other tasks with the same place in the service: in its slot, or on its node. The first slot of a job has the
-/// number 0, as have tasks that are there for a node.
-fn slot_mates(ground: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
-    let Some(service) = ground.view.get::<Service>(&task.service_id)? else {
+/// Returns the other tasks of the task's slot.
+fn slot_peers(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
+    let Some(service) = context.view.get::<Service>(&task.service_id)? else {
         return Ok(Vec::new());
     };
     let slot = SlotKey::of(task, &service);
-    let mut mates = slot.tasks(|by| ground.view.find::<Task>(by))?;
-    mates.retain(|other| other.id != task.id);
-    Ok(mates)
+    let mut peers = slot.tasks(|by| context.view.find::<Task>(by))?;
+    peers.retain(|other| other.id != task.id);
+    Ok(peers)
 }
 
-/// What was said last of a task that does not run, with the exit code of its container.
+/// Returns the task's error, with the container's exit code.
 pub(super) fn error_of(task: &Task) -> String {
     let Some(status) = &task.status else {
         return String::new();

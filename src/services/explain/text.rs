@@ -1,7 +1,6 @@
-//! Reasons in words: what nodes say to a task, and what would help.
+//! Descriptions of scheduling failures and suggested fixes.
 //!
-//! The short texts in `status.err` are the scheduler's and part of the interface; these here are for people and
-//! may say more.
+//! Unlike the scheduler's texts in `status.err`, these need not match SwarmKit.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +10,16 @@ use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{Example, Refusals};
 
-/// Reasons that are told of one task. There are few kinds of them, but a task may have any number of
-/// constraints.
+/// Maximum number of reasons per task, which may have any number of constraints.
 const REASONS_MAX: usize = 20;
 
-/// Nodes that are named in advice.
+/// Maximum number of nodes named in a suggestion.
 const NAMED_MAX: usize = 3;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
 const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
-/// What people call a node.
+/// Returns a node's name, or its ID if it has none.
 pub fn name(node: &Node) -> String {
     match naming::node_name(node) {
         none if none.is_empty() => node.id.clone(),
@@ -29,14 +27,14 @@ pub fn name(node: &Node) -> String {
     }
 }
 
-/// What people call a service.
+/// Returns a service's name, or its ID if it has none.
 pub fn service_name(service: &Service) -> &str {
     let spec = service.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
     annotations.map_or(&service.id, |annotations| &annotations.name)
 }
 
-/// An amount as people write it: `1.5 GiB`, `0.5`.
+/// Formats a resource amount, such as `1.5 GiB` or `0.5`.
 pub fn amount(resource: &Resource, value: i128) -> String {
     match resource {
         Resource::Cpu => decimal(value, NANO_CPUS_PER_CPU),
@@ -51,7 +49,7 @@ pub fn amount(resource: &Resource, value: i128) -> String {
     }
 }
 
-/// A fraction with two decimals at most, cut off.
+/// Formats `value / one`, truncated to two decimals.
 fn decimal(value: i128, one: i128) -> String {
     let hundredths = value * 100 / one;
     let sign = if hundredths < 0 { "-" } else { "" };
@@ -60,7 +58,7 @@ fn decimal(value: i128, one: i128) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// What programs know a resource by.
+/// Returns the resource's name in JSON output.
 fn resource_name(resource: &Resource) -> &str {
     match resource {
         Resource::Cpu => "cpu",
@@ -69,7 +67,7 @@ fn resource_name(resource: &Resource) -> &str {
     }
 }
 
-/// The needed amount with what it is of: `2 GiB of memory`.
+/// Formats the required amount, such as `2 GiB of memory`.
 fn needed(shortage: &Shortage) -> String {
     let amount = amount(&shortage.resource, shortage.needed);
     match &shortage.resource {
@@ -98,11 +96,11 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
     constraint.map_or("a constraint", String::as_str)
 }
 
-/// The reason of some nodes, to be read behind their number.
+/// Describes rejected nodes, in a phrase that follows their count.
 pub fn reason(refusals: &Refusals, spec: &TaskSpec) -> String {
     match &refusals.reason {
         Reason::Down => "down".to_owned(),
-        Reason::Unheard => "not heard from".to_owned(),
+        Reason::Unheard => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
         Reason::Paused => "paused".to_owned(),
         Reason::Executor(true) => "without an executor for processes".to_owned(),
@@ -118,13 +116,13 @@ pub fn reason(refusals: &Refusals, spec: &TaskSpec) -> String {
     }
 }
 
-/// What would let a task go to nodes that refuse it.
+/// Suggests how to make the rejected nodes suitable.
 fn advice(refusals: &Refusals, spec: &TaskSpec) -> String {
     let named = refusals.examples.iter().take(NAMED_MAX);
     let named: Vec<String> = named.map(|example| name(&example.node)).collect();
     let first = named.first().map_or("NODE", String::as_str);
     match &refusals.reason {
-        Reason::Down | Reason::Unheard => format!("start again: {}", named.join(", ")),
+        Reason::Down | Reason::Unheard => format!("restart {}", named.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::Executor(true) => {
             "let a swarmd node join (--executor process), or take a container image".to_owned()
@@ -161,7 +159,8 @@ fn advice(refusals: &Refusals, spec: &TaskSpec) -> String {
     }
 }
 
-/// Arguments that give a node one more label. What is given replaces all labels, so those that it has are repeated.
+/// Returns the `--label` arguments that add a label. They replace all labels, so the existing ones
+/// are repeated.
 fn labels(node: Option<&Node>, key: &str, value: &str) -> String {
     let spec = node.and_then(|node| node.spec.as_ref());
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
@@ -169,12 +168,11 @@ fn labels(node: Option<&Node>, key: &str, value: &str) -> String {
     labels.insert(key.to_owned(), value.to_owned());
     let labels = labels.iter();
     let arguments =
-        labels.map(|(key, value)| format!(" --label {}", word(&format!("{key}={value}"))));
+        labels.map(|(key, value)| format!(" --label {}", shell_quote(&format!("{key}={value}"))));
     arguments.collect()
 }
 
-/// A text that a shell takes as one word, and as it is.
-fn word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
     match text.chars().all(is_plain) {
         true => text.to_owned(),
@@ -182,7 +180,7 @@ fn word(text: &str) -> String {
     }
 }
 
-/// Reasons with their numbers, as one text: `3 with less than 2 GiB of memory free, 1 drained`.
+/// Summarizes all reasons, such as `3 with less than 2 GiB of memory free, 1 drained`.
 pub fn reasons(all: &[Refusals], spec: &TaskSpec) -> String {
     let reasons = all.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons
@@ -195,13 +193,13 @@ pub fn reasons(all: &[Refusals], spec: &TaskSpec) -> String {
     texts.join(", ")
 }
 
-/// What would help against each of the reasons.
+/// Returns one suggestion per reason.
 pub fn help(all: &[Refusals], spec: &TaskSpec) -> Vec<String> {
     let reasons = all.iter().take(REASONS_MAX);
     reasons.map(|refusals| advice(refusals, spec)).collect()
 }
 
-/// The reasons for programs.
+/// Converts the reasons to their API form.
 pub fn refusals(all: &[Refusals], spec: &TaskSpec) -> Vec<Refusal> {
     let reasons = all.iter().take(REASONS_MAX);
     reasons
@@ -209,12 +207,12 @@ pub fn refusals(all: &[Refusals], spec: &TaskSpec) -> Vec<Refusal> {
             filter: refusals.filter.name().to_owned(),
             text: reason(refusals, spec),
             nodes: refusals.nodes,
-            examples: refusals.examples.iter().map(refusing_node).collect(),
+            examples: refusals.examples.iter().map(rejected_node).collect(),
         })
         .collect()
 }
 
-fn refusing_node(example: &Example) -> RejectedNode {
+fn rejected_node(example: &Example) -> RejectedNode {
     let clamped = |value: i128| value.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
     let shortages = example.shortages.iter().map(|shortage| ShortageInfo {
         resource: resource_name(&shortage.resource).to_owned(),

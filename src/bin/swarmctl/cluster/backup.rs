@@ -1,4 +1,4 @@
-//! `swarmctl backup`: backups of the manager behind the socket.
+//! `swarmctl backup`: create, list and verify backups.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ use swarm_manager::storage::backup::{self, Backup};
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Back up the manager behind the socket while it works, and read the backup back
+    /// Back up the running manager and verify the backup
     ///
-    /// The backup holds the whole state of the cluster as this manager has it, the identity of its node, and
-    /// the keys of its data. It is written on the manager's host.
+    /// The backup contains the cluster state, the node's identity and its data keys. It is written
+    /// on the manager's host.
     #[command(
         after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. Of a locked manager, keep the unlock key that is valid now: the backup\nneeds it."
     )]
@@ -45,12 +45,12 @@ pub enum Command {
         #[arg(long)]
         dir: Option<PathBuf>,
     },
-    /// Read a backup and compare every file with its list; no manager is asked
+    /// Verify the checksums of a backup, without contacting a manager
     #[command(
         after_help = "Example:\n  swarmctl backup verify /var/backups/swarmd/backup-abc-20260101T020000-000"
     )]
     Verify {
-        /// The backup
+        /// Path of the backup
         path: PathBuf,
         #[command(flatten)]
         passphrase: PassphraseArgs,
@@ -58,7 +58,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Does what needs no manager; false if one is needed.
+    /// Runs the command if it needs no manager. Returns `false` otherwise.
     pub fn run_locally(&self, format: Format) -> anyhow::Result<bool> {
         match self {
             Command::Ls { dir: Some(dir) } => list_locally(dir, format)?,
@@ -112,7 +112,7 @@ async fn create(
                 progress.show(&now.step, now.bytes_done, now.bytes_total);
             }
             Some(Event::Finished(info)) => break info,
-            None => bail!("the manager ended before the backup was finished"),
+            None => bail!("the manager stopped before the backup finished"),
         }
     };
     progress.finish();
@@ -121,9 +121,7 @@ async fn create(
         Format::Table => print_text(&format!("{}\n", finished.path))?,
     }
     if finished.locked {
-        eprintln!(
-            "To use it the unlock key that is valid now is needed; keep it beside the backup."
-        );
+        eprintln!("Restoring this backup requires the current unlock key. Keep that key.");
     }
     Ok(())
 }
@@ -225,7 +223,7 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     let (label, manifest) = (backup.label(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
     print_text(&format!(
-        "whole: entry {}, {objects} objects, {} files, {} bytes\n",
+        "verified: index {}, {objects} objects, {} files, {} bytes\n",
         label.applied,
         manifest.files.len(),
         label.bytes
@@ -233,7 +231,7 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One line about the backups that a manager makes by itself.
+/// Summarizes the backup schedule in one line.
 pub fn schedule_text(schedule: &BackupSchedule) -> String {
     let last = match schedule.last_unix_seconds {
         0 => "none yet".to_owned(),
@@ -241,7 +239,7 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
     };
     let next = match (schedule.interval_seconds, schedule.running) {
         (_, true) => ", one is being written".to_owned(),
-        (0, false) => ", made when asked for".to_owned(),
+        (0, false) => ", on demand only".to_owned(),
         (_, false) => {
             let left = schedule.next_unix_seconds.saturating_sub(now_unix_s());
             match u64::try_from(left).unwrap_or(0) {
@@ -264,7 +262,7 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
     format!("{last}{next}{place}{error}")
 }
 
-/// A time in words, as listings show it.
+/// Formats a Unix time as an age.
 fn ago(unix_s: i64) -> String {
     let stamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
     age(Some(&stamp(unix_s)), &stamp(now_unix_s()))
@@ -280,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_of_the_schedule_is_not_overlooked() {
+    fn schedule_text_shows_the_last_failure() {
         let mut schedule = BackupSchedule {
             directory: "/b".into(),
             interval_seconds: 3600,

@@ -1,4 +1,4 @@
-//! `swarmctl ca`: the root CA of a cluster, and its replacement.
+//! `swarmctl ca`: show and rotate the root CA.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,47 +21,46 @@ use swarm_manager::identity::pki::pem::normalize_bundle;
 use swarm_manager::services::ca::progress::{Left, Progress as Rotation};
 use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
-/// How often the manager is asked how far a rotation is. Nodes are told every three seconds.
+/// Interval for polling the progress of a rotation.
 const POLL: Duration = Duration::from_secs(1);
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// The root CA, who signs, and how far a rotation is
+    /// Show the root CA, external signers and the progress of a rotation
     #[command(after_help = "Examples:\n  swarmctl ca show\n  swarmctl ca show --pem > root.crt")]
     Show {
-        /// The certificate itself
+        /// Print the certificate in PEM format
         #[arg(long)]
         pem: bool,
     },
-    /// Replace the root CA: all nodes get other certificates, one after another, and go on working
+    /// Rotate the root CA and renew all node certificates, without downtime
     ///
-    /// The join tokens name the root and are made anew at the end. A rotation that is under way is replaced.
+    /// The join tokens change when the rotation completes. A rotation in progress is superseded.
     #[command(after_help = "Examples:
   swarmctl ca rotate
   swarmctl ca rotate --ca-cert company.crt --ca-key company.key
   swarmctl ca rotate --ca-cert company.crt --external-ca https://ca.example:8888/api/v1/cfssl/sign
   swarmctl ca rotate --detach && swarmctl ca wait --timeout 1h")]
     Rotate(RotateArgs),
-    /// Wait until the rotation that is under way has ended
+    /// Wait for the current rotation to complete
     Wait {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Give up the rotation that is under way: the present root CA stays
+    /// Abort the current rotation and keep the existing root CA
     Abort,
-    /// Change how node certificates are made
+    /// Change how node certificates are issued
     #[command(after_help = "Examples:
   swarmctl ca set --cert-expiry 720h
   swarmctl ca set --external-ca https://ca-1.example/sign --external-ca https://ca-2.example/sign")]
     Set {
-        /// Life of node certificates from their next renewal on, such as 2160h
+        /// Validity period of new node certificates, such as 2160h
         #[arg(long, value_parser = parse_duration)]
         cert_expiry: Option<prost_types::Duration>,
-        /// Authority outside of the cluster that signs, in place of all present ones: URL, or
-        /// url=URL,cacert=FILE with the root it signs for. Several are asked in this order
+        /// External CA: URL, or url=URL,cacert=FILE. Replaces the current list; tried in order
         #[arg(long, value_name = "URL")]
         external_ca: Vec<String>,
-        /// The cluster signs by itself
+        /// Remove all external CAs
         #[arg(long, conflicts_with = "external_ca")]
         no_external_ca: bool,
     },
@@ -69,19 +68,19 @@ pub enum Command {
 
 #[derive(Args)]
 pub struct RotateArgs {
-    /// Certificate of the next root CA (PEM); without it a new one is made
+    /// Certificate of the new root CA (PEM); generated if omitted
     #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
     /// Its private key (PEM); without it an external CA has to sign
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
-    /// Authority outside of the cluster that signs for the next root CA. May be given several times
+    /// External CA that signs for the new root CA (repeatable)
     #[arg(long, value_name = "URL", requires = "ca_cert")]
     external_ca: Vec<String>,
-    /// Life of node certificates from now on, such as 2160h
+    /// Validity period of new node certificates, such as 2160h
     #[arg(long, value_parser = parse_duration)]
     cert_expiry: Option<prost_types::Duration>,
-    /// Also if some nodes run engines that are too old to follow: they are cut off at the end
+    /// Rotate even if some Engines are too old to follow and will lose access
     #[arg(long)]
     force: bool,
     /// Do not wait for the nodes
@@ -93,7 +92,7 @@ pub struct RotateArgs {
 
 #[derive(Args)]
 pub struct WaitArgs {
-    /// Longest wait for the nodes, such as 1h; the rotation goes on after it
+    /// Stop waiting after this time, such as 1h; the rotation continues
     #[arg(long, value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
 }
@@ -126,17 +125,17 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Reads the cluster's settings, changes those of the CA and sends them back, with a mark on the request if there is one.
+/// Applies `edit` to the CA configuration, setting the request header `flag` if given.
 async fn update(
     context: &mut Context,
-    mark: Option<&'static str>,
+    flag: Option<&'static str>,
     edit: impl FnOnce(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, "default").await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
     let root = cluster.root_ca.clone().unwrap_or_default();
     edit(spec.ca_config.get_or_insert_default(), &root)?;
-    if Some(&spec) == cluster.spec.as_ref() && mark.is_none() {
+    if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
         bail!("no changes detected");
     }
     let mut request = tonic::Request::new(UpdateClusterRequest {
@@ -145,16 +144,16 @@ async fn update(
         spec: Some(spec),
         rotation: None,
     });
-    if let Some(mark) = mark {
+    if let Some(flag) = flag {
         let yes = MetadataValue::from_static("true");
-        request.metadata_mut().insert(mark, yes);
+        request.metadata_mut().insert(flag, yes);
     }
     context.control.update_cluster(request).await?;
     Ok(())
 }
 
-/// Authorities as they were typed. One that names no root signs for this one.
-fn external_cas(typed: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
+/// Parses `--external-ca` values. `root` is the default for `cacert`.
+fn external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
     let parse = |text: &String| {
         let mut found = ExternalCa {
             ca_cert: root.to_vec(),
@@ -174,7 +173,7 @@ fn external_cas(typed: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>
         }
         Ok(found)
     };
-    typed.iter().map(parse).collect()
+    values.iter().map(parse).collect()
 }
 
 fn read(file: &PathBuf) -> anyhow::Result<Vec<u8>> {
@@ -186,7 +185,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
     let key = args.ca_key.as_ref().map(read).transpose()?;
     let edit = |config: &mut CaConfig, root: &RootCa| {
         config.node_cert_expiry = args.cert_expiry.or(config.node_cert_expiry);
-        // Those that sign for the present root must not be taken for signers of the next one later.
+        // Pin existing external CAs to the current root, so that they are not used for the new one.
         for known in &mut config.external_cas {
             if known.ca_cert.is_empty() {
                 known.ca_cert.clone_from(&root.ca_cert);
@@ -205,7 +204,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
     };
     update(context, args.force.then_some(METADATA_FORCE), edit).await?;
     if args.detach {
-        print_text("The root CA is being replaced; `swarmctl ca show` tells how far it is.\n")?;
+        print_text("Root CA rotation started; see `swarmctl ca show` for progress.\n")?;
         return Ok(());
     }
     until_rotated(context, args.wait.timeout).await
@@ -213,14 +212,14 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
 
 async fn abort(context: &mut Context) -> anyhow::Result<()> {
     if state(context).await?.1.is_none() {
-        bail!("the root CA is not being replaced: there is nothing to give up");
+        bail!("no root CA rotation is in progress");
     }
     update(context, Some(METADATA_ABORT_ROTATION), |_, _| Ok(())).await?;
-    print_text("The present root CA stays.\n")?;
+    print_text("Root CA rotation aborted.\n")?;
     Ok(())
 }
 
-/// The cluster, and its rotation if there is one.
+/// Returns the cluster and the progress of its rotation, if any.
 async fn state(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotation>)> {
     let cluster = resolve::cluster(context, "default").await?;
     let root = cluster.root_ca.as_ref();
@@ -233,10 +232,10 @@ async fn state(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotatio
     Ok((cluster, rotation))
 }
 
-/// Follows a rotation to its end.
+/// Waits for a rotation to complete, showing progress.
 async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow::Result<()> {
     let begin = Instant::now();
-    let mut progress = Progress::new("nodes have gone over");
+    let mut progress = Progress::new("nodes rotated");
     loop {
         let (cluster, rotation) = state(context).await?;
         let Some(rotation) = rotation else {
@@ -250,8 +249,8 @@ async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow
         progress.show(done, all, &first);
         if limit.is_some_and(|limit| begin.elapsed() >= limit) {
             bail!(
-                "{done} of {all} nodes have gone over to the next root CA; the rotation goes on, see `swarmctl \
-                 ca show`. {first}"
+                "{done} of {all} nodes rotated; the rotation continues, see `swarmctl ca \
+                 show`. {first}"
             );
         }
         tokio::time::sleep(POLL).await;
@@ -271,9 +270,9 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     let root = cluster.root_ca.clone().unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);
     let config = config.unwrap_or_default();
-    let (name, expires) = about(&root.ca_cert);
+    let (name, expires) = name_and_expiry(&root.ca_cert);
     let next = root.root_rotation.as_ref().map(|next| &next.ca_cert);
-    let next = next.map(|next| (digest(next), about(next)));
+    let next = next.map(|next| (digest(next), name_and_expiry(next)));
     if context.format == Format::Json {
         let rotation = rotation
             .zip(next)
@@ -285,7 +284,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
                 });
                 serde_json::json!({
                     "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
-                    "gone_over": rotation.gone_over(), "left": left.collect::<Vec<_>>(),
+                    "rotated": rotation.gone_over(), "left": left.collect::<Vec<_>>(),
                 })
             });
         let urls: Vec<&str> = config
@@ -302,8 +301,8 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     }
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
     text.push_str(&format!("Name:         {name}\nExpires:      {expires}\n"));
-    let life = show_duration(config.node_cert_expiry.as_ref());
-    text.push_str(&format!("Cert expiry:  {life}\n"));
+    let validity = show_duration(config.node_cert_expiry.as_ref());
+    text.push_str(&format!("Cert expiry:  {validity}\n"));
     let nodes = context
         .control
         .list_nodes(ListNodesRequest::default())
@@ -322,23 +321,20 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     }
     if let Some((rotation, (digest, (name, expires)))) = rotation.zip(next) {
         text.push_str(&format!(
-            "Next root CA: {digest} ({name}, expires {expires})\nRotation:     {} of {} nodes have gone over\n\n",
+            "Next root CA: {digest} ({name}, expires {expires})\nRotation:     {} of {} nodes rotated\n\n",
             rotation.gone_over(),
             rotation.nodes
         ));
         let rows = rotation.left.into_iter();
         let rows = rows.map(|left| vec![left.node_id, left.hostname, left.reason]);
-        text.push_str(&output::table(
-            &["NODE", "HOSTNAME", "WAITS BECAUSE IT"],
-            rows,
-        ));
+        text.push_str(&output::table(&["NODE", "HOSTNAME", "REASON"], rows));
     }
     print_text(&text)?;
     Ok(())
 }
 
-/// Name and end of the first certificate.
-fn about(certificate: &[u8]) -> (String, String) {
+/// Returns the common name and expiry of the first certificate.
+fn name_and_expiry(certificate: &[u8]) -> (String, String) {
     match Parsed::parse_bundle(certificate).as_deref() {
         Ok([first, ..]) => {
             let end = time::rfc3339_secs(first.not_after);
@@ -348,7 +344,7 @@ fn about(certificate: &[u8]) -> (String, String) {
     }
 }
 
-/// As the digest of a root is shown.
+/// Returns the digest of a root certificate as `sha256:HEX`.
 fn digest(certificate: &[u8]) -> String {
     let digest = sha256(&normalize_bundle(certificate));
     format!("sha256:{}", data_encoding::HEXLOWER.encode(&digest))
@@ -359,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn authorities_as_they_are_typed() {
+    fn external_ca_flags_are_parsed() {
         let parse = |text: &str| external_cas(&[text.to_owned()], b"root");
         for text in [
             "https://ca/sign",

@@ -1,19 +1,19 @@
-//! What `cluster status` says of the last comparison of the managers' states.
+//! The consistency line of `cluster status`.
 
 use swarm_manager::api::admin::{ConsistencyReport, MemberFingerprint};
 
-/// One line about the last comparison of the managers' states.
+/// Summarizes the last comparison of the managers' state hashes.
 pub fn text(report: &ConsistencyReport) -> String {
     let (members, index) = (report.members.len(), report.index);
     let held = |member: &&MemberFingerprint| !member.fingerprint.is_empty();
     let answered = report.members.iter().filter(held).count();
     match report.verdict.as_str() {
-        "same" => format!("the same on {answered} of {members} managers after entry {index}"),
+        "same" => format!("consistent on {answered} of {members} managers at index {index}"),
         "different" => {
             let wrong = report.members.iter().filter(|member| member.differs);
             let wrong: Vec<_> = wrong.map(|member| member.node_id.as_str()).collect();
             format!(
-                "WRONG on {} after entry {index}: start it with --rejoin",
+                "DIVERGED on {} at index {index}: start it with --rejoin",
                 wrong.join(", ")
             )
         }
@@ -26,7 +26,7 @@ pub fn text(report: &ConsistencyReport) -> String {
                     false => format!("{} ({})", member.node_id, member.error),
                 });
             let held = held.collect::<Vec<_>>().join(", ");
-            format!("DIFFERENT after entry {index}, {verdict}: {held}")
+            format!("DIVERGED at index {index}, {verdict}: {held}")
         }
     }
 }
@@ -55,18 +55,18 @@ mod tests {
     }
 
     #[test]
-    fn who_is_wrong_is_named() {
+    fn diverged_managers_are_named() {
         let same = report("same", [("aa", false), ("aa", false), ("", false)]);
-        assert_eq!(text(&same), "the same on 2 of 3 managers after entry 7");
+        assert_eq!(text(&same), "consistent on 2 of 3 managers at index 7");
         let different = report("different", [("aa", false), ("bb", true), ("aa", false)]);
         assert_eq!(
             text(&different),
-            "WRONG on n2 after entry 7: start it with --rejoin"
+            "DIVERGED on n2 at index 7: start it with --rejoin"
         );
         let none = report("no majority", [("aa", false), ("bb", false), ("", false)]);
         assert_eq!(
             text(&none),
-            "DIFFERENT after entry 7, no majority: n1 aa, n2 bb, n3 (away)"
+            "DIVERGED at index 7, no majority: n1 aa, n2 bb, n3 (away)"
         );
     }
 }

@@ -25,7 +25,7 @@ use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Leader, members, log and store of the manager behind the socket
+    /// Show the leader, members, raft log and store, as seen by this manager
     Status,
     /// List clusters (there is one, `default`)
     Ls {
@@ -40,15 +40,15 @@ pub enum Command {
     },
     /// Show the join tokens and how to use them
     Tokens,
-    /// Replace the key that seals the data on the disk of the manager behind the socket
+    /// Rotate the key that encrypts this manager's data at rest
     ///
-    /// The manager goes on working; `cluster status` shows how far it is. Other managers have keys of
-    /// their own.
+    /// The manager keeps serving; `cluster status` shows the progress. Each manager has its own
+    /// key.
     RotateDataKey,
-    /// Bring the key of the root CA under the passphrase of the leader, and show how it is protected
+    /// Re-encrypt the root CA key with the leader's passphrase
     ///
-    /// Every new leader does this by itself. The passphrase is $SWARM_ROOT_CA_PASSPHRASE of `swarmd`, or in the
-    /// file that $SWARM_ROOT_CA_PASSPHRASE_FILE names, which is read again now.
+    /// Every new leader does this automatically. The passphrase is $SWARM_ROOT_CA_PASSPHRASE of
+    /// `swarmd`, or is reread from the file named by $SWARM_ROOT_CA_PASSPHRASE_FILE.
     RotateKek,
     /// Change settings
     #[command(
@@ -60,13 +60,13 @@ pub enum Command {
         /// Finished tasks kept per slot (-1 keeps all)
         #[arg(long, allow_negative_numbers = true)]
         taskhistory: Option<i64>,
-        /// How long tasks can be looked at that failed in a slot which their service has given up (5m unless set)
+        /// How long to keep failed tasks of slots removed by scaling down (default 5m)
         #[arg(long, value_parser = humantime::parse_duration)]
         failed_task_retention: Option<std::time::Duration>,
-        /// Remove workers that have been down for so long and have no tasks, such as 720h; 0s leaves it to `node prune`
+        /// Remove workers without tasks after being down this long, such as 720h (0s disables)
         #[arg(long, value_parser = humantime::parse_duration)]
         down_node_retention: Option<std::time::Duration>,
-        /// Life of node certificates, such as 2160h
+        /// Validity period of node certificates, such as 2160h
         #[arg(long, value_parser = parse_duration)]
         certexpiry: Option<prost_types::Duration>,
         /// Heartbeat period of the nodes
@@ -75,7 +75,7 @@ pub enum Command {
         /// Log entries between two compactions of the raft log, and between two checkpoints
         #[arg(long)]
         snapshot_interval: Option<u64>,
-        /// Earlier states that every manager keeps beside the present one; `swarm-db` reads them
+        /// Number of checkpoints that each manager keeps for `swarm-db`
         #[arg(long)]
         max_snapshots: Option<u64>,
         /// Default log driver of tasks
@@ -149,26 +149,23 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 async fn rotate_data_key(context: &mut Context) -> anyhow::Result<()> {
     let request = RotateDataKeyRequest {};
     context.admin.rotate_data_key(request).await?;
-    print_text("The data key is being replaced; `swarmctl cluster status` shows how far it is.\n")?;
+    print_text("Data key rotation started; see `swarmctl cluster status` for progress.\n")?;
     Ok(())
 }
 
-/// One line about the exchange of the data key, unless there was none.
+/// Summarizes the current or last data key rotation.
 fn data_key_text(status: &StatusResponse) -> Option<String> {
     let rotation = status.data_key_rotation.as_ref()?;
     let rows = format!("{} rows seen", rotation.rows_seen);
     let damaged = match rotation.damaged {
         0 => String::new(),
-        count => format!(", {count} damaged: {}", rotation.corrupt_objects.join("; ")),
+        count => format!(", {count} corrupt: {}", rotation.corrupt_objects.join("; ")),
     };
     match rotation.phase.as_str() {
         "idle" => None,
-        "done" => Some(format!(
-            "{} in use since the exchange{damaged}",
-            rotation.key_id
-        )),
+        "done" => Some(format!("rotated to {}{damaged}", rotation.key_id)),
         phase => Some(format!(
-            "going over to {} ({phase}, {rows}){damaged}",
+            "rotating to {} ({phase}, {rows}){damaged}",
             rotation.key_id
         )),
     }
@@ -226,7 +223,7 @@ fn status_text(status: &StatusResponse) -> String {
             ),
         ),
         (
-            "Up for",
+            "Uptime",
             show_duration(Some(&prost_types::Duration {
                 seconds: status.uptime_seconds as i64,
                 nanos: 0,
@@ -274,7 +271,7 @@ fn status_text(status: &StatusResponse) -> String {
         pairs.push(("CA key", unlock::root_key_text(state).to_owned()));
     }
     if let Some(report) = &status.consistency {
-        pairs.push(("States", consistency::text(report)));
+        pairs.push(("Consistency", consistency::text(report)));
     }
     if let Some(schedule) = &status.backups
         && (!schedule.directory.is_empty() || !schedule.error.is_empty())
@@ -283,7 +280,7 @@ fn status_text(status: &StatusResponse) -> String {
     }
     let mut text = String::new();
     for (name, value) in pairs {
-        text.push_str(&format!("{:<12}{value}\n", format!("{name}:")));
+        text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
     }
     text.push('\n');
     text.push_str(&output::table(
@@ -310,7 +307,7 @@ fn status_text(status: &StatusResponse) -> String {
     text
 }
 
-/// The values that members have, with those who have them; nothing while all that were heard agree.
+/// Lists each distinct value with the members that report it. Returns `None` if all agree.
 fn differing<T: Ord>(
     status: &StatusResponse,
     value: impl Fn(&MemberStatus) -> Option<T>,
@@ -371,7 +368,7 @@ fn voters(status: &StatusResponse) -> impl Iterator<Item = &MemberStatus> {
 }
 
 fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
-    // Only the leader knows how far the others are.
+    // Only the leader tracks replication progress.
     let (matched, lag) = match status.is_leader {
         true => (
             member.match_index.to_string(),
@@ -475,8 +472,8 @@ fn row(cluster: &Cluster) -> ClusterRow {
     }
 }
 
-async fn inspect(context: &mut Context, wanted: &str) -> anyhow::Result<()> {
-    let cluster = resolve::cluster(context, wanted).await?;
+async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
+    let cluster = resolve::cluster(context, reference).await?;
     print_json(&message_json("docker.swarmkit.v1.Cluster", &cluster)?)?;
     Ok(())
 }
@@ -626,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_shows_how_far_the_others_are() {
+    fn leader_shows_replication_progress() {
         let text = status_text(&status(&[true, true, false], Some(1)));
         assert!(text.contains("this node"), "{text}");
         assert!(text.contains("2 of 3 reachable, 2 needed"), "{text}");
@@ -638,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn what_members_do_not_have_in_common_is_told() {
+    fn differing_versions_and_ticks_are_reported() {
         let mut status = status(&[true, true, false], Some(1));
         for member in &mut status.members {
             (member.version, member.raft_tick_ms) = ("0.2.0".into(), 100);
@@ -650,7 +647,7 @@ mod tests {
             "{text}"
         );
         assert_eq!(text.matches("0.2.0").count(), 3, "{text}");
-        // One that was not heard says nothing.
+        // Members that have not responded are ignored.
         status.members[2].version.clear();
         status.members[2].raft_tick_ms = 0;
         let unheard = status_text(&status);

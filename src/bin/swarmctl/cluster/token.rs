@@ -1,4 +1,4 @@
-//! `swarmctl token`: join tokens beside the two that every cluster has.
+//! `swarmctl token`: join tokens with an expiry and a use limit.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use swarm_manager::api::admin::{
 use swarm_manager::api::time;
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
 
-/// Nodes that a line of the list names.
+/// Maximum number of joined nodes shown per token.
 const NODES_SHOWN: usize = 3;
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Make a join token and print it: it is not shown again
+    /// Create a join token and print it; it cannot be shown again
     ///
-    /// Docker Engines take it like any other: `docker swarm join --token TOKEN MANAGER`.
+    /// Use it like any other token: `docker swarm join --token TOKEN MANAGER`.
     #[command(after_help = "Examples:
   swarmctl token create --expires 1h --uses 20 --label zone=a
   swarmctl token create --role manager --expires 10m")]
@@ -39,12 +39,10 @@ pub enum Command {
         #[arg(long, value_name = "KEY=VALUE")]
         label: Vec<String>,
     },
-    /// List these tokens and who has joined with them; those that have ended stay for a week
-    #[command(
-        after_help = "The two tokens of the cluster, which have no end, are shown by `swarmctl cluster tokens`."
-    )]
+    /// List tokens and the nodes that used them; expired tokens are kept for a week
+    #[command(after_help = "`swarmctl cluster tokens` shows the two permanent tokens.")]
     Ls,
-    /// End a token; nodes that have joined with it stay
+    /// Revoke a token; nodes that joined with it are unaffected
     #[command(visible_alias = "rm")]
     Revoke {
         /// IDs, or the tokens themselves
@@ -67,14 +65,14 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 uses_max: uses,
                 labels: crate::service::flags::pairs(&label)?,
             };
-            let made = context.tokens.create_join_token(request).await?;
-            let made = made.into_inner();
+            let created = context.tokens.create_join_token(request).await?;
+            let created = created.into_inner();
             match context.format {
-                Format::Table => print_text(&format!("{}\n", made.text))?,
+                Format::Table => print_text(&format!("{}\n", created.text))?,
                 Format::Json => {
                     print_json(&message_json(
                         "swarmmanager.v1.CreateJoinTokenResponse",
-                        &made,
+                        &created,
                     )?)?;
                 }
             }
@@ -84,9 +82,9 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Revoke { token } => {
             for token in token {
                 let request = RevokeJoinTokenRequest { token };
-                let ended = context.tokens.revoke_join_token(request).await?;
-                let ended = ended.into_inner().token.unwrap_or_default();
-                print_text(&format!("{}\n", ended.id))?;
+                let revoked = context.tokens.revoke_join_token(request).await?;
+                let revoked = revoked.into_inner().token.unwrap_or_default();
+                print_text(&format!("{}\n", revoked.id))?;
             }
             Ok(())
         }
@@ -174,7 +172,7 @@ mod tests {
     use swarm_manager::api::admin::JoinedNode;
 
     #[test]
-    fn a_line_of_the_list() {
+    fn row_shows_uses_and_the_newest_nodes() {
         let joined = |number: u32| JoinedNode {
             node_id: format!("n{number}"),
             joined_unix_seconds: 0,

@@ -1,4 +1,4 @@
-//! `swarmctl unlock`, `swarmctl unlock-key`, `swarmctl cluster rotate-kek`: the keys that wrap keys.
+//! `swarmctl unlock`, `unlock-key` and `cluster rotate-kek`: key encryption keys.
 
 use std::time::{Duration, Instant};
 
@@ -16,14 +16,13 @@ use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 
-/// How long a manager that was unlocked may take until it answers.
+/// Time to wait for a manager to start after unlocking.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two looks at it.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
 pub struct UnlockKeyArgs {
-    /// Replace the key: the old one opens no manager any more that is up now
+    /// Rotate the key; running managers stop accepting the old one
     #[arg(long)]
     rotate: bool,
     /// Only the key
@@ -31,7 +30,7 @@ pub struct UnlockKeyArgs {
     quiet: bool,
 }
 
-/// Gives a locked manager its key, and waits until it works.
+/// Unlocks the manager and waits for it to start.
 pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<()> {
     let status = context.admin.status(StatusRequest {}).await?.into_inner();
     if !status.locked {
@@ -55,14 +54,14 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
     context.admin.unlock(UnlockRequest { unlock_key }).await?;
     let begin = Instant::now();
     while begin.elapsed() < START_TIMEOUT {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL).await;
         let status = context.admin.status(StatusRequest {}).await;
         if status.is_ok_and(|status| !status.into_inner().locked) {
             print_text("The manager is unlocked.\n")?;
             return Ok(());
         }
     }
-    print_text("The key fits; the manager is still starting.\n")?;
+    print_text("The key was accepted; the manager is still starting.\n")?;
     Ok(())
 }
 
@@ -97,8 +96,8 @@ fn is_locked(spec: &ClusterSpec) -> bool {
 
 /// Prints the unlock key, or that there is none.
 pub async fn show(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
-    let answer = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
-    let bytes = Zeroizing::new(answer.into_inner().unlock_key);
+    let response = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
+    let bytes = Zeroizing::new(response.into_inner().unlock_key);
     let text = UnlockKey::from_bytes(&bytes).map(|key| key.text());
     if context.format == Format::Json {
         let key = text.as_ref().map(|text| text.as_str());
@@ -113,36 +112,36 @@ pub async fn show(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
     let text = Zeroizing::new(match quiet {
         true => format!("{}\n", text.as_str()),
         false => format!(
-            "Unlock key: {}\n\nKeep it in a safe place outside of the cluster: a manager that is started anew needs it, \
-             with `swarmctl unlock`\nor --unlock-key-file. A manager that is down now opens with the key that was \
-             valid before.\n",
+            "Unlock key: {}\n\nStore it outside the cluster. A restarted manager needs it, \
+             through `swarmctl unlock`\nor --unlock-key-file. A manager that is down now \
+             still needs the previous key.\n",
             text.as_str()
         ),
     });
     Ok(print_text(&text)?)
 }
 
-/// Has the leader bring the key of the root CA under its passphrase.
+/// Asks the leader to re-encrypt the root CA key with its passphrase.
 pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
-    let answer = context.root_key.protect(ProtectRootKeyRequest {}).await?;
-    let state = answer.into_inner();
+    let response = context.root_key.protect(ProtectRootKeyRequest {}).await?;
+    let state = response.into_inner();
     if context.format == Format::Json {
         print_json(&message_json("swarmmanager.v1.RootKeyState", &state)?)?;
         return Ok(());
     }
     let change = match state.changed {
-        true => "was encrypted anew",
-        false => "stays as it is",
+        true => "was re-encrypted",
+        false => "is unchanged",
     };
     let by = &state.node_id;
     let text = format!(
-        "The key of the root CA {change}.\nAs the leader {by} sees it: {}.\n",
+        "The root CA key {change}.\nProtection on leader {by}: {}.\n",
         root_key_text(&state)
     );
     Ok(print_text(&text)?)
 }
 
-/// How the key of the root CA is protected, in words.
+/// Describes the protection of the root CA key.
 pub fn root_key_text(state: &RootKeyState) -> &'static str {
     match (state.protection.as_str(), state.passphrase) {
         ("none", _) => "not in the cluster: the CA is external",

@@ -1,4 +1,4 @@
-//! What a node has, what tasks reserve of it, and what is left: the scheduler's account in words.
+//! The resource summary of `node inspect`.
 
 use std::cmp::Reverse;
 
@@ -9,10 +9,10 @@ use swarm_manager::services::explain::amount;
 use swarm_manager::services::scheduler::requirements::rejection::Resource;
 use swarm_manager::services::scheduler::requirements::reservations;
 
-/// Tasks that are named, those first that reserve most.
+/// Maximum number of tasks listed, largest reservation first.
 const NAMED_MAX: usize = 5;
 
-/// A line for processors and one for memory. `tasks` are all of the node.
+/// Formats the CPU and memory reservations of `tasks` on their node.
 pub fn text(node: &Node, tasks: &[Task]) -> String {
     let cpus = line(node, tasks, Resource::Cpu, |all| all.nano_cpus);
     let memory = line(node, tasks, Resource::Memory, |all| all.memory_bytes);
@@ -24,7 +24,6 @@ fn line(node: &Node, tasks: &[Task], resource: Resource, of: fn(&Resources) -> i
     let mut holders: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
         let reserved = reservations(task).map_or(0, of);
-        // What has ended holds nothing.
         let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
         if is_live && reserved > 0 {
             holders.push((reserved, task));
@@ -97,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_reserved_a_node_is_told() {
+    fn reservations_are_listed_by_task() {
         let node = Node {
             description: Some(NodeDescription {
                 resources: resources(4, 4 * GIB),
@@ -113,7 +112,7 @@ mod tests {
         let expected = "CPUs:    4 free of 4, 0 reserved\n\
                         Memory:  1 GiB free of 4 GiB, 3 GiB reserved (db.2 2 GiB, db.1 1 GiB)\n";
         assert_eq!(text(&node, &tasks), expected);
-        // A node may shrink, and is overcommitted then.
+        // A node that loses memory can be overcommitted.
         let more = [tasks[1].clone(), task(4, TaskState::Running, 3 * GIB)];
         assert!(text(&node, &more).contains("-1 GiB free"));
     }

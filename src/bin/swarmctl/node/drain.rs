@@ -1,4 +1,4 @@
-//! `swarmctl node drain`: takes all tasks off a node, and waits until they run elsewhere if that is wanted.
+//! `swarmctl node drain`: moves all tasks off a node and optionally waits for their replacements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,16 +12,15 @@ use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 
-/// How often the managers are asked.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Reasons that are told when the wait is given up.
+/// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
 
 #[derive(clap::Args)]
 pub struct DrainArgs {
     node: String,
-    /// Wait until nothing is left on the node and what it did runs elsewhere
+    /// Wait until the node is empty and its tasks run elsewhere
     #[arg(short, long)]
     wait: bool,
     /// Give up waiting after this time; the node stays drained
@@ -37,7 +36,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let before = on_node(context, &node.id).await?;
     let services: BTreeSet<String> = before.iter().map(|task| task.service_id.clone()).collect();
     let spec = node.spec.clone().unwrap_or_default();
-    // One that is drained already may still be waited for.
+    // Waiting also works for a node that is already drained.
     if spec.availability() != Availability::Drain {
         node::availability(context, &node.id, Availability::Drain).await?;
     }
@@ -45,31 +44,32 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let mut progress = Progress::new("moved");
     loop {
         let left = on_node(context, &node.id).await?;
-        let homeless = homeless(context, &services, &node.id).await?;
-        let blocks = blocks(&left, &homeless);
+        let replacements = replacements(context, &services, &node.id).await?;
+        let blockers = blockers(&left, &replacements);
         // A task that is being replaced counts once, whether the old one stops or the new one starts.
-        let under_way = left.len().max(homeless.len());
-        let all = before.len().max(under_way);
-        let trouble = blocks.first().map_or("", String::as_str);
-        progress.show((all - under_way) as u64, all as u64, trouble);
-        if blocks.is_empty() {
+        let in_progress = left.len().max(replacements.len());
+        let all = before.len().max(in_progress);
+        let diagnosis = blockers.first().map_or("", String::as_str);
+        progress.show((all - in_progress) as u64, all as u64, diagnosis);
+        if blockers.is_empty() {
             progress.done();
             return Ok(());
         }
         if Instant::now() >= deadline {
             bail!(
-                "the node is drained, but after {} s {} of its tasks have not stopped and {} have no other place: {}",
+                "the node is drained, but after {} s {} of its tasks have not stopped and \
+                 {} replacements are not running: {}",
                 args.timeout.as_secs(),
                 left.len(),
-                homeless.len(),
-                blocks.join("; ")
+                replacements.len(),
+                blockers.join("; ")
             );
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// Tasks of the node that have not ended.
+/// Returns the node's tasks that have not terminated.
 async fn on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
     let filters = list_tasks_request::Filters {
         node_ids: vec![node_id.to_string()],
@@ -80,8 +80,8 @@ async fn on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Tas
     Ok(tasks)
 }
 
-/// Tasks of these services that are wanted and do not run anywhere yet.
-async fn homeless(
+/// Returns the runnable tasks of `services` on other nodes that are not running yet.
+async fn replacements(
     context: &mut Context,
     services: &BTreeSet<String>,
     node_id: &str,
@@ -102,11 +102,11 @@ async fn homeless(
     Ok(tasks)
 }
 
-/// What keeps the node from being done with, equal things together, most frequent first.
-fn blocks(left: &[Task], homeless: &[Task]) -> Vec<String> {
+/// Describes the tasks that block the drain, grouped by reason, most frequent first.
+fn blockers(left: &[Task], replacements: &[Task]) -> Vec<String> {
     let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let tasks = left.iter().map(|task| (task, true));
-    for (task, stays) in tasks.chain(homeless.iter().map(|task| (task, false))) {
+    for (task, stays) in tasks.chain(replacements.iter().map(|task| (task, false))) {
         let err = task.status.as_ref().map_or("", |status| &status.err);
         let reason = match (stays, err) {
             (true, _) => "still on the node".to_string(),
@@ -150,21 +150,21 @@ mod tests {
     }
 
     #[test]
-    fn what_blocks_a_drain_is_told_once_per_reason() {
+    fn blockers_are_grouped_by_reason() {
         let left = [task(1, TaskState::Running, "")];
-        let homeless = [
+        let replacements = [
             task(2, TaskState::Pending, "no suitable node"),
             task(3, TaskState::Pending, "no suitable node"),
             task(4, TaskState::Preparing, ""),
         ];
         assert_eq!(
-            blocks(&left, &homeless),
+            blockers(&left, &replacements),
             [
                 "web.2 and 1 more: no suitable node",
                 "web.4: PREPARING elsewhere",
                 "web.1: still on the node"
             ]
         );
-        assert!(blocks(&[], &[]).is_empty());
+        assert!(blockers(&[], &[]).is_empty());
     }
 }

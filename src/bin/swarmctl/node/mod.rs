@@ -23,7 +23,7 @@ use swarm_manager::services::ca::history::certificate_not_after;
 use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_FORCE, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
-/// How often a node is looked at while waiting for its role.
+/// Interval for polling a node's role.
 const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand)]
@@ -33,11 +33,11 @@ pub enum Command {
         /// Only IDs
         #[arg(short, long)]
         quiet: bool,
-        /// From this manager's own copy, which may be old: works without a leader
+        /// Read this manager's possibly stale copy; works without a leader
         #[arg(long)]
         stale: bool,
     },
-    /// Show one node and its tasks (`self` is the node behind the socket)
+    /// Show a node and its tasks (`self` is this manager's node)
     Inspect {
         node: String,
         /// Also tasks that should no longer run
@@ -65,7 +65,7 @@ pub enum Command {
         /// KEY=VALUE; all labels together replace the present ones
         #[arg(long, required_unless_present = "name")]
         label: Vec<String>,
-        /// What the node is called from now on, whatever its host is called; empty: like its host
+        /// Name of the node; empty to use its hostname
         #[arg(long)]
         name: Option<String>,
     },
@@ -78,22 +78,22 @@ pub enum Command {
         #[arg(short, long)]
         force: bool,
     },
-    /// List the nodes that were removed, and may not come back for that
+    /// List removed nodes, whose certificates are rejected
     #[command(
         after_help = "They are listed until their certificates have been expired for a week. `swarmctl node restore` takes one back."
     )]
     Removed,
-    /// Take back a node that was removed: its certificate is good again, and it has its name and its labels
+    /// Restore a removed node with its certificate, name and labels
     #[command(after_help = "Example:\n  swarmctl node restore 8hv1pmogexqz5lpu3whxqv1kn")]
     Restore {
         /// IDs or names, as `swarmctl node removed` shows them
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Let a machine that has joined anew take the place of its former record
+    /// Transfer the name and labels of an old node to the rejoined one, and remove the old node
     #[command(after_help = "Example:\n  swarmctl node replace 8hv1pmo k3x9t2a")]
     Replace(removed::ReplaceArgs),
-    /// Have nodes renew their certificates now, such as before they are off for long
+    /// Renew node certificates now, for example before a long shutdown
     #[command(after_help = "Example:\n  swarmctl node renew $(swarmctl node ls --quiet)")]
     Renew {
         #[arg(required = true)]
@@ -113,7 +113,7 @@ pub struct RoleArgs {
     /// Wait until the nodes have taken the role
     #[arg(short, long)]
     wait: bool,
-    /// Longest wait
+    /// Stop waiting after this time
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -122,8 +122,7 @@ pub struct RoleArgs {
 pub struct DemoteArgs {
     #[command(flatten)]
     roles: RoleArgs,
-    /// Even if too few managers are left: nothing can be changed then until enough of the others are back, or
-    /// one of them was started with --force-new-cluster
+    /// Demote even if this loses the quorum, which blocks all changes until it is restored
     #[arg(short, long)]
     force: bool,
 }
@@ -213,16 +212,16 @@ async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result
         let local = MetadataValue::from_static(READ_LOCAL);
         request.metadata_mut().insert(METADATA_READ, local);
     }
-    let answer = context.control.list_nodes(request).await?;
+    let response = context.control.list_nodes(request).await?;
     if stale && !quiet {
-        let applied = answer.metadata().get(METADATA_APPLIED_INDEX);
+        let applied = response.metadata().get(METADATA_APPLIED_INDEX);
         let applied = applied.and_then(|index| index.to_str().ok());
         eprintln!(
             "From this manager's own copy at log index {}; it may be old.",
             applied.unwrap_or("unknown")
         );
     }
-    let nodes = answer.into_inner().nodes;
+    let nodes = response.into_inner().nodes;
     if quiet {
         let ids: String = nodes.iter().map(|node| format!("{}\n", node.id)).collect();
         print_text(&ids)?;
@@ -242,11 +241,11 @@ async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result
             "Warning: nodes that are down cannot renew their certificates; the first expires at {first}."
         );
     }
-    let twins = prune::twins(&nodes);
-    if twins > 0 && context.format == Format::Table {
+    let duplicate_names = prune::duplicate_names(&nodes);
+    if duplicate_names > 0 && context.format == Format::Table {
         eprintln!(
-            "{twins} of the nodes that are down bear the host name of another one: former lives of it? \
-             `swarmctl node prune --dry-run` shows what can go."
+            "{duplicate_names} down nodes share a hostname with another node and may be left from a \
+             rejoin; see `swarmctl node prune --dry-run`."
         );
     }
     Ok(())
@@ -289,8 +288,8 @@ fn row(node: &Node) -> NodeRow {
     }
 }
 
-async fn inspect(context: &mut Context, wanted: &str, all: bool) -> anyhow::Result<()> {
-    let node = resolve::node(context, wanted).await?;
+async fn inspect(context: &mut Context, reference: &str, all: bool) -> anyhow::Result<()> {
+    let node = resolve::node(context, reference).await?;
     let json = message_json("docker.swarmkit.v1.Node", &node)?;
     print_json(&json)?;
     if context.format == Format::Table {
@@ -314,22 +313,22 @@ async fn inspect(context: &mut Context, wanted: &str, all: bool) -> anyhow::Resu
 
 pub async fn availability(
     context: &mut Context,
-    wanted: &str,
+    reference: &str,
     to: Availability,
 ) -> anyhow::Result<()> {
-    change(context, wanted, |spec| spec.set_availability(to)).await
+    change(context, reference, |spec| spec.set_availability(to)).await
 }
 
 async fn roles(
     context: &mut Context,
     args: RoleArgs,
     to: NodeRole,
-    insist: bool,
+    force: bool,
 ) -> anyhow::Result<()> {
     let mut alive = Vec::new();
     for node in &args.nodes {
         alive.push(is_alive(&resolve::node(context, node).await?));
-        change_all(context, node, insist, |spec| spec.set_desired_role(to)).await?;
+        update_spec(context, node, force, |spec| spec.set_desired_role(to)).await?;
     }
     if args.wait {
         let deadline = Instant::now() + args.timeout;
@@ -340,22 +339,22 @@ async fn roles(
     Ok(())
 }
 
-/// Waits until a node has the role: a manager is a reachable member of the raft group, a worker none. One that was alive
-/// also has its certificate then, and may be given another role at once.
+/// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. A
+/// live node must also have its new certificate, so that its role can be changed again.
 async fn await_role(
     context: &mut Context,
-    wanted: &str,
+    reference: &str,
     was_alive: bool,
     to: NodeRole,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     let status = context.admin.status(StatusRequest::default()).await?;
     let own_id = status.into_inner().node_id;
-    let mut is_own = wanted == "self";
+    let mut is_own = reference == "self";
     loop {
-        let node = match resolve::node(context, wanted).await {
+        let node = match resolve::node(context, reference).await {
             Ok(node) => node,
-            // The manager behind this socket ends with its demotion.
+            // A demoted manager closes its control socket.
             Err(_) if is_own && to == NodeRole::Worker => return Ok(()),
             Err(error) => return Err(error),
         };
@@ -376,7 +375,7 @@ async fn await_role(
         }
         if Instant::now() >= deadline {
             bail!(
-                "node {wanted} has not become a {} yet: {}; its log says more, and it goes on trying",
+                "node {reference} has not become a {} yet: {}; it keeps retrying, see its log",
                 to.as_str_name().to_lowercase(),
                 waits_for(&node, to)
             );
@@ -385,20 +384,20 @@ async fn await_role(
     }
 }
 
-/// How far a node is on its way to a role.
+/// Describes the step that a role change is waiting for.
 fn waits_for(node: &Node, to: NodeRole) -> &'static str {
     let is_member = node.manager_status.is_some();
     match (to, has_certificate(node, to)) {
         (NodeRole::Worker, _) if is_member => "it is still a member of the raft group",
-        (_, false) if !is_ready(node) => "it is not there to get its certificate",
-        (_, false) => "it has not got its certificate for that",
+        (_, false) if !is_ready(node) => "it is offline and cannot renew its certificate",
+        (_, false) => "it has no certificate for that role yet",
         (NodeRole::Manager, true) if is_member => {
             "it is unreachable or still catching up (see `swarmctl cluster status`)"
         }
         (NodeRole::Manager, true) => {
             "it is not a member of the raft group: the other managers have to reach it at its address"
         }
-        (NodeRole::Worker, true) => "its record is about to follow",
+        (NodeRole::Worker, true) => "its role is being updated",
     }
 }
 
@@ -407,14 +406,14 @@ fn is_ready(node: &Node) -> bool {
     status.is_some_and(|status| status.state == node_status::State::Ready as i32)
 }
 
-/// Whether a manager can be reached. Of one that has just died its agent's state tells nothing yet.
+/// Returns true for a reachable manager. Raft notices a crash sooner than the dispatcher does.
 fn is_alive(node: &Node) -> bool {
     let reachable = raft_member_status::Reachability::Reachable as i32;
     let member = node.manager_status.as_ref();
     is_ready(node) && member.is_some_and(|member| member.reachability == reachable)
 }
 
-/// Whether the last certificate of a node is one for this role.
+/// Returns true if the node's latest certificate was issued for `role`.
 fn has_certificate(node: &Node, role: NodeRole) -> bool {
     let certificate = node.certificate.as_ref();
     certificate.is_some_and(|certificate| {
@@ -424,37 +423,37 @@ fn has_certificate(node: &Node, role: NodeRole) -> bool {
     })
 }
 
-/// Applies `edit` to the node's spec; nothing to change is an error, so that scripts notice.
+/// Applies `edit` to the node's spec, retrying on version conflicts. Succeeds if nothing changes.
 pub async fn change(
     context: &mut Context,
-    wanted: &str,
+    reference: &str,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<()> {
-    change_all(context, wanted, false, edit).await
+    update_spec(context, reference, false, edit).await
 }
 
-/// The same, insisting on it if that is wanted: then also on what was wished for before.
-async fn change_all(
+/// Like [`change`]. With `force`, overrides safety checks and sends even an unchanged spec.
+async fn update_spec(
     context: &mut Context,
-    wanted: &str,
-    insist: bool,
+    reference: &str,
+    force: bool,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<()> {
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let node = resolve::node(context, wanted).await?;
+        let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
         edit(&mut spec);
-        if Some(&spec) == node.spec.as_ref() && !insist {
-            bail!("node {wanted} is already so: nothing was changed");
+        if Some(&spec) == node.spec.as_ref() && !force {
+            return Ok(print_text(&format!("{}\n", node.id))?);
         }
         let mut request = tonic::Request::new(UpdateNodeRequest {
             node_id: node.id.clone(),
             node_version: version(&node.meta),
             spec: Some(spec),
         });
-        if insist {
+        if force {
             let yes = MetadataValue::from_static("true");
             request.metadata_mut().insert(METADATA_FORCE, yes);
         }
@@ -466,8 +465,12 @@ async fn change_all(
     }
 }
 
-pub async fn remove(context: &mut Context, wanted: &[String], force: bool) -> anyhow::Result<()> {
-    for name in wanted {
+pub async fn remove(
+    context: &mut Context,
+    reference: &[String],
+    force: bool,
+) -> anyhow::Result<()> {
+    for name in reference {
         let node = resolve::node(context, name).await?;
         let request = RemoveNodeRequest {
             node_id: node.id.clone(),
@@ -484,16 +487,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_promotion_tells_how_far_it_is() {
+    fn role_change_reports_its_current_step() {
         let mut node = Node {
             status: Some(NodeStatus::default()),
             ..Default::default()
         };
-        let mut told = Vec::new();
-        let mut tell = |node: &Node| told.push(waits_for(node, NodeRole::Manager));
-        tell(&node);
+        let mut steps = Vec::new();
+        let mut record = |node: &Node| steps.push(waits_for(node, NodeRole::Manager));
+        record(&node);
         node.status.get_or_insert_default().state = node_status::State::Ready as i32;
-        tell(&node);
+        record(&node);
         node.certificate = Some(Certificate {
             role: NodeRole::Manager as i32,
             status: Some(IssuanceStatus {
@@ -502,16 +505,11 @@ mod tests {
             }),
             ..Default::default()
         });
-        tell(&node);
+        record(&node);
         node.manager_status = Some(ManagerStatus::default());
-        tell(&node);
-        let stages = [
-            "not there",
-            "certificate for",
-            "not a member",
-            "does not reach",
-        ];
-        for (text, stage) in told.iter().zip(stages) {
+        record(&node);
+        let stages = ["offline", "certificate for", "not a member", "catching up"];
+        for (text, stage) in steps.iter().zip(stages) {
             assert!(text.contains(stage), "{text}");
         }
         let demoted = waits_for(&node, NodeRole::Worker);

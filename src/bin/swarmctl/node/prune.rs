@@ -1,7 +1,7 @@
-//! `swarmctl node prune`: records of workers that are gone for good.
+//! `swarmctl node prune`: removes workers that have been down for a long time.
 //!
-//! A machine that leaves and joins again is a new node each time; its old records stay until somebody removes
-//! them. Managers are never touched, nor is a node with tasks that ought to run.
+//! A machine gets a new node ID whenever it rejoins, which leaves old nodes behind. Managers and
+//! nodes with runnable tasks are never pruned.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use swarm_manager::cli::output::{Row, print_rows};
 use swarm_manager::cli::units::age;
 
 /// Removals in flight at a time.
-const AT_ONCE: usize = 64;
+const CONCURRENCY_MAX: usize = 64;
 
 #[derive(clap::Args)]
 pub struct PruneArgs {
@@ -74,7 +74,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     let mut removed = HashSet::new();
     let mut failure = None;
     if !args.dry_run {
-        for some in gone.chunks(AT_ONCE) {
+        for some in gone.chunks(CONCURRENCY_MAX) {
             let removals = some.iter().map(|node| {
                 let mut control = context.control.clone();
                 // Without force: a node that has just come back stays.
@@ -84,9 +84,9 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
                 };
                 async move { control.remove_node(request).await }
             });
-            let answers = futures::future::join_all(removals).await;
-            for (node, answer) in some.iter().zip(answers) {
-                match answer {
+            let responses = futures::future::join_all(removals).await;
+            for (node, response) in some.iter().zip(responses) {
+                match response {
                     Ok(_) => drop(removed.insert(node.id.clone())),
                     Err(status) => failure = Some(status),
                 }
@@ -120,8 +120,8 @@ fn state(node: &Node) -> State {
         .map_or(State::Unknown, |status| status.state())
 }
 
-/// Since when a worker is gone at least: its record was not changed after it was written as down. One that
-/// has never registered counts from its creation. Nothing for a node that is there, or is a manager.
+/// Returns the last update time of a down worker, or the creation time of one that never
+/// registered. Returns `None` for other nodes.
 fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
     let spec = node.spec.as_ref()?;
     let is_worker = spec.desired_role() == NodeRole::Worker
@@ -138,8 +138,8 @@ fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
     }
 }
 
-/// How many records of workers that are down bear the host name of another node: most are former lives of it.
-pub fn twins(nodes: &[Node]) -> usize {
+/// Counts the down workers that share their name with another node.
+pub fn duplicate_names(nodes: &[Node]) -> usize {
     let mut names = HashSet::new();
     for node in nodes.iter().filter(|node| state(node) != State::Down) {
         names.insert(node_name(node));
@@ -186,7 +186,7 @@ mod tests {
         let worker = NodeRole::Worker;
         assert_eq!(since(&node("a", "h", State::Down, worker)), Some(5));
         assert_eq!(since(&node("a", "", State::Unknown, worker)), Some(1));
-        // The new leader of a group calls everybody unknown for a while.
+        // A new leader marks all nodes as unknown until they reconnect.
         assert_eq!(since(&node("a", "h", State::Unknown, worker)), None);
         assert_eq!(since(&node("a", "h", State::Ready, worker)), None);
         assert_eq!(since(&node("a", "h", State::Down, NodeRole::Manager)), None);
@@ -197,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn former_lives_of_a_host_are_counted() {
+    fn down_nodes_with_duplicate_names_are_counted() {
         let worker = NodeRole::Worker;
         let down = |id| node(id, "x", State::Down, worker);
         let ready = |id, host| node(id, host, State::Ready, worker);
-        assert_eq!(twins(&[ready("a", "x"), down("b"), down("c")]), 2);
-        assert_eq!(twins(&[down("b"), down("c"), ready("a", "y")]), 1);
-        assert_eq!(twins(&[ready("a", "x"), ready("b", "x")]), 0);
+        assert_eq!(duplicate_names(&[ready("a", "x"), down("b"), down("c")]), 2);
+        assert_eq!(duplicate_names(&[down("b"), down("c"), ready("a", "y")]), 1);
+        assert_eq!(duplicate_names(&[ready("a", "x"), ready("b", "x")]), 0);
     }
 }

@@ -1,5 +1,4 @@
-//! `swarmctl node removed`, `restore`, `replace`, `renew`: nodes that were removed, that come back as new ones, or that
-//! are to get other certificates.
+//! `swarmctl node removed`, `restore`, `replace` and `renew`.
 
 use anyhow::bail;
 
@@ -15,9 +14,9 @@ use swarm_manager::cli::output::{Format, Row, print_rows, print_text};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
-    /// The record of the machine's former life, which is removed
+    /// The old node, which is removed
     former: String,
-    /// The node that the machine is now: it gets labels, name and availability of the former one
+    /// The new node, which gets the old one's labels, name and availability
     node: String,
 }
 
@@ -28,7 +27,7 @@ struct RemovedRow {
     /// Empty if it was not recorded.
     removed: String,
     removed_by: String,
-    /// End of its certificate; empty if it is not known.
+    /// Certificate expiry; empty if unknown.
     expires: String,
 }
 
@@ -74,27 +73,27 @@ pub async fn list(context: &mut Context) -> anyhow::Result<()> {
     Ok(print_rows(context.format, &rows)?)
 }
 
-pub async fn restore(context: &mut Context, wanted: &[String]) -> anyhow::Result<()> {
-    for wanted in wanted {
-        let node_id = find(&removed(context).await?, wanted)?;
+pub async fn restore(context: &mut Context, reference: &[String]) -> anyhow::Result<()> {
+    for reference in reference {
+        let node_id = find(&removed(context).await?, reference)?;
         let request = RestoreNodeRequest { node_id };
-        let answer = context.nodes.restore_node(request).await?.into_inner();
-        print_text(&format!("{}\n", answer.node.unwrap_or_default().node_id))?;
+        let response = context.nodes.restore_node(request).await?.into_inner();
+        print_text(&format!("{}\n", response.node.unwrap_or_default().node_id))?;
     }
     Ok(())
 }
 
-/// The removed node with this ID, or else the only one with this name.
-fn find(nodes: &[RemovedNode], wanted: &str) -> anyhow::Result<String> {
-    if let Some(node) = nodes.iter().find(|node| node.node_id == wanted) {
+/// Finds a removed node by ID or unique name.
+fn find(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<String> {
+    if let Some(node) = nodes.iter().find(|node| node.node_id == reference) {
         return Ok(node.node_id.clone());
     }
-    let named = nodes.iter().filter(|node| node.name == wanted);
+    let named = nodes.iter().filter(|node| node.name == reference);
     match named.collect::<Vec<_>>()[..] {
         [node] => Ok(node.node_id.clone()),
-        [] => bail!("no removed node {wanted}; `swarmctl node removed` lists them"),
+        [] => bail!("no removed node {reference}; `swarmctl node removed` lists them"),
         ref several => bail!(
-            "{} removed nodes were called {wanted}; give the ID of one",
+            "{} removed nodes were called {reference}; give the ID of one",
             several.len()
         ),
     }
@@ -104,7 +103,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     let former = resolve::node(context, &args.former).await?;
     let node = resolve::node(context, &args.node).await?;
     if former.id == node.id {
-        bail!("{} is the same node twice", former.id);
+        bail!("cannot replace node {} with itself", former.id);
     }
     let before = former.spec.clone().unwrap_or_default();
     if before.desired_role() == NodeRole::Manager {
@@ -127,9 +126,9 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     remove(context, &[former.id], false).await
 }
 
-pub async fn renew(context: &mut Context, wanted: &[String]) -> anyhow::Result<()> {
-    for wanted in wanted {
-        let node_id = resolve::node(context, wanted).await?.id;
+pub async fn renew(context: &mut Context, reference: &[String]) -> anyhow::Result<()> {
+    for reference in reference {
+        let node_id = resolve::node(context, reference).await?.id;
         let request = RenewNodeCertificateRequest {
             node_id: node_id.clone(),
         };
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_node_is_found_by_id_or_by_a_name_of_its_own() {
+    fn removed_node_is_found_by_id_or_unique_name() {
         let node = |id: &str, name: &str| RemovedNode {
             node_id: id.into(),
             name: name.into(),

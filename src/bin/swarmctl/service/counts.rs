@@ -1,5 +1,5 @@
-//! How many tasks of a service run: what the managers count, without the tasks of nodes that are down. Their last
-//! word was "running", and stays so until somebody gives them up; they are counted no more here.
+//! Task counts per service. Tasks on down nodes keep their last reported state, but do not count as
+//! running.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,7 +14,7 @@ pub struct Counts {
     pub completed: u64,
 }
 
-/// IDs of the nodes that are down.
+/// Returns the IDs of down nodes.
 pub async fn down_nodes(context: &mut Context) -> anyhow::Result<HashSet<String>> {
     let nodes = context.control.list_nodes(ListNodesRequest::default());
     let nodes = nodes.await?.into_inner().nodes.into_iter();
@@ -25,7 +25,7 @@ pub async fn down_nodes(context: &mut Context) -> anyhow::Result<HashSet<String>
     Ok(nodes.filter(is_down).map(|node| node.id).collect())
 }
 
-/// The counts of these services, by their IDs, without what ran on nodes that are `down`.
+/// Returns the counts by service ID, excluding tasks on the nodes in `down`.
 pub async fn of(
     context: &mut Context,
     services: Vec<String>,

@@ -23,7 +23,7 @@ use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
-use wait::Purpose;
+use wait::Goal;
 
 #[derive(Args)]
 pub struct Waiting {
@@ -61,7 +61,7 @@ pub enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Go back to what a service was before its last update
+    /// Revert a service to its previous spec
     #[command(after_help = "Example:\n  swarmctl service rollback web --wait")]
     Rollback {
         service: String,
@@ -103,22 +103,22 @@ pub enum Command {
         #[arg(short, long)]
         all: bool,
     },
-    /// Say what keeps the tasks of a service from running
+    /// Explain why the tasks of a service are not running
     #[command(after_help = "Example:\n  swarmctl service explain web")]
     Explain { service: String },
-    /// Show what became of the last updates of a service
+    /// Show the update history of a service
     #[command(after_help = "Example:\n  swarmctl service updates web")]
     Updates { service: String },
-    /// Move tasks of replicated services until nodes are used evenly
+    /// Spread the tasks of replicated services evenly over the nodes
     ///
-    /// A new node stays empty until tasks are created; this moves some that run. A new task is started first, unless
-    /// the update configuration of the service says otherwise; its parallelism and delay count as well. An
-    /// interruption does no harm: what is under way is completed, and the next call goes on.
+    /// Each new task starts before the old one stops, unless the service's update order is
+    /// stop-first. Update parallelism and delay also apply. The command can be interrupted and run
+    /// again.
     #[command(
         after_help = "Examples:\n  swarmctl service rebalance --dry-run\n  swarmctl service rebalance --max-parallel 2\n  swarmctl service rebalance web api"
     )]
     Rebalance(rebalance::RebalanceArgs),
-    /// Say where the tasks of a service would go, without creating it
+    /// Show where the tasks of a service would be placed, without creating it
     #[command(
         after_help = "Example:\n  swarmctl service simulate --image registry/db:3 --replicas 5 --memory-reservation 2g --constraint node.labels.disk==ssd"
     )]
@@ -143,7 +143,7 @@ struct ServiceRow {
     mode: String,
     running: u64,
     desired: u64,
-    /// Of jobs: tasks that are complete, and how many have to be (0: one on every node that suits).
+    /// Completed and required tasks of a job. `completions` is 0 for a global job.
     completed: u64,
     completions: u64,
     /// State of the last update.
@@ -228,23 +228,23 @@ async fn create(context: &mut Context, flags: &SpecFlags, waiting: &Waiting) -> 
 
 async fn update(
     context: &mut Context,
-    wanted: &str,
+    reference: &str,
     flags: &SpecFlags,
     force: bool,
     waiting: &Waiting,
 ) -> anyhow::Result<()> {
-    let service = resolve::service(context, wanted).await?;
+    let service = resolve::service(context, reference).await?;
     let mut spec = service.spec.clone().unwrap_or_default();
     flags.apply(context, &mut spec).await?;
     if force {
         spec.task.get_or_insert_default().force_update += 1;
     }
     if Some(&spec) == service.spec.as_ref() {
-        bail!("no changes detected");
+        return finish(context, &service, waiting).await;
     }
     warn(context, &spec).await?;
     send(context, &service, Some(spec), Rollback::None).await?;
-    let is_job = !matches!(Purpose::of(&service), Purpose::Run | Purpose::RunPerNode);
+    let is_job = !matches!(Goal::of(&service), Goal::Run | Goal::RunPerNode);
     if is_job {
         return finish(context, &service, waiting).await;
     }
@@ -255,8 +255,8 @@ async fn update(
     Ok(())
 }
 
-async fn rollback(context: &mut Context, wanted: &str, waiting: &Waiting) -> anyhow::Result<()> {
-    let service = resolve::service(context, wanted).await?;
+async fn rollback(context: &mut Context, reference: &str, waiting: &Waiting) -> anyhow::Result<()> {
+    let service = resolve::service(context, reference).await?;
     let spec = service.spec.clone();
     send(context, &service, spec, Rollback::Previous).await?;
     print_text(&format!("{}\n", service.id))?;
@@ -266,9 +266,9 @@ async fn rollback(context: &mut Context, wanted: &str, waiting: &Waiting) -> any
     Ok(())
 }
 
-/// Says what will surprise people when the service is updated.
+/// Prints warnings about the update configuration.
 async fn warn(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
-    // Their number matters only to a limit per node.
+    // The node count is only needed with a per-node limit.
     let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
     let nodes = match placement.map_or(0, |placement| placement.max_replicas) {
         0 => 0,
@@ -283,8 +283,7 @@ async fn warn(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends a change of a service as it was read. The managers write to a service too, such as how far its update is:
-/// if nobody else has changed what it is to be, the change is sent again.
+/// Sends an update. Retries a version conflict if only the service's status changed.
 async fn send(
     context: &mut Context,
     service: &Service,
@@ -404,8 +403,8 @@ fn row(service: &Service, counts: Counts) -> ServiceRow {
         running: counts.running,
         desired: counts.desired,
         completed: counts.completed,
-        completions: match Purpose::of(service) {
-            Purpose::Complete(completions) => completions,
+        completions: match Goal::of(service) {
+            Goal::Complete(completions) => completions,
             _ => 0,
         },
         update: rollout::state_name(service).to_string(),
@@ -418,12 +417,12 @@ fn row(service: &Service, counts: Counts) -> ServiceRow {
 
 async fn ps(
     context: &mut Context,
-    wanted: &[String],
+    reference: &[String],
     all: bool,
     quiet: bool,
 ) -> anyhow::Result<()> {
-    let mut service_ids = Vec::with_capacity(wanted.len());
-    for name in wanted {
+    let mut service_ids = Vec::with_capacity(reference.len());
+    for name in reference {
         service_ids.push(resolve::service(context, name).await?.id);
     }
     let filters = list_tasks_request::Filters {
@@ -435,8 +434,8 @@ async fn ps(
     task::print(context, &names, tasks, all, quiet)
 }
 
-async fn inspect(context: &mut Context, wanted: &str, all: bool) -> anyhow::Result<()> {
-    let service = resolve::service(context, wanted).await?;
+async fn inspect(context: &mut Context, reference: &str, all: bool) -> anyhow::Result<()> {
+    let service = resolve::service(context, reference).await?;
     print_json(&message_json("docker.swarmkit.v1.Service", &service)?)?;
     if context.format == Format::Table {
         print_text("\n")?;
@@ -449,8 +448,12 @@ async fn inspect(context: &mut Context, wanted: &str, all: bool) -> anyhow::Resu
     Ok(())
 }
 
-async fn remove(context: &mut Context, wanted: &[String], waiting: &Waiting) -> anyhow::Result<()> {
-    for name in wanted {
+async fn remove(
+    context: &mut Context,
+    reference: &[String],
+    waiting: &Waiting,
+) -> anyhow::Result<()> {
+    for name in reference {
         let service = resolve::service(context, name).await?;
         let request = RemoveServiceRequest {
             service_id: service.id.clone(),

@@ -1,6 +1,4 @@
-//! `swarmctl service rebalance`: asks the leader for the next moves until nodes are used evenly.
-//!
-//! The leader plans anew each time, so it does not matter which one answers, nor whether somebody has begun before.
+//! `swarmctl service rebalance`: requests moves from the leader until tasks are spread evenly.
 
 use std::time::Duration;
 
@@ -13,8 +11,8 @@ use crate::{Context, resolve};
 use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
 
-/// How long a group may be without a leader before that is an error.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Time for which failed requests are retried, for example during an election.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct RebalanceArgs {
@@ -26,7 +24,7 @@ pub struct RebalanceArgs {
     /// Tasks that move at a time, of all services together
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     max_parallel: u32,
-    /// Give up after this time; what is under way is completed
+    /// Stop after this time; moves in progress still complete
     #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -85,10 +83,10 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     let mut progress = Progress::new("moved");
     let mut started = 0;
     loop {
-        // With a pause between two steps, a step is completed before the next one.
+        // With an update delay, finish each step before starting the next.
         let pause = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
-        let mut now = ask(context, &request).await?;
+        let mut now = send(context, &request).await?;
         started += u64::from(now.started);
         if now.started == 0 && now.in_progress == 0 && !now.moves.is_empty() {
             let notes = now.notes.join("; ");
@@ -101,7 +99,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
             request.dry_run = true;
             while now.in_progress > 0 && Instant::now() < deadline {
                 tokio::time::sleep(POLL).await;
-                now = ask(context, &request).await?;
+                now = send(context, &request).await?;
             }
             tokio::time::sleep(pause).await;
         }
@@ -111,29 +109,29 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
             progress.done();
             return Ok(());
         }
-        // A move that fails is given up, and planned again.
+        // Failed moves are planned again, so bound the number of attempts.
         if started > all * 2 {
             bail!(
                 "{left} moves are left, and new tasks keep failing: see `swarmctl service ps --all`"
             );
         }
         if Instant::now() >= deadline {
-            bail!("{left} moves are left; call again to go on");
+            bail!("{left} moves are left; run the command again to continue");
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// Asks the leader, whoever that is: a group that elects one answers again soon.
-async fn ask(
+/// Sends a request, retrying for up to [`RETRY_TIMEOUT`].
+async fn send(
     context: &mut Context,
     request: &RebalanceRequest,
 ) -> anyhow::Result<RebalanceResponse> {
     let begin = Instant::now();
     loop {
         match context.orchestration.rebalance(request.clone()).await {
-            Ok(answer) => return Ok(answer.into_inner()),
-            Err(failure) if begin.elapsed() >= SILENCE_MAX => return Err(failure.into()),
+            Ok(response) => return Ok(response.into_inner()),
+            Err(failure) if begin.elapsed() >= RETRY_TIMEOUT => return Err(failure.into()),
             Err(_) => tokio::time::sleep(POLL).await,
         }
     }

@@ -1,7 +1,4 @@
-//! How far the update of a service is, what it waits for, and why it has stopped.
-//!
-//! The manager says little in `update_status`, and always in the same words. What else people want to know is
-//! read off the tasks here.
+//! The progress of a service update, derived from `update_status` and the service's tasks.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,27 +16,26 @@ use swarm_manager::api::types::*;
 use swarm_manager::api::{defaults, naming, time};
 use swarm_manager::services::orchestrator::updater::is_dirty;
 
-/// Checks that a health command has before a task counts as unwell, and the time between them, unless the
-/// service says otherwise: what an engine takes.
+/// Docker Engine's health check defaults.
 const HEALTH_RETRIES: i32 = 3;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The update of one service at one moment.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Rollout {
-    /// Nothing if the service was never updated.
+    /// Empty if the service was never updated.
     pub state: String,
-    /// The manager's word.
+    /// The message of `update_status`.
     pub message: String,
-    /// Wanted tasks that are as the service wants them, and run.
+    /// Number of running tasks that match the spec.
     pub up_to_date: u64,
-    /// All wanted tasks.
+    /// Number of runnable tasks.
     pub tasks: u64,
-    /// What keeps the rest, or what made the update stop.
+    /// The task that blocks or paused the update.
     pub reason: String,
 }
 
-/// What an update is called in lists.
+/// Returns the display name of the update state.
 pub fn state_name(service: &Service) -> &'static str {
     match service.update_status.as_ref().map(|status| status.state()) {
         None | Some(UpdateState::Unknown) => "",
@@ -70,12 +66,11 @@ impl Rollout {
             observed(task) == TaskState::Running
                 && !is_dirty(service, task, nodes.get(&task.node_id))
         });
-        // The first one that does not run is what an update waits for.
         let waits = rest
             .iter()
             .filter(|task| observed(task) != TaskState::Running);
         let waits = waits.min_by_key(|task| (task.slot, &task.node_id));
-        let culprit = status.message.split_once("of task ").and_then(|(_, rest)| {
+        let failed = status.message.split_once("of task ").and_then(|(_, rest)| {
             let id = rest.split([';', ' ']).next().unwrap_or_default();
             tasks.iter().find(|task| task.id == id)
         });
@@ -84,14 +79,14 @@ impl Rollout {
             message: status.message,
             up_to_date: done.len() as u64,
             tasks: (done.len() + rest.len()) as u64,
-            reason: culprit
+            reason: failed
                 .or(waits.copied())
                 .map(|task| describe(task, nodes))
                 .unwrap_or_default(),
         }
     }
 
-    /// One line for people.
+    /// Summarizes the update in one line.
     pub fn summary(&self) -> String {
         let mut text = format!(
             "Update {}: {}; {} of {} tasks are up to date",
@@ -105,7 +100,7 @@ impl Rollout {
     }
 }
 
-/// Which task, where it is, what it does and since when, and what it has to say.
+/// Describes a task's node, state and error.
 fn describe(task: &Task, nodes: &HashMap<String, Node>) -> String {
     let status = task.status.clone().unwrap_or_default();
     let mut text = format!("task {}", naming::short_task_name(task));
@@ -116,15 +111,15 @@ fn describe(task: &Task, nodes: &HashMap<String, Node>) -> String {
     let since = status.timestamp.as_ref();
     let since = since.and_then(|since| time::to_std(&time::between(since, &time::now())));
     text.push_str(&format!(
-        " is {state} since {} s",
+        " has been {state} for {} s",
         since.unwrap_or_default().as_secs()
     ));
-    let why = match status.err.is_empty() {
+    let detail = match status.err.is_empty() {
         true => status.message.clone(),
         false => status.err.clone(),
     };
-    if !why.is_empty() {
-        text.push_str(&format!(": {why}"));
+    if !detail.is_empty() {
+        text.push_str(&format!(": {detail}"));
     }
     if let Some(task_status::RuntimeStatus::Container(container)) = &status.runtime_status
         && container.exit_code != 0
@@ -135,8 +130,8 @@ fn describe(task: &Task, nodes: &HashMap<String, Node>) -> String {
     text
 }
 
-/// Returns when an update, or with `rolls_back` a rollback, is complete and all tasks run. An error says why it
-/// has stopped, or what it waits for.
+/// Waits until an update, or with `rolls_back` a rollback, is complete and all tasks are running.
+/// Fails with the cause if it pauses or times out.
 pub async fn until_complete(
     context: &mut Context,
     service_id: &str,
@@ -160,7 +155,7 @@ pub async fn until_complete(
                 if cause.is_empty() {
                     cause = rollout.summary();
                 }
-                bail!("the service runs as before the update: {cause}");
+                bail!("the update was rolled back: {cause}");
             }
             Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
             _ if rollout.up_to_date == rollout.tasks => {
@@ -181,21 +176,21 @@ pub async fn until_complete(
     }
 }
 
-/// What will surprise people when this service is updated.
+/// Returns warnings about update settings that are unlikely to work as intended.
 pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
     let update = spec.update.unwrap_or_else(defaults::update_config);
     let task = spec.task.clone().unwrap_or_default();
     let mut warnings = Vec::new();
     if let Some(Runtime::Container(container)) = &task.runtime
-        && let Some(needs) = container.healthcheck.as_ref().and_then(time_to_unwell)
+        && let Some(needs) = container.healthcheck.as_ref().and_then(time_to_unhealthy)
         && update.failure_action() != FailureAction::Continue
     {
         let monitor = update.monitor.unwrap_or(defaults::UPDATE_MONITOR);
         let monitor = time::to_std_or_zero(Some(&monitor));
         if needs > monitor {
             warnings.push(format!(
-                "an update watches new tasks for {} s, but a health check takes up to {} s to find one unwell: \
-                 set --update-monitor {}s if that is to count as a failure of the update",
+                "an update monitors new tasks for {} s, but the health check takes up to {} \
+                 s to fail: set --update-monitor {}s to detect unhealthy tasks",
                 monitor.as_secs(),
                 needs.as_secs(),
                 needs.as_secs() + 1
@@ -219,12 +214,12 @@ pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
     warnings
 }
 
-/// How long it takes until a task that is never well is called so.
-fn time_to_unwell(check: &HealthConfig) -> Option<Duration> {
+/// Returns the time until a task that fails every check is marked unhealthy.
+fn time_to_unhealthy(check: &HealthConfig) -> Option<Duration> {
     if check.test.first().is_none_or(|kind| kind == "NONE") {
         return None;
     }
-    let given = |span: &Option<prost_types::Duration>| time::to_std_or_zero(span.as_ref());
+    let given = |duration: &Option<prost_types::Duration>| time::to_std_or_zero(duration.as_ref());
     let interval = match given(&check.interval) {
         Duration::ZERO => HEALTH_INTERVAL,
         interval => interval,
@@ -256,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_ends_before_a_health_check_can_fail() {
+    fn warns_if_monitor_period_is_shorter_than_health_check() {
         let mut spec = spec();
         if let Some(Runtime::Container(container)) = &mut spec.task.as_mut().unwrap().runtime {
             container.healthcheck = Some(HealthConfig {
@@ -279,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn no_room_for_an_extra_task() {
+    fn warns_if_start_first_exceeds_max_replicas() {
         let mut spec = spec();
         spec.task.as_mut().unwrap().placement = Some(Placement {
             max_replicas: 2,
@@ -293,9 +288,8 @@ mod tests {
         assert_eq!(warnings(&spec, 4), [""; 0]);
     }
 
-    // P104 P108 P110
     #[test]
-    fn what_an_update_waits_for_and_what_stopped_it() {
+    fn summary_names_the_blocking_or_failed_task() {
         let service = Service {
             spec: Some(spec()),
             spec_version: Some(Version { index: 2 }),
@@ -332,7 +326,7 @@ mod tests {
         assert_eq!((rollout.up_to_date, rollout.tasks), (1, 3));
         assert_eq!(
             rollout.reason,
-            "task web.3 is pending since 0 s: no suitable node"
+            "task web.3 has been pending for 0 s: no suitable node"
         );
 
         let mut paused = service;
@@ -345,7 +339,7 @@ mod tests {
         tasks.push(failed);
         let summary = Rollout::of(&paused, &tasks, &HashMap::new()).summary();
         assert!(
-            summary.ends_with("web.9 is failed since 0 s: task: non-zero exit (1)"),
+            summary.ends_with("web.9 has been failed for 0 s: task: non-zero exit (1)"),
             "{summary}"
         );
     }

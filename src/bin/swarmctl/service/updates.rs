@@ -1,4 +1,4 @@
-//! `swarmctl service updates`: what became of the last updates of a service.
+//! `swarmctl service updates`: the update history of a service.
 
 use crate::{Context, resolve};
 use swarm_manager::api::admin::{ListUpdatesRequest, UpdateRecord};
@@ -15,7 +15,7 @@ struct UpdateRow {
     to_version: u64,
     to_image: String,
     message: String,
-    /// The task whose failure decided it, its node, and what was said of it.
+    /// The task whose failure ended the update.
     task: String,
     node: String,
     error: String,
@@ -57,8 +57,8 @@ impl From<UpdateRecord> for UpdateRow {
     }
 }
 
-pub async fn list(context: &mut Context, wanted: &str) -> anyhow::Result<()> {
-    let service = resolve::service(context, wanted).await?;
+pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> {
+    let service = resolve::service(context, reference).await?;
     let request = ListUpdatesRequest {
         service_id: service.id,
     };

@@ -1,4 +1,4 @@
-//! Waits until a service runs as asked, showing progress: a bar on a terminal, plain lines elsewhere.
+//! Waiting for a service to converge.
 
 use std::collections::HashSet;
 use std::io::IsTerminal;
@@ -13,16 +13,16 @@ use crate::{Context, resolve};
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::*;
 
-/// How often the manager is asked. A listing of one service's tasks costs it well under a millisecond.
+/// Interval for polling the manager.
 pub const POLL: Duration = Duration::from_millis(200);
 
-/// How long nothing may go on in a job before its tasks are asked why.
-const JOB_STANDS_STILL: Duration = Duration::from_secs(2);
+/// Time without progress after which a job's tasks are checked for errors.
+const JOB_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Shows how many of a number of things are as they should be, as that changes.
+/// A progress display: a bar on a terminal, plain lines otherwise.
 pub struct Progress {
     bar: Option<ProgressBar>,
-    /// What those are that are counted, such as `running`.
+    /// The label of the counter, such as `running`.
     what: &'static str,
     shown: Option<(u64, u64)>,
 }
@@ -43,18 +43,18 @@ impl Progress {
         }
     }
 
-    pub fn show(&mut self, done: u64, all: u64, trouble: &str) {
+    pub fn show(&mut self, done: u64, all: u64, diagnosis: &str) {
         if let Some(bar) = &self.bar {
             bar.set_length(all);
             bar.set_position(done);
-            bar.set_message(trouble.to_string());
+            bar.set_message(diagnosis.to_string());
         } else if self.shown != Some((done, all)) {
-            let trouble = if trouble.is_empty() {
+            let diagnosis = if diagnosis.is_empty() {
                 String::new()
             } else {
-                format!(" ({trouble})")
+                format!(" ({diagnosis})")
             };
-            eprintln!("{done}/{all} {}{trouble}", self.what);
+            eprintln!("{done}/{all} {}{diagnosis}", self.what);
         }
         self.shown = Some((done, all));
     }
@@ -66,47 +66,47 @@ impl Progress {
     }
 }
 
-/// What a service's tasks are there for.
+/// The condition under which a service has converged.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum Goal {
     Run,
-    /// One on every node that suits.
+    /// One task runs on every eligible node.
     RunPerNode,
-    /// So many of them have to complete.
+    /// This many tasks have completed.
     Complete(u64),
-    /// One on every node that suits has to complete.
+    /// One task has completed on every eligible node.
     CompletePerNode,
 }
 
-impl Purpose {
-    pub fn of(service: &Service) -> Purpose {
+impl Goal {
+    pub fn of(service: &Service) -> Goal {
         match service.spec.as_ref().and_then(|spec| spec.mode.as_ref()) {
-            Some(Mode::ReplicatedJob(job)) => Purpose::Complete(job.total_completions),
-            Some(Mode::GlobalJob(_)) => Purpose::CompletePerNode,
-            Some(Mode::Global(_)) => Purpose::RunPerNode,
-            Some(Mode::Replicated(_)) | None => Purpose::Run,
+            Some(Mode::ReplicatedJob(job)) => Goal::Complete(job.total_completions),
+            Some(Mode::GlobalJob(_)) => Goal::CompletePerNode,
+            Some(Mode::Global(_)) => Goal::RunPerNode,
+            Some(Mode::Replicated(_)) | None => Goal::Run,
         }
     }
 }
 
-/// Returns when a service is as it was asked for: its tasks run, or, of a job, are complete.
+/// Waits until the service's tasks are running or, for a job, complete.
 pub async fn until_done(
     context: &mut Context,
     service: &Service,
     limit: Duration,
 ) -> anyhow::Result<()> {
-    match Purpose::of(service) {
-        Purpose::Run => until_running(context, &service.id, 0, limit).await,
-        Purpose::RunPerNode => until_running(context, &service.id, 1, limit).await,
+    match Goal::of(service) {
+        Goal::Run => until_running(context, &service.id, 0, limit).await,
+        Goal::RunPerNode => until_running(context, &service.id, 1, limit).await,
         job => until_complete(context, &service.id, job, limit).await,
     }
 }
 
-/// Returns when a job is complete; an error names what keeps it from ever being so.
+/// Waits for a job to complete. Fails early if it never can.
 async fn until_complete(
     context: &mut Context,
     service_id: &str,
-    job: Purpose,
+    job: Goal,
     limit: Duration,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
@@ -117,8 +117,8 @@ async fn until_complete(
         let counts = super::counts::of(context, vec![service_id.to_string()], &down).await?;
         let counts = counts.get(service_id).copied().unwrap_or_default();
         let (all, is_done) = match job {
-            Purpose::Complete(all) => (all, counts.completed >= all),
-            // How many nodes suit shows in the tasks.
+            Goal::Complete(all) => (all, counts.completed >= all),
+            // A global job has one task per eligible node.
             _ => (
                 counts.completed + counts.desired,
                 counts.completed > 0 && counts.desired == 0,
@@ -127,18 +127,18 @@ async fn until_complete(
         if counts != last.0 {
             last = (counts, Instant::now());
         }
-        let mut trouble = Trouble::default();
-        if !is_done && last.1.elapsed() >= JOB_STANDS_STILL {
-            trouble = self::trouble(context, service_id, &down).await?;
+        let mut diagnosis = Diagnosis::default();
+        if !is_done && last.1.elapsed() >= JOB_STALL_TIMEOUT {
+            diagnosis = self::diagnosis(context, service_id, &down).await?;
         }
-        progress.show(counts.completed, all, &trouble.text);
+        progress.show(counts.completed, all, &diagnosis.text);
         if is_done {
             progress.done();
             return Ok(());
         }
-        let given_up = trouble.ended > 0 && trouble.live == 0;
+        let given_up = diagnosis.ended > 0 && diagnosis.live == 0;
         if given_up || Instant::now() >= deadline {
-            let reason = match trouble.text.as_str() {
+            let reason = match diagnosis.text.as_str() {
                 "" => "no task reports a reason",
                 text => text,
             };
@@ -155,8 +155,7 @@ async fn until_complete(
     }
 }
 
-/// Returns when exactly the desired number of tasks runs, and at least `least`; an error names what stands in the
-/// way.
+/// Waits until exactly the desired number of tasks, and at least `least`, are running.
 async fn until_running(
     context: &mut Context,
     service_id: &str,
@@ -169,18 +168,18 @@ async fn until_running(
         let down = super::counts::down_nodes(context).await?;
         let counts = super::counts::of(context, vec![service_id.to_string()], &down).await?;
         let status = counts.get(service_id).copied().unwrap_or_default();
-        let trouble = trouble(context, service_id, &down).await?;
-        progress.show(status.running, status.desired, &trouble.text);
-        let all_run = status.running == status.desired && trouble.live == status.desired;
+        let diagnosis = diagnosis(context, service_id, &down).await?;
+        progress.show(status.running, status.desired, &diagnosis.text);
+        let all_run = status.running == status.desired && diagnosis.live == status.desired;
         if all_run && status.running >= least {
             progress.done();
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let reason = if trouble.text.is_empty() {
+            let reason = if diagnosis.text.is_empty() {
                 "no task reports a reason".to_string()
             } else {
-                trouble.text
+                diagnosis.text
             };
             bail!(
                 "{} of {} tasks run after {} s: {reason}",
@@ -193,7 +192,7 @@ async fn until_running(
     }
 }
 
-/// Returns when no task of the service is left.
+/// Waits until all tasks of the service are deleted.
 pub async fn until_gone(
     context: &mut Context,
     service_id: &str,
@@ -217,20 +216,20 @@ pub async fn until_gone(
 }
 
 #[derive(Default)]
-struct Trouble {
-    /// Tasks of the service that are wanted and have not done their work yet.
+struct Diagnosis {
+    /// Number of tasks that are running or still have to run.
     live: u64,
-    /// Tasks that were given up.
+    /// Number of stopped tasks.
     ended: u64,
-    /// The newest reason that a wanted task gives for not running.
+    /// The most recent error of a task that is not running.
     text: String,
 }
 
-async fn trouble(
+async fn diagnosis(
     context: &mut Context,
     service_id: &str,
     down: &HashSet<String>,
-) -> anyhow::Result<Trouble> {
+) -> anyhow::Result<Diagnosis> {
     let tasks = tasks(context, service_id).await?;
     let live = tasks
         .iter()
@@ -256,16 +255,16 @@ async fn trouble(
         })
         .map(|status| status.err.clone())
         .unwrap_or_default();
-    Ok(Trouble { live, ended, text })
+    Ok(Diagnosis { live, ended, text })
 }
 
-/// What the task is seen to do.
+/// Returns the task's observed state.
 pub fn observed(task: &Task) -> TaskState {
     let status = task.status.as_ref();
     status.map_or(TaskState::New, |status| status.state())
 }
 
-/// The tasks of a service, history included.
+/// Returns all tasks of a service, including stopped ones.
 pub async fn tasks(context: &mut Context, service_id: &str) -> anyhow::Result<Vec<Task>> {
     let filters = list_tasks_request::Filters {
         service_ids: vec![service_id.to_string()],

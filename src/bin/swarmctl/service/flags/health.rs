@@ -1,4 +1,4 @@
-//! How a node finds out whether a task is well.
+//! Health check flags.
 
 use clap::Args;
 
@@ -7,22 +7,22 @@ use swarm_manager::cli::units::parse_duration;
 
 #[derive(Args)]
 pub struct HealthFlags {
-    /// Command for a shell in the task that says, by its exit code, whether the task is well
+    /// Shell command that checks the task's health
     #[arg(long, help_heading = "Health")]
     health_cmd: Option<String>,
     /// Time between two checks
     #[arg(long, value_parser = parse_duration, help_heading = "Health")]
     health_interval: Option<prost_types::Duration>,
-    /// Longest time a check may take
+    /// Timeout of one check
     #[arg(long, value_parser = parse_duration, help_heading = "Health")]
     health_timeout: Option<prost_types::Duration>,
-    /// Failures in a row after which the task counts as unwell
+    /// Consecutive failures after which the task is unhealthy
     #[arg(long, help_heading = "Health")]
     health_retries: Option<i32>,
     /// Time after the start in which failures do not count
     #[arg(long, value_parser = parse_duration, help_heading = "Health")]
     health_start_period: Option<prost_types::Duration>,
-    /// Do not check, whatever the image says
+    /// Disable the image's health check
     #[arg(long, conflicts_with = "health_cmd", help_heading = "Health")]
     no_healthcheck: bool,
 }

@@ -1,4 +1,4 @@
-//! The flags that make up a service, and how they become a spec. Only flags that are given change it.
+//! Service flags and their conversion to a spec. Omitted flags leave the spec unchanged.
 
 mod health;
 mod network;
@@ -22,7 +22,7 @@ use update::UpdateFlags;
 
 pub use parse::pairs;
 
-/// Pause before a replacement starts unless a flag says otherwise: the default of the API.
+/// The API's default restart delay.
 const RESTART_DELAY: prost_types::Duration = prost_types::Duration {
     seconds: 5,
     nanos: 0,
@@ -52,19 +52,19 @@ pub struct SpecFlags {
     /// Image of its tasks; `host` runs the command as a process of a swarmd node
     #[arg(long)]
     pub image: Option<String>,
-    /// How many tasks, and where
+    /// Service mode
     #[arg(long, value_enum)]
     mode: Option<ModeName>,
     /// Number of replicas (1 when a service is created)
     #[arg(long)]
     replicas: Option<u64>,
-    /// Of a replicated job: how many tasks have to complete
+    /// Number of tasks that a replicated job must complete
     #[arg(long, conflicts_with = "replicas")]
     completions: Option<u64>,
-    /// Of a replicated job: most tasks that run at a time (all, unless given when it is created)
+    /// Maximum number of concurrent tasks of a replicated job (default: all)
     #[arg(long)]
     max_concurrent: Option<u64>,
-    /// Most replicas on one node, 0 for no limit
+    /// Maximum number of replicas per node, 0 for no limit
     #[arg(long)]
     replicas_max_per_node: Option<u64>,
     /// Label of the service, KEY=VALUE
@@ -101,7 +101,7 @@ pub struct SpecFlags {
     /// Signal that asks a task to stop
     #[arg(long, help_heading = "Task")]
     stop_signal: Option<String>,
-    /// Time between asking and killing
+    /// Time to wait before killing a task
     #[arg(long, value_parser = parse_duration, help_heading = "Task")]
     stop_grace_period: Option<prost_types::Duration>,
     /// Secret, NAME[:FILE]
@@ -150,17 +150,17 @@ pub struct SpecFlags {
     #[command(flatten)]
     networking: NetworkFlags,
 
-    /// When an ended task is replaced
+    /// Condition for restarting a task
     #[arg(long, value_enum, help_heading = "Restarts and updates")]
     restart_condition: Option<RestartName>,
-    /// Pause before a replacement starts (5s unless given); with --label swarmmanager.restart-delay-max=5m it doubles up
-    /// to that while tasks fail
+    /// Delay between restarts (default 5s); --label swarmmanager.restart-delay-max=5m enables
+    /// exponential backoff
     #[arg(long, value_parser = parse_duration, help_heading = "Restarts and updates")]
     restart_delay: Option<prost_types::Duration>,
-    /// Replacements per window, 0 for no limit
+    /// Maximum number of restarts per window, 0 for no limit
     #[arg(long, help_heading = "Restarts and updates")]
     restart_max_attempts: Option<u64>,
-    /// Window in which attempts count, 0 for ever
+    /// Window for counting restarts, 0 for unlimited
     #[arg(long, value_parser = parse_duration, help_heading = "Restarts and updates")]
     restart_window: Option<prost_types::Duration>,
     #[command(flatten)]
@@ -175,7 +175,7 @@ impl SpecFlags {
         self.apply_service(spec)?;
         let mut task = match spec.task.take() {
             Some(task) => task,
-            // What the API takes an absent policy to mean, written out so that it can be read.
+            // Store the default policy explicitly, so that `inspect` shows it.
             None => TaskSpec {
                 restart: Some(RestartPolicy {
                     condition: RestartCondition::Any as i32,
@@ -396,13 +396,13 @@ impl SpecFlags {
             mounts.push(tmpfs(text)?);
         }
         if !mounts.is_empty() {
-            // Those of other kinds stay, unless a new one takes their place.
+            // Keep mounts of other types, unless their target is reused.
             container.mounts.retain(|old| {
                 let takes_over = |new: &Mount| new.r#type == old.r#type || new.target == old.target;
                 !mounts.iter().any(takes_over)
             });
             container.mounts.append(&mut mounts);
-            // In the order in which they stand in a new service: what is given again is no change.
+            // Use a canonical order, so that repeating a flag is not a change.
             container.mounts.sort_by_key(|mount| mount.r#type);
         }
         Ok(())

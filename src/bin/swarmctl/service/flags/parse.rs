@@ -1,4 +1,4 @@
-//! The small languages inside flag values: pairs, mounts, limits, references.
+//! Parsers for flag values.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use swarm_manager::api::types::*;
 use swarm_manager::cli::units::parse_bytes;
 
-/// Readable by everyone inside the task: the mode of a secret or config file unless said otherwise.
+/// Default mode of secret and config files.
 const FILE_MODE: u32 = 0o444;
 
 /// `KEY=VALUE` each; a key alone has an empty value.
@@ -35,14 +35,14 @@ pub fn ulimit(text: &str) -> anyhow::Result<container_spec::Ulimit> {
     })
 }
 
-/// `SOURCE:TARGET[:ro|rw]` of a directory on the host. What follows the target must not become a part of its name: the
-/// task would write to a directory that is gone with it.
+/// Parses `SOURCE:TARGET[:ro|rw]`. Unknown options are rejected: as part of the target, they would
+/// make the task write outside the mount.
 pub fn bind(text: &str) -> anyhow::Result<Mount> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, readonly) = match parts[..] {
         [source, target] | [source, target, "rw"] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
-        _ => bail!("{text:?} is not SOURCE:TARGET, with :ro or :rw behind it"),
+        _ => bail!("invalid bind mount {text:?}: expected SOURCE:TARGET[:ro|rw]"),
     };
     Ok(Mount {
         r#type: mount::Type::Bind as i32,
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_file_systems() {
+    fn tmpfs_options_are_parsed() {
         let mount = tmpfs("/run:size=64m,mode=0700,ro,noexec").unwrap();
         let options = mount.tmpfs_options.unwrap();
         assert_eq!(
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_the_host() {
+    fn bind_mounts_are_parsed() {
         for (text, readonly) in [("/a:/b", false), ("/a:/b:rw", false), ("/a:/b:ro", true)] {
             let mount = bind(text).unwrap();
             assert_eq!(

@@ -1,4 +1,4 @@
-//! How a service is updated and rolled back.
+//! Update and rollback flags.
 
 use clap::{Args, ValueEnum};
 
@@ -28,13 +28,13 @@ pub struct UpdateFlags {
     /// Pause after each updated task
     #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
     update_delay: Option<prost_types::Duration>,
-    /// How long a new task that runs is watched for failure (5s unless given)
+    /// Time for which each new task is monitored for failure (default 5s)
     #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
     update_monitor: Option<prost_types::Duration>,
     /// Share of the tasks that may fail, 0 to 1
     #[arg(long, value_parser = parse_ratio, help_heading = "Updates and rollbacks")]
     update_max_failure_ratio: Option<f32>,
-    /// What an update does when too many new tasks fail (pause unless given)
+    /// Action when too many new tasks fail (default pause)
     #[arg(
         long,
         value_enum,
@@ -70,8 +70,8 @@ pub struct UpdateFlags {
     rollback_order: Option<Order>,
 }
 
-/// The flags of one direction.
-struct Given {
+/// The flags of either the update or the rollback configuration.
+struct Overrides {
     parallelism: Option<u64>,
     delay: Option<prost_types::Duration>,
     monitor: Option<prost_types::Duration>,
@@ -82,7 +82,7 @@ struct Given {
 
 impl UpdateFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) {
-        let update = Given {
+        let update = Overrides {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             monitor: self.update_monitor,
@@ -91,7 +91,7 @@ impl UpdateFlags {
             order: self.update_order,
         };
         update.apply(&mut spec.update);
-        let rollback = Given {
+        let rollback = Overrides {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
             monitor: self.rollback_monitor,
@@ -103,8 +103,8 @@ impl UpdateFlags {
     }
 }
 
-impl Given {
-    /// Changes what is given. A configuration that did not exist begins with the defaults of the API.
+impl Overrides {
+    /// Applies the flags, starting from the API's defaults if there is no configuration.
     fn apply(self, config: &mut Option<UpdateConfig>) {
         let before = config.unwrap_or_else(defaults::update_config);
         let mut after = before;
