@@ -85,6 +85,12 @@ fn unknown_objects_and_refused_specs() {
     // Requesting the current state succeeds.
     node.ctl(&["service", "update", "web"]);
     node.ctl(&["node", "activate", "self"]);
+
+    let scale = |target| node.ctl_output(&["service", "scale", target]);
+    assert_one_line(&scale("web=4294967295"), "limit of 100000");
+    node.ctl(&["cluster", "update", "--max-replicas", "2"]);
+    assert_one_line(&scale("web=3"), "limit of 2 ");
+    assert!(scale("web=2").status.success());
 }
 
 /// Managers write to a service too, which moves its version. Here somebody writes what is there already.

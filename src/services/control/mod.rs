@@ -47,6 +47,7 @@ pub use error::{ControlError, ControlResult};
 pub use members::{Member, MembershipView, ReadFrom, check_removal};
 pub use node::gc::{DOWN_NODE_RETENTION_LABEL, UnfinishedJoins};
 pub use node::orphans::OrphanSweep;
+pub use service::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: index of the log entry that the answer shows.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";

@@ -16,6 +16,7 @@ use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::orchestrator::task::{
     self, ASSIGNED, COMPLETE, NEW, PENDING, READY, RUNNING, SlotKey,
 };
+use crate::services::scheduler::requirements::rejection::Reason;
 
 use crate::services::scheduler::requirements::Requirements;
 
@@ -108,6 +109,9 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Stopping => explain_stop(task, node, &mut explanation),
         Stage::Ended => explain_end(context, task, &mut explanation)?,
     }
+    if matches!(stage, Stage::StartDelay | Stage::Node) {
+        explain_failures(context, task, &mut explanation)?;
+    }
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Ended.reason()
     {
@@ -116,6 +120,31 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
             .push_str(&format!("; stopped because {detail}"));
     }
     Ok(explanation)
+}
+
+/// Adds the consecutive failures of the task's predecessors, as far as the history retains them.
+fn explain_failures(
+    context: &ExplainContext<'_>,
+    task: &Task,
+    explanation: &mut TaskExplanation,
+) -> ControlResult<()> {
+    let mut peers = slot_peers(context, task)?;
+    peers.sort_by_key(|peer| task::sequence(peer));
+    let failures = peers
+        .iter()
+        .rev()
+        .take_while(|peer| task::has_failed(peer) && peer.spec_version == task.spec_version)
+        .count();
+    if let Some(last) = peers.last().filter(|_| failures > 0) {
+        let error = error_of(last);
+        explanation.summary.push_str(&format!(
+            "; recent failures in this slot: {failures}, the last with: {error}"
+        ));
+        explanation
+            .help
+            .push(format!("swarmctl service logs {}", last.id));
+    }
+    Ok(())
 }
 
 fn explain_allocation(
@@ -173,6 +202,25 @@ fn explain_scheduling(
     };
     if survey.suitable == 0 {
         explanation.help = text::help(&survey.refusals, spec);
+        let lacks_capacity = survey.refusals.iter().any(|rejected| {
+            matches!(
+                rejected.reason,
+                Reason::HostPort(_) | Reason::MaxReplicas(_) | Reason::Resources(_)
+            )
+        });
+        let is_serving =
+            |peer: &Arc<Task>| task::is_runnable(peer) && task::observed(peer) == RUNNING;
+        if lacks_capacity && let Some(old) = slot_peers(context, task)?.into_iter().find(is_serving)
+        {
+            explanation.help.insert(
+                0,
+                format!(
+                    "its predecessor {} holds its ports and resources until it runs; use \
+                     --update-order stop-first",
+                    old.id
+                ),
+            );
+        }
     }
     Ok(())
 }
@@ -189,17 +237,14 @@ fn explain_delay(
     let created = task.meta.as_ref().and_then(|meta| meta.created_at);
     let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
     let left = delay.saturating_sub(waited.unwrap_or_default());
-    if !left.is_zero() {
+    if let Some(old) = predecessor {
+        explanation.summary = format!("waiting for its predecessor {} to stop", old.id);
+    } else if !left.is_zero() {
         explanation.summary = format!(
             "waiting for the restart delay of {}: {} s left",
             humantime::format_duration(delay),
             left.as_secs() + 1
         );
-        explanation
-            .help
-            .push("a shorter delay for the service (--restart-delay)".to_owned());
-    } else if let Some(old) = predecessor {
-        explanation.summary = format!("waiting for its predecessor {} to stop", old.id);
     } else {
         explanation.summary = "prepared and about to start".to_owned();
     }

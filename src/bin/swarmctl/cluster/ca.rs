@@ -136,7 +136,7 @@ async fn update(
     let root = cluster.root_ca.clone().unwrap_or_default();
     edit(spec.ca_config.get_or_insert_default(), &root)?;
     if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
-        bail!("no changes detected");
+        return Ok(());
     }
     let mut request = tonic::Request::new(UpdateClusterRequest {
         cluster_id: cluster.id.clone(),

@@ -21,6 +21,7 @@ use swarm_manager::cli::output::{
 };
 use swarm_manager::cli::units::{parse_duration, show_duration};
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
+use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 
 #[derive(Subcommand)]
@@ -60,6 +61,9 @@ pub enum Command {
         /// Finished tasks kept per slot (-1 keeps all)
         #[arg(long, allow_negative_numbers = true)]
         taskhistory: Option<i64>,
+        /// Maximum replica count or job concurrency of a service (default 100000)
+        #[arg(long)]
+        max_replicas: Option<u64>,
         /// How long to keep failed tasks of slots removed by scaling down (default 5m)
         #[arg(long, value_parser = humantime::parse_duration)]
         failed_task_retention: Option<std::time::Duration>,
@@ -510,6 +514,7 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
     let Command::Update {
         cluster,
         taskhistory,
+        max_replicas,
         failed_task_retention,
         down_node_retention,
         certexpiry,
@@ -536,6 +541,10 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
             let span = humantime::format_duration(span).to_string();
             labels.insert(label.to_owned(), span);
         }
+    }
+    if let Some(limit) = max_replicas {
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(MAX_REPLICAS_LABEL.to_owned(), limit.to_string());
     }
     if let Some(limit) = taskhistory {
         spec.orchestration
@@ -579,7 +588,7 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
     };
     let rotates = rotate_join_token.is_some() || rotate_unlock_key;
     if Some(&spec) == cluster.spec.as_ref() && !rotates {
-        anyhow::bail!("no changes detected");
+        return Ok(print_text(&format!("{}\n", cluster.id))?);
     }
     let request = UpdateClusterRequest {
         cluster_id: cluster.id.clone(),

@@ -76,6 +76,7 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
         revise(&mut service, change.spec, change.version);
     }
     let new = service.spec.clone().unwrap_or_default();
+    super::check_replicas(tx, &new, Some(&old))?;
     check_ingress(tx, &new)?;
     set_version(&mut service, change.version);
     Ok(tx.update(service)?)
