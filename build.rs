@@ -1,15 +1,10 @@
-//! Build script: turns `proto/` into Rust.
+//! Code generation from `proto/`, using protox instead of `protoc`.
 //!
-//! Three things land in `OUT_DIR`:
+//! Writes to `OUT_DIR`:
 //!
-//! * one Rust file per protobuf package, with clients and servers for every service;
-//! * `descriptors.bin`, the compiled descriptors of everything under `proto/`, which the wire
-//!   tests compare with the recorded facts of the interface;
-//! * `method_auth.rs`, the table of who may call which method, written from
-//!   `tests/data/swarmkit-wire.json`.
-//!
-//! No `protoc` is involved: protox is a protobuf compiler written in Rust. Any failure here stops
-//! the build, so this is the one non-test file in which `unwrap` and `expect` are welcome.
+//! * one Rust file per protobuf package, with gRPC clients and servers;
+//! * `descriptors.bin`, the compiled descriptors, for JSON output and the wire tests;
+//! * `method_auth.rs`, the RPC authorization table, from `tests/data/swarmkit-wire.json`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,15 +15,15 @@ use prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_DIR: &str = "proto";
-const FACTS: &str = "tests/data/swarmkit-wire.json";
+const SCHEMA: &str = "tests/data/swarmkit-wire.json";
 
-/// Where the generated modules live; references between packages are written with these paths.
+/// Rust path by which other generated packages refer to `raftpb`.
 const RAFTPB_PATH: &str = "crate::api::raftpb";
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_DIR}");
-    println!("cargo:rerun-if-changed={FACTS}");
+    println!("cargo:rerun-if-changed={SCHEMA}");
     let out_dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
 
     let files = proto_files(Path::new(PROTO_DIR));
@@ -43,10 +38,9 @@ fn main() {
     write_descriptors(&out_dir, &descriptors);
     write_method_auth(&out_dir, &descriptors);
 
-    descriptors.file.iter_mut().for_each(accept_deprecated);
-    // Two runs, because types declared "extern" are named but not generated. The first makes the
-    // swarm messages, which name the raft ones by their final path; it leaves the raft modules
-    // empty, and the second fills them.
+    descriptors.file.iter_mut().for_each(clear_deprecated);
+    // Extern types are referenced but not generated, so two passes are needed: first the swarm
+    // packages with `raftpb` as extern, then the raft packages.
     let swarm = builder().extern_path(".raftpb", RAFTPB_PATH);
     generate(swarm, descriptors.clone());
     descriptors
@@ -55,7 +49,7 @@ fn main() {
     generate(builder(), descriptors);
 }
 
-/// Every `.proto` file below `dir`, in a stable order so that builds are reproducible.
+/// Lists the `.proto` files under `dir`, sorted for reproducible builds.
 fn proto_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).expect("readable proto directory") {
@@ -70,7 +64,7 @@ fn proto_files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Maps are ordered, so that equal messages always encode to equal bytes.
+/// Configures ordered maps, which make encoding deterministic.
 fn builder() -> tonic_prost_build::Builder {
     tonic_prost_build::configure()
         .build_client(true)
@@ -84,7 +78,7 @@ fn generate(builder: tonic_prost_build::Builder, descriptors: FileDescriptorSet)
         .expect("generated code can be written");
 }
 
-/// Writes the descriptors without comments and positions, which nobody needs at run time.
+/// Writes the descriptors without source information.
 fn write_descriptors(out_dir: &Path, descriptors: &FileDescriptorSet) {
     let mut bare = descriptors.clone();
     for file in &mut bare.file {
@@ -93,10 +87,9 @@ fn write_descriptors(out_dir: &Path, descriptors: &FileDescriptorSet) {
     fs::write(out_dir.join("descriptors.bin"), bare.encode_to_vec()).expect("writable OUT_DIR");
 }
 
-/// Drops the "deprecated" marks before Rust is generated. A manager has to read and write the old
-/// fields for as long as an old peer may send them, so a warning at each use would teach nothing.
-/// The descriptors written above keep the marks.
-fn accept_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescriptorProto) {
+/// Clears `deprecated` options before generating Rust. Older Engines still send those fields, so a
+/// warning at each use would be noise. `descriptors.bin` keeps the options.
+fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescriptorProto) {
     for message in &mut file.message_type {
         for field in &mut message.field {
             if let Some(options) = &mut field.options {
@@ -115,12 +108,10 @@ fn accept_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescript
     }
 }
 
-/// Our own package. All its methods are for managers: callers on the local control socket count as
-/// such, and a peer proves it with its certificate.
+/// Our extension package. All its methods require the manager role.
 const OWN_PACKAGE: &str = "swarmmanager.v1";
 
-/// Services that only the leader answers on the remote port; other managers pass the calls on
-/// (spec 02 section 10.2).
+/// Services that followers forward to the leader on the remote port.
 const LEADER_SERVICES_REMOTE: [&str; 6] = [
     "CA",
     "NodeCA",
@@ -130,7 +121,7 @@ const LEADER_SERVICES_REMOTE: [&str; 6] = [
     "LogBroker",
 ];
 
-/// The same on the control socket.
+/// Services that followers forward to the leader on the control socket.
 const LEADER_SERVICES_LOCAL: [&str; 7] = [
     "CA",
     "NodeCA",
@@ -141,10 +132,10 @@ const LEADER_SERVICES_LOCAL: [&str; 7] = [
     "LogBroker",
 ];
 
-/// Services of ours that only the leader answers, wherever they are called.
+/// Extension services that followers forward to the leader on both listeners.
 const LEADER_SERVICES_OWN: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
-/// What the table says of one method.
+/// One row of the authorization table.
 #[derive(Default)]
 struct Method {
     roles: Vec<&'static str>,
@@ -157,15 +148,15 @@ struct Method {
 
 /// Writes the authorization table, sorted by path for binary search.
 fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
-    let facts = fs::read_to_string(FACTS).expect("wire facts");
-    let facts: serde_json::Value = serde_json::from_str(&facts).expect("wire facts are JSON");
+    let schema = fs::read_to_string(SCHEMA).expect("readable wire schema");
+    let schema: serde_json::Value = serde_json::from_str(&schema).expect("wire schema is JSON");
     let mut methods: BTreeMap<String, Method> = BTreeMap::new();
-    for (package, content) in facts["packages"].as_object().expect("packages") {
+    for (package, content) in schema["packages"].as_object().expect("packages") {
         for (service, rpcs) in content["services"].as_object().expect("services") {
-            for (rpc, fact) in rpcs.as_object().expect("rpcs") {
-                let roles = fact["roles"].as_array().expect("roles").iter();
+            for (rpc, definition) in rpcs.as_object().expect("rpcs") {
+                let roles = definition["roles"].as_array().expect("roles").iter();
                 let roles = roles.map(|role| role_variant(role.as_str().expect("role")));
-                let flag = |name: &str| fact[name].as_bool().expect("a truth value");
+                let flag = |name: &str| definition[name].as_bool().expect("boolean");
                 let method = Method {
                     roles: roles.collect(),
                     insecure: flag("insecure"),
@@ -185,11 +176,11 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
     for service in own.flat_map(|file| &file.service) {
         for rpc in &service.method {
             let path = format!("/{OWN_PACKAGE}.{}/{}", service.name(), rpc.name());
-            let for_the_leader = LEADER_SERVICES_OWN.contains(&service.name());
+            let leader_only = LEADER_SERVICES_OWN.contains(&service.name());
             let method = Method {
                 roles: vec!["Role::Manager"],
-                leader_remote: for_the_leader,
-                leader_local: for_the_leader,
+                leader_remote: leader_only,
+                leader_local: leader_only,
                 client_stream: rpc.client_streaming(),
                 server_stream: rpc.server_streaming(),
                 ..Method::default()
@@ -217,11 +208,11 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
     fs::write(out_dir.join("method_auth.rs"), code).expect("writable OUT_DIR");
 }
 
-/// The variant of `api::roles::Role` for a certificate's organizational unit.
+/// Returns the `api::roles::Role` variant for an organizational unit.
 fn role_variant(unit: &str) -> &'static str {
     match unit {
         "swarm-worker" => "Role::Worker",
         "swarm-manager" => "Role::Manager",
-        other => panic!("unknown role {other} in {FACTS}"),
+        other => panic!("unknown role {other} in {SCHEMA}"),
     }
 }

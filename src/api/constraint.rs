@@ -1,11 +1,11 @@
-//! Placement constraints: `key==value` and `key!=value` expressions over what is known of a node.
+//! Placement constraints: `key==value` and `key!=value` expressions over node attributes.
 //!
-//! The Control API refuses what does not parse; scheduler and constraint enforcer match parsed
-//! constraints against nodes. A value is literal text, compared as a whole and without regard to
-//! case: there are no patterns. What is not known of a node counts as the empty string, so `==` fails
-//! and `!=` holds. A key that nobody knows never matches, whatever the operator (spec 07 section 8).
+//! The Control API rejects expressions that do not parse; the scheduler and the constraint enforcer
+//! match them against nodes. Values are compared literally and case-insensitively. A missing
+//! attribute is the empty string, so `==` fails and `!=` holds. An unknown key never matches with
+//! either operator.
 //!
-//! Matching allocates nothing and never fails.
+//! Matching does not allocate.
 
 use std::net::IpAddr;
 
@@ -13,16 +13,16 @@ use ipnet::IpNet;
 
 use super::types::{EngineDescription, Node, NodeDescription, NodeRole, TaskSpec};
 
-/// Why an expression is not a constraint. The texts are part of the interface.
+/// A constraint parse error. The messages match SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
     /// Neither `==` nor `!=` occurs.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
-    /// Something else than a letter or `_`, then one or more letters, digits, `-`, `_`, `.`.
+    /// The key does not match `[A-Za-z_][A-Za-z0-9_.-]+`.
     #[error("key '{0}' is invalid")]
     Key(String),
-    /// Empty, or with a character outside of the allowed set.
+    /// The value is empty or contains a disallowed character.
     #[error("value '{0}' is invalid")]
     Value(String),
 }
@@ -36,7 +36,7 @@ pub struct Constraint {
     value: String,
 }
 
-/// What of a node a constraint looks at.
+/// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Key {
     Id,
@@ -57,16 +57,16 @@ enum Addresses {
     One(IpAddr),
     Network(IpNet),
     /// Neither an address nor a network: never satisfied.
-    Neither,
+    Invalid,
 }
 
 const NODE_LABEL_PREFIX: &str = "node.labels.";
 const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
-/// Operators in the order in which they are looked for, and whether they negate.
+/// Operators in order of precedence, each with whether it negates.
 const OPERATORS: [(&str, bool); 2] = [("==", false), ("!=", true)];
 
-/// Parses a list of expressions; the first bad one is reported.
+/// Parses a list of expressions, stopping at the first error.
 pub fn parse_all<S: AsRef<str>>(expressions: &[S]) -> Result<Vec<Constraint>, ConstraintError> {
     expressions
         .iter()
@@ -74,15 +74,16 @@ pub fn parse_all<S: AsRef<str>>(expressions: &[S]) -> Result<Vec<Constraint>, Co
         .collect()
 }
 
-/// The constraints of a spec. Such that do not parse were refused when the service was created; should some
-/// come through, they count as none.
+/// Returns the constraints of a spec, or none if any fails to parse. The Control API has normally
+/// rejected such specs already.
+//@ from_spec
 pub fn of_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
     let placement = spec.and_then(|spec| spec.placement.as_ref());
     let constraints = placement.map(|placement| parse_all(&placement.constraints));
     constraints.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Whether a node satisfies every one of the constraints.
+/// Returns true if the node satisfies every constraint.
 pub fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
     constraints
         .iter()
@@ -90,8 +91,8 @@ pub fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
 }
 
 impl Constraint {
-    /// Parses one expression. The first operator of `==`, `!=` that occurs anywhere splits it, at its
-    /// first occurrence; blanks around key and value do not count.
+    /// Parses an expression, splitting at the first `==` or, failing that, the first `!=`.
+    /// Whitespace around the key and value is ignored.
     pub fn parse(expression: &str) -> Result<Constraint, ConstraintError> {
         let (key, value, negated) = OPERATORS
             .iter()
@@ -107,25 +108,25 @@ impl Constraint {
             return Err(ConstraintError::Value(value.to_owned()));
         }
         Ok(Constraint {
-            key: Key::of(key, value),
+            key: Key::parse(key, value),
             negated,
             value: value.to_owned(),
         })
     }
 
-    /// Whether a node satisfies this constraint.
+    /// Returns true if the node satisfies this constraint.
     pub fn matches(&self, node: &Node) -> bool {
         let equal = match &self.key {
-            Key::Unknown | Key::Address(Addresses::Neither) => return false,
+            Key::Unknown | Key::Address(Addresses::Invalid) => return false,
             Key::Id => self.equals(&node.id),
-            Key::Hostname => self.equals(describe(node, |node| Some(&node.hostname))),
+            Key::Hostname => self.equals(description_field(node, |node| Some(&node.hostname))),
             Key::Role => self.equals(role_name(super::pair::role(node))),
-            Key::Os => self.equals(describe(node, |node| Some(&node.platform.as_ref()?.os))),
-            Key::Architecture => self.equals(describe(node, |node| {
+            Key::Os => self.equals(description_field(node, |node| Some(&node.platform.as_ref()?.os))),
+            Key::Architecture => self.equals(description_field(node, |node| {
                 Some(&node.platform.as_ref()?.architecture)
             })),
             Key::NodeLabel(label) => self.equals(node_label(node, label)),
-            Key::EngineLabel(label) => self.equals(describe(node, |node| {
+            Key::EngineLabel(label) => self.equals(description_field(node, |node| {
                 engine_label(node.engine.as_ref()?, label)
             })),
             Key::Address(addresses) => addresses.contain(node),
@@ -139,8 +140,7 @@ impl Constraint {
 }
 
 impl Key {
-    /// The part of a node that a valid key names.
-    fn of(key: &str, value: &str) -> Key {
+    fn parse(key: &str, value: &str) -> Key {
         let plain = [
             ("node.id", Key::Id),
             ("node.hostname", Key::Hostname),
@@ -174,11 +174,11 @@ impl Addresses {
         } else if let Ok(network) = value.parse::<IpNet>() {
             Addresses::Network(canonical_network(network))
         } else {
-            Addresses::Neither
+            Addresses::Invalid
         }
     }
 
-    /// Whether the node's observed address is among these. An unknown address is not.
+    /// Returns true if the node's observed address is known and matches.
     fn contain(self, node: &Node) -> bool {
         let Some(actual) = node
             .status
@@ -190,12 +190,12 @@ impl Addresses {
         match self {
             Addresses::One(address) => address == actual.to_canonical(),
             Addresses::Network(network) => network.contains(&actual.to_canonical()),
-            Addresses::Neither => false,
+            Addresses::Invalid => false,
         }
     }
 }
 
-/// Networks of IPv4 addresses written as IPv6 ones (`::ffff:10.0.0.0/104`) become IPv4 networks.
+/// Converts an IPv4-mapped network (`::ffff:10.0.0.0/104`) to IPv4.
 fn canonical_network(network: IpNet) -> IpNet {
     let IpNet::V6(v6) = network else {
         return network;
@@ -209,7 +209,7 @@ fn canonical_network(network: IpNet) -> IpNet {
     IpNet::new(address.into(), prefix_len).unwrap_or(network)
 }
 
-fn describe<'a>(
+fn description_field<'a>(
     node: &'a Node,
     part: impl FnOnce(&'a NodeDescription) -> Option<&'a String>,
 ) -> &'a str {
@@ -235,7 +235,7 @@ fn role_name(role: i32) -> &'static str {
     }
 }
 
-/// What follows a prefix that is compared without regard to case; `None` if nothing follows.
+/// Strips a prefix case-insensitively. Returns `None` if the remainder is empty.
 fn after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a str> {
     let (head, tail) = key.split_at_checked(prefix.len())?;
     (head.eq_ignore_ascii_case(prefix) && !tail.is_empty()).then_some(tail)
@@ -256,13 +256,13 @@ fn is_value_byte(byte: u8) -> bool {
         || b":-_.*()?+[]\\^$|/".contains(&byte)
 }
 
-/// Compares two texts with Unicode's simple case folding, character by character.
+/// Compares two strings using Unicode simple case folding.
 fn equals_ignoring_case(left: &str, right: &str) -> bool {
     left.chars().map(fold).eq(right.chars().map(fold))
 }
 
-/// One representative of all characters that differ only in case. Going through upper case catches
-/// the letters with two lower-case forms, such as the long s.
+/// Case-folds a character. Going through upper case handles letters with two lower-case forms, such
+/// as the long s.
 fn fold(c: char) -> char {
     if c.is_ascii() {
         return c.to_ascii_lowercase();

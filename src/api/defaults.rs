@@ -1,8 +1,7 @@
-//! What counts when a service spec leaves something out.
+//! Defaults for unset service spec fields.
 //!
-//! The constants are what the manager and the agent act on; [`service_spec`] writes them into a copy
-//! of a spec for callers who want to see them. Stored specs keep exactly what the user sent, so that
-//! a later default can differ (spec 05 section 18).
+//! Stored specs keep exactly what the user sent, so defaults can change between releases.
+//! [`service_spec`] fills them into a copy for clients that request it.
 
 use prost_types::Duration;
 
@@ -14,10 +13,10 @@ use super::types::{
 /// How long a container may take to stop before it is killed.
 pub const STOP_GRACE_PERIOD: Duration = seconds(10);
 
-/// Pause between the end of a task and the start of its replacement.
+/// Delay between a task's termination and the start of its replacement.
 pub const RESTART_DELAY: Duration = seconds(5);
 
-/// When a task is replaced.
+/// The condition under which a task is restarted.
 pub const RESTART_CONDITION: restart_policy::RestartCondition =
     restart_policy::RestartCondition::Any;
 
@@ -31,7 +30,7 @@ const fn seconds(seconds: i64) -> Duration {
     Duration { seconds, nanos: 0 }
 }
 
-/// The update and rollback configuration of a service that has none.
+/// Returns the default update and rollback configuration.
 pub fn update_config() -> UpdateConfig {
     UpdateConfig {
         parallelism: UPDATE_PARALLELISM,
@@ -42,7 +41,7 @@ pub fn update_config() -> UpdateConfig {
     }
 }
 
-/// The restart policy of a service that has none.
+/// Returns the default restart policy.
 pub fn restart_policy() -> RestartPolicy {
     RestartPolicy {
         condition: RESTART_CONDITION as i32,
@@ -51,7 +50,7 @@ pub fn restart_policy() -> RestartPolicy {
     }
 }
 
-/// Completes a spec with the defaults. Whatever is set stays as it is.
+/// Fills the unset fields of a spec with defaults.
 pub fn service_spec(spec: &mut ServiceSpec) {
     let task = spec.task.get_or_insert_default();
     if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime {
@@ -92,9 +91,8 @@ mod tests {
         }
     }
 
-    // 05-A21
     #[test]
-    fn an_empty_spec_is_completed() {
+    fn empty_spec_gets_defaults() {
         let mut spec = with_runtime(task_spec::Runtime::Container(ContainerSpec::default()));
         service_spec(&mut spec);
         let task = spec.task.unwrap();
@@ -123,9 +121,8 @@ mod tests {
         }
     }
 
-    // 05-A21
     #[test]
-    fn what_is_set_stays() {
+    fn explicit_values_are_preserved() {
         let mut spec = with_runtime(task_spec::Runtime::Container(ContainerSpec {
             stop_grace_period: Some(seconds(0)),
             ..Default::default()

@@ -1,12 +1,11 @@
-//! Generic resources: things a node has and a task may reserve that the manager knows only by name,
-//! such as GPUs.
+//! Generic resources: user-defined node resources, such as GPUs, that tasks can reserve.
 //!
-//! A *discrete* resource is a kind and an amount; a *named* one is a kind and one of its members. A
-//! node may describe either. A task reserves an amount of a kind and is given that amount, or that
-//! many of the node's members (spec 05 section 15, spec 07 section 13).
+//! A *discrete* resource is a kind and an amount; a *named* resource is a kind and one member. A
+//! node may advertise either. A task reserves an amount and is assigned that amount, or that many
+//! named members.
 //!
-//! The functions work on plain lists, in list order, and touch nothing else: the scheduler keeps a
-//! list of what is left on each node and moves entries to and from tasks.
+//! The scheduler keeps a list of each node's available resources and uses these functions to move
+//! entries to and from tasks, in list order.
 
 use std::collections::BTreeSet;
 
@@ -14,23 +13,23 @@ use super::types::generic_resource::Resource;
 use super::types::{DiscreteGenericResource, GenericResource, NamedGenericResource};
 use super::validate::Invalid;
 
-/// What cannot be done with generic resources.
+/// A generic resource error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GenericError {
-    /// A task reserves members by name, which is not possible.
+    /// A reservation names a member instead of an amount.
     #[error(
         "a generic resource can only be reserved as an amount, not as a named member of a kind"
     )]
     NotDiscrete,
-    /// The node has nothing of a reserved kind.
+    /// The node has no resource of the reserved kind.
     #[error("not enough resources available for task reservations: {kind}={value}")]
     NotEnough { kind: String, value: i64 },
-    /// A text that is not a list of `kind=value`.
+    /// The input is not a list of `kind=value`.
     #[error("could not parse GenericResource: {0}")]
     Parse(String),
 }
 
-/// A discrete resource.
+/// Creates a discrete resource.
 pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
     let kind = kind.into();
     GenericResource {
@@ -41,7 +40,7 @@ pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
     }
 }
 
-/// A named resource.
+/// Creates a named resource.
 pub fn named(kind: impl Into<String>, value: impl Into<String>) -> GenericResource {
     let (kind, value) = (kind.into(), value.into());
     GenericResource {
@@ -52,7 +51,7 @@ pub fn named(kind: impl Into<String>, value: impl Into<String>) -> GenericResour
     }
 }
 
-/// The kind of an entry; empty for an entry without content.
+/// Returns the kind of an entry, or an empty string if it is unset.
 pub fn kind(entry: &GenericResource) -> &str {
     match &entry.resource {
         Some(Resource::DiscreteResourceSpec(discrete)) => &discrete.kind,
@@ -61,15 +60,16 @@ pub fn kind(entry: &GenericResource) -> &str {
     }
 }
 
-/// Checks what a task limits or reserves: amounts only, and none below zero, which a node would gain.
+/// Validates a task's limits or reservations. Amounts must be non-negative, since a
+/// negative reservation would add capacity to the node.
 pub fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
     // Docker accepts a reservation by name, although no node can satisfy it.
     for entry in entries.iter().filter(|entry| as_named(entry).is_none()) {
-        let Some(wanted) = as_discrete(entry) else {
+        let Some(requested) = as_discrete(entry) else {
             return Err(Invalid(format!("resources: {}", GenericError::NotDiscrete)));
         };
-        if wanted.value < 0 {
-            let kind = &wanted.kind;
+        if requested.value < 0 {
+            let kind = &requested.kind;
             return Err(Invalid(format!(
                 "resources: the amount of '{kind}' is negative"
             )));
@@ -78,17 +78,17 @@ pub fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Whether a node's entries can serve one reservation.
+/// Returns true if the available resources satisfy the reservation.
 pub fn has_enough(
     available: &[GenericResource],
     reservation: &GenericResource,
 ) -> Result<bool, GenericError> {
-    let wanted = as_discrete(reservation).ok_or(GenericError::NotDiscrete)?;
-    let have = amount(available, &wanted.kind);
-    Ok(have.is_some_and(|have| wanted.value <= have))
+    let requested = as_discrete(reservation).ok_or(GenericError::NotDiscrete)?;
+    let have = amount(available, &requested.kind);
+    Ok(have.is_some_and(|have| requested.value <= have))
 }
 
-/// How much there is of a kind: an amount, or a number of members. `None` if the kind does not occur.
+/// Returns the amount or member count of a kind, or `None` if it is absent.
 pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
     let first = of_kind(available, kind).next()?;
     Some(as_discrete(first).map_or_else(
@@ -100,10 +100,10 @@ pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
     ))
 }
 
-/// Whether a node has an entry that a task was given. The first entry of the kind decides whether the
-/// kind is discrete or named.
-pub fn has_resource(described: &[GenericResource], assigned: &GenericResource) -> bool {
-    let mut candidates = of_kind(described, kind(assigned));
+/// Returns true if the node advertises a resource assigned to a task. The first entry of a kind
+/// determines whether it is discrete or named.
+pub fn has_resource(advertised: &[GenericResource], assigned: &GenericResource) -> bool {
+    let mut candidates = of_kind(advertised, kind(assigned));
     match &assigned.resource {
         Some(Resource::DiscreteResourceSpec(assigned)) => candidates
             .next()
@@ -120,63 +120,62 @@ pub fn has_resource(described: &[GenericResource], assigned: &GenericResource) -
     }
 }
 
-/// Moves what a task reserves from a node's list to the task's.
+/// Moves reserved resources from `available` to `assigned`. On error, neither changes.
 ///
-/// Sufficiency is not checked here, [`has_enough`] is for that: an amount that is too large yields
-/// nothing of a discrete kind and all that is left of a named one. On an error nothing has moved.
+/// Call [`has_enough`] first: an oversized reservation yields nothing of a discrete kind and all
+/// remaining members of a named one.
 pub fn claim(
     available: &mut Vec<GenericResource>,
     assigned: &mut Vec<GenericResource>,
     reservations: &[GenericResource],
 ) -> Result<(), GenericError> {
-    let mut left = available.clone();
-    let mut taken = Vec::new();
+    let mut remaining = available.clone();
+    let mut claimed = Vec::new();
     for reservation in reservations {
-        let wanted = as_discrete(reservation).ok_or(GenericError::NotDiscrete)?;
-        if of_kind(available, &wanted.kind).next().is_none() {
+        let requested = as_discrete(reservation).ok_or(GenericError::NotDiscrete)?;
+        if of_kind(available, &requested.kind).next().is_none() {
             return Err(GenericError::NotEnough {
-                kind: wanted.kind.clone(),
-                value: wanted.value,
+                kind: requested.kind.clone(),
+                value: requested.value,
             });
         }
-        let chosen = choose(&left, wanted);
-        consume(&mut left, &chosen);
-        taken.extend(chosen);
+        let chosen = choose(&remaining, requested);
+        consume(&mut remaining, &chosen);
+        claimed.extend(chosen);
     }
-    *available = left;
-    assigned.extend(taken);
+    *available = remaining;
+    assigned.extend(claimed);
     Ok(())
 }
 
-/// Entries that satisfy one reservation as far as possible.
-fn choose(available: &[GenericResource], wanted: &DiscreteGenericResource) -> Vec<GenericResource> {
-    let mut candidates = of_kind(available, &wanted.kind).peekable();
+/// Selects entries that satisfy a reservation as far as possible.
+fn choose(available: &[GenericResource], requested: &DiscreteGenericResource) -> Vec<GenericResource> {
+    let mut candidates = of_kind(available, &requested.kind).peekable();
     match candidates.peek().and_then(|first| as_discrete(first)) {
-        Some(have) if have.value >= wanted.value && wanted.value != 0 => {
-            vec![discrete(wanted.kind.clone(), wanted.value)]
+        Some(have) if have.value >= requested.value && requested.value != 0 => {
+            vec![discrete(requested.kind.clone(), requested.value)]
         }
         Some(_) => Vec::new(),
         None => candidates
             .filter(|entry| as_named(entry).is_some())
-            .take(usize::try_from(wanted.value).unwrap_or(0))
+            .take(usize::try_from(requested.value).unwrap_or(0))
             .cloned()
             .collect(),
     }
 }
 
-/// Removes what a task has been given from a node's list. What the node does not have, or has as the
-/// other type, is passed over.
-pub fn consume(available: &mut Vec<GenericResource>, taken: &[GenericResource]) {
-    for entry in taken {
+/// Removes a task's resources from `available`, skipping missing or mismatched entries.
+pub fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericResource]) {
+    for entry in claimed {
         match &entry.resource {
-            Some(Resource::DiscreteResourceSpec(taken)) => {
+            Some(Resource::DiscreteResourceSpec(claimed)) => {
                 for have in available.iter_mut().filter_map(as_discrete_mut) {
-                    if have.kind == taken.kind {
-                        have.value = have.value.saturating_sub(taken.value);
+                    if have.kind == claimed.kind {
+                        have.value = have.value.saturating_sub(claimed.value);
                     }
                 }
                 available.retain(|have| {
-                    as_discrete(have).is_none_or(|have| have.kind != taken.kind || have.value > 0)
+                    as_discrete(have).is_none_or(|have| have.kind != claimed.kind || have.value > 0)
                 });
             }
             Some(Resource::NamedResourceSpec(_)) => available.retain(|have| have != entry),
@@ -185,23 +184,23 @@ pub fn consume(available: &mut Vec<GenericResource>, taken: &[GenericResource]) 
     }
 }
 
-/// Gives back what a task had, then makes the list agree with what the node describes now.
+/// Releases a task's resources, then reconciles `available` with what the node now advertises.
 pub fn reclaim(
     available: &mut Vec<GenericResource>,
     returned: &[GenericResource],
-    described: &[GenericResource],
+    advertised: &[GenericResource],
 ) {
     for entry in returned {
         match &entry.resource {
-            Some(Resource::DiscreteResourceSpec(returned)) => give_back(available, returned),
+            Some(Resource::DiscreteResourceSpec(returned)) => release_discrete(available, returned),
             Some(Resource::NamedResourceSpec(_)) => available.push(entry.clone()),
             None => {}
         }
     }
-    sanitize(available, described);
+    sanitize(available, advertised);
 }
 
-fn give_back(available: &mut Vec<GenericResource>, returned: &DiscreteGenericResource) {
+fn release_discrete(available: &mut Vec<GenericResource>, returned: &DiscreteGenericResource) {
     match of_kind(available, &returned.kind).count() {
         0 => available.push(discrete(returned.kind.clone(), returned.value)),
         1 => {
@@ -215,20 +214,19 @@ fn give_back(available: &mut Vec<GenericResource>, returned: &DiscreteGenericRes
     }
 }
 
-/// Makes a node's list of what is left agree with what the node describes, for instance after the
-/// node came back with other hardware. Kinds that do not fit any more are replaced, once each, by all
-/// that is described of them; replacements come last.
-pub fn sanitize(available: &mut Vec<GenericResource>, described: &[GenericResource]) {
+/// Reconciles `available` with what the node advertises, for example after a hardware change. Kinds
+/// that no longer match are replaced by their advertised entries, at the end of the list.
+pub fn sanitize(available: &mut Vec<GenericResource>, advertised: &[GenericResource]) {
     let mut replaced = BTreeSet::new();
     let mut replacements = Vec::new();
     available.retain(|entry| {
         let kind = kind(entry);
-        match fit(entry, described) {
-            Fit::Keep => !replaced.contains(kind),
-            Fit::Drop => false,
-            Fit::Replace => {
+        match sanitize_action(entry, advertised) {
+            SanitizeAction::Keep => !replaced.contains(kind),
+            SanitizeAction::Drop => false,
+            SanitizeAction::Replace => {
                 if replaced.insert(kind.to_owned()) {
-                    replacements.extend(of_kind(described, kind).cloned());
+                    replacements.extend(of_kind(advertised, kind).cloned());
                 }
                 false
             }
@@ -237,38 +235,38 @@ pub fn sanitize(available: &mut Vec<GenericResource>, described: &[GenericResour
     available.append(&mut replacements);
 }
 
-/// What is to become of one entry when the node's description is compared.
-enum Fit {
+/// The action that [`sanitize`] takes for one entry.
+enum SanitizeAction {
     Keep,
     Drop,
     Replace,
 }
 
-fn fit(entry: &GenericResource, described: &[GenericResource]) -> Fit {
-    let mut same_kind = of_kind(described, kind(entry));
+fn sanitize_action(entry: &GenericResource, advertised: &[GenericResource]) -> SanitizeAction {
+    let mut same_kind = of_kind(advertised, kind(entry));
     match (&entry.resource, same_kind.next(), same_kind.next()) {
         (Some(Resource::DiscreteResourceSpec(entry)), Some(only), None) => {
             match as_discrete(only) {
-                Some(described) if entry.value <= described.value => Fit::Keep,
-                _ => Fit::Replace,
+                Some(advertised) if entry.value <= advertised.value => SanitizeAction::Keep,
+                _ => SanitizeAction::Replace,
             }
         }
-        (Some(Resource::DiscreteResourceSpec(_)), _, _) => Fit::Replace,
+        (Some(Resource::DiscreteResourceSpec(_)), _, _) => SanitizeAction::Replace,
         (Some(Resource::NamedResourceSpec(_)), Some(first), _) => {
             if as_discrete(first).is_some() {
-                Fit::Replace
-            } else if described.contains(entry) {
-                Fit::Keep
+                SanitizeAction::Replace
+            } else if advertised.contains(entry) {
+                SanitizeAction::Keep
             } else {
-                Fit::Drop
+                SanitizeAction::Drop
             }
         }
-        _ => Fit::Drop,
+        _ => SanitizeAction::Drop,
     }
 }
 
-/// Parses `kind=value,kind=value`: a kind with one integer is discrete, a kind whose values are all
-/// no integers is named.
+/// Parses `kind=value,kind=value`. A kind with a single integer value is discrete; a kind with only
+/// non-integer values is named.
 pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
     let fail = |reason: String| Err(GenericError::Parse(reason));
     if text.contains(['\n', '\r', '"']) {
@@ -300,8 +298,8 @@ pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
     Ok(entries)
 }
 
-/// What a container learns of the resources it was given: `<PREFIX>_<KIND>=v1,v2`, one text per kind,
-/// in the order in which the kinds first occur.
+/// Formats assigned resources as `<PREFIX>_<KIND>=v1,v2` environment variables, one per kind, in
+/// order of first occurrence.
 pub fn environment(entries: &[GenericResource], prefix: &str) -> Vec<String> {
     let mut variables: Vec<(&str, Vec<String>)> = Vec::new();
     for entry in entries {
@@ -329,9 +327,9 @@ pub fn environment(entries: &[GenericResource], prefix: &str) -> Vec<String> {
 
 fn of_kind<'a>(
     entries: &'a [GenericResource],
-    wanted: &'a str,
+    requested: &'a str,
 ) -> impl Iterator<Item = &'a GenericResource> {
-    entries.iter().filter(move |entry| kind(entry) == wanted)
+    entries.iter().filter(move |entry| kind(entry) == requested)
 }
 
 fn as_discrete(entry: &GenericResource) -> Option<&DiscreteGenericResource> {

@@ -1,8 +1,7 @@
 //! Object IDs: 25 lower-case base-36 characters with about 129 bits of randomness.
 //!
-//! IDs are drawn from the operating system's seeded generator and never checked for collisions. The
-//! store compares them byte by byte and accepts any string, so nothing here is needed to read an
-//! ID; [`is_valid_id`] is for input that must look like one of ours.
+//! IDs come from an OS-seeded generator and are not checked for collisions. The store accepts any
+//! string as an ID; use [`is_valid_id`] where input must have the generated format.
 
 use rand::RngCore;
 
@@ -15,23 +14,22 @@ const RANDOM_BYTES: usize = 17;
 /// Base-36 digits of a 136-bit number whose top bit is set: 36^26 < 2^135 and 2^136 < 36^27.
 const DIGITS: usize = 27;
 
-/// Digits of one division: the largest power of 36 that fits into 32 bits.
-const DIGITS_AT_ONCE: usize = 6;
+/// Digits produced per division: 36^6 is the largest power of 36 that fits in 32 bits.
+const CHUNK_DIGITS: usize = 6;
 
 const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// A new random ID.
+/// Generates a random ID.
 pub fn new_id() -> String {
     let mut bytes = [0u8; RANDOM_BYTES];
     rand::rng().fill_bytes(&mut bytes);
     id_from_bytes(bytes)
 }
 
-/// The ID that a given draw of random bytes stands for.
+/// Encodes random bytes, read as a big-endian number, as an ID.
 ///
-/// The bytes are one big-endian number. Its top bit is forced to one so that it always has the same
-/// count of digits; the first digit carries little randomness for that reason and is dropped, and
-/// of the rest the first [`ID_LEN`] are kept.
+/// Setting the top bit fixes the digit count. The first digit then has little entropy, so it is
+/// dropped and the next [`ID_LEN`] are kept.
 fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
     bytes[0] |= 0x80;
     let mut limbs = [u32::from(bytes[0]), 0, 0, 0, 0];
@@ -41,7 +39,7 @@ fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
             .fold(0, |limb, byte| limb << 8 | u32::from(*byte));
     }
     let mut digits = [0u8; DIGITS];
-    for part in digits.rchunks_mut(DIGITS_AT_ONCE) {
+    for part in digits.rchunks_mut(CHUNK_DIGITS) {
         let mut rest = divide(&mut limbs);
         for digit in part.iter_mut().rev() {
             *digit = ALPHABET[(rest % 36) as usize];
@@ -51,9 +49,9 @@ fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
     digits[1..=ID_LEN].iter().copied().map(char::from).collect()
 }
 
-/// Divides a big-endian number by 36 to the power of [`DIGITS_AT_ONCE`] in place and returns the remainder.
+/// Divides a big-endian number by 36^[`CHUNK_DIGITS`] in place and returns the remainder.
 fn divide(number: &mut [u32]) -> u32 {
-    const DIVISOR: u64 = 36u64.pow(DIGITS_AT_ONCE as u32);
+    const DIVISOR: u64 = 36u64.pow(CHUNK_DIGITS as u32);
     let mut remainder = 0;
     for limb in number {
         let value = remainder << 32 | u64::from(*limb);
@@ -64,7 +62,7 @@ fn divide(number: &mut [u32]) -> u32 {
     remainder as u32
 }
 
-/// Whether a string has the form of an ID made by [`new_id`].
+/// Returns true if `id` has the format that [`new_id`] generates.
 pub fn is_valid_id(id: &str) -> bool {
     id.len() == ID_LEN
         && id
@@ -81,7 +79,7 @@ mod tests {
     const HIGHEST: &str = "zrw1727u0mgg6ugs60vxe42e4";
 
     #[test]
-    fn known_draws() {
+    fn known_vectors() {
         assert_eq!(id_from_bytes([0; RANDOM_BYTES]), LOWEST);
         assert_eq!(id_from_bytes([0xff; RANDOM_BYTES]), HIGHEST);
     }
@@ -94,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_are_refused() {
+    fn malformed_ids_are_rejected() {
         for id in [
             "",
             "abc",

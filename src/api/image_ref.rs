@@ -1,12 +1,11 @@
-//! Image references: the names by which container images are pulled.
+//! Container image references.
 //!
-//! [`ImageRef::parse`] accepts what users write (`busybox`, `team/app:1`, `host:5000/app@sha256:…`)
-//! and completes it: a missing registry is the default one, and a bare name there lives under
-//! `library/`. It never asks a registry whether the image exists (spec 05 section 17).
+//! [`ImageRef::parse`] accepts `busybox`, `team/app:1` or `host:5000/app@sha256:…` and normalizes
+//! it by adding the default registry and its `library/` prefix. It does not contact a registry.
 
 use std::fmt;
 
-/// The registry of references that name none.
+/// The default registry.
 pub const DEFAULT_DOMAIN: &str = "docker.io";
 
 /// An older name of [`DEFAULT_DOMAIN`], still written by some tools.
@@ -24,10 +23,10 @@ const TAG_BYTES_MAX: usize = 128;
 /// Digest algorithms and the count of hex digits in each one's digests.
 const DIGEST_HEX_LENGTHS: [(&str, usize); 3] = [("sha256", 64), ("sha384", 96), ("sha512", 128)];
 
-/// Why a text is not an image reference.
+/// An image reference parse error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ImageRefError {
-    /// 64 hex digits would be taken for an image ID.
+    /// A name of 64 hex digits is ambiguous with an image ID.
     #[error("a repository name cannot be 64 hex digits")]
     LooksLikeId,
     #[error("the repository name must be lower-case")]
@@ -44,8 +43,8 @@ pub enum ImageRefError {
     TooLong,
 }
 
-/// A complete image reference. `Display` gives it in full: `docker.io/library/busybox:latest` for
-/// `busybox:latest`; no tag is made up.
+/// A normalized image reference. `busybox:latest` displays as `docker.io/library/busybox:latest`.
+/// No default tag is added.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ImageRef {
     /// Host of the registry, with its port if one was given.
@@ -58,7 +57,7 @@ pub struct ImageRef {
 }
 
 impl ImageRef {
-    /// Parses and completes a reference.
+    /// Parses and normalizes a reference.
     pub fn parse(text: &str) -> Result<ImageRef, ImageRefError> {
         if text.len() == 64 && is_lower_hex(text) {
             return Err(ImageRefError::LooksLikeId);
@@ -118,8 +117,8 @@ impl fmt::Display for ImageRef {
     }
 }
 
-/// The registry a reference names, if any, and what follows it. What stands before the first slash
-/// is a registry if it could not be part of a repository's name.
+/// Splits off the registry, if any. The part before the first slash is a registry if it cannot be a
+/// repository path component.
 fn split_domain(text: &str) -> (Option<&str>, &str) {
     match text.split_once('/') {
         Some((LEGACY_DEFAULT_DOMAIN | DEFAULT_DOMAIN, rest)) => (None, rest),
@@ -136,11 +135,11 @@ fn split_domain(text: &str) -> (Option<&str>, &str) {
 
 fn split_optional<'a>(
     split: Option<(&'a str, &'a str)>,
-    whole: &'a str,
+    text: &'a str,
 ) -> (&'a str, Option<&'a str>) {
     match split {
         Some((left, right)) => (left, Some(right)),
-        None => (whole, None),
+        None => (text, None),
     }
 }
 
@@ -208,9 +207,8 @@ mod tests {
         "0123456789abcdef".chars().cycle().take(digits).collect()
     }
 
-    // 05-A10
     #[test]
-    fn completed() {
+    fn valid_references_are_normalized() {
         let sha256 = format!("sha256:{}", hex(64));
         for (text, full) in [
             ("image", "docker.io/library/image".to_owned()),
@@ -247,9 +245,8 @@ mod tests {
         assert!(ImageRef::parse(&format!("x@sha512:{}", hex(128))).is_ok());
     }
 
-    // 05-A10
     #[test]
-    fn refused() {
+    fn invalid_references_are_rejected() {
         use ImageRefError::*;
         let long = format!(
             "a/{}",

@@ -1,25 +1,20 @@
-//! The wire interface: every message and service that crosses a process boundary, as Rust types.
+//! Wire types for every gRPC message and service, and the pure functions that interpret them.
 //!
-//! The types are generated from `proto/` when the crate is built; nothing here is written by hand
-//! except the few rules that several rooms share:
+//! `build.rs` generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and [`raftpb`],
+//! [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written modules hold
+//! rules that managers, agents and tools must agree on:
 //!
-//! * [`types`] – package `docker.swarmkit.v1`, the swarm API that Docker Engines speak;
-//! * [`raftpb`], [`walpb`], [`snappb`] – messages of the raft peers and of the files in a Docker
-//!   Engine's swarm directory;
-//! * [`admin`] – package `swarmmanager.v1`, what we offer beyond the swarm API;
-//! * [`roles`] – who may call which method;
-//! * [`ids`], [`naming`], [`time`] – object IDs, names, timestamps;
-//! * [`constraint`], [`generic`], [`image_ref`], [`template`] – the small languages inside specs: placement
-//!   constraints, generic resources, image references, templates;
-//! * [`validate`], [`defaults`] – what names and durations must look like, and what counts when a spec
-//!   leaves something out.
+//! * [`roles`]: per-method authorization and leader forwarding.
+//! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
+//! * [`constraint`], [`generic`], [`image_ref`], [`template`]: the expression languages used in
+//!   specs.
+//! * [`validate`], [`defaults`]: field validation and default values.
 //!
-//! Guarantees: field numbers, types and presence are exactly the peer's (`tests/wire.rs` compares
-//! each with the recorded facts), and equal messages encode to equal bytes, because map fields are
-//! ordered maps. Unknown enum numbers survive decoding, since enum fields are plain `i32`; unknown
-//! fields do not.
+//! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against
+//! `tests/data/swarmkit-wire.json`. Encoding is deterministic because map fields are ordered.
+//! Unknown enum values survive decoding; unknown fields do not.
 //!
-//! This room never touches the disk or the network.
+//! This module performs no I/O.
 
 pub mod constraint;
 pub mod defaults;
@@ -36,19 +31,18 @@ pub mod validate;
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///
-/// Sub-messages are `Option`s. Many of them are never absent in the peer's own types; an absent one
-/// then means the same as an empty one.
+/// Sub-messages are `Option`s. For those that are non-nullable in SwarmKit, `None` is equivalent to
+/// an empty message.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
 pub mod types {
     tonic::include_proto!("docker.swarmkit.v1");
 }
 
-/// Package `raftpb`: what raft members say to each other, and the entries they keep.
+/// Package `raftpb`: raft messages and log entries.
 ///
-/// These are proto2 messages: `None` and an explicit zero mean the same to a reader but encode
-/// differently. The peer always writes scalar fields, even zero ones, so code that builds a message
-/// for the wire or the log sets them all (`Some(0)`) to be identical byte for byte. Byte strings
-/// and sub-messages are left out when they are not there.
+/// In proto2, `None` and an explicit zero read the same but encode differently. SwarmKit writes
+/// every scalar field, so set them all (`Some(0)`) to produce identical bytes. Absent byte strings
+/// and sub-messages are omitted.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
 pub mod raftpb {
     tonic::include_proto!("raftpb");

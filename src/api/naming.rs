@@ -1,15 +1,12 @@
-//! Names as the swarm API sees them: what a task is called, and how names are compared.
+//! Object names and name comparison.
 //!
-//! Every object but a task carries its own name. A task usually has none and is called after its
-//! service, its place in the service and its ID. Names are compared without regard to case, by
-//! lower-casing both sides with [`lower`].
+//! Tasks usually have no name of their own and derive one from their service, slot and ID. Names
+//! are compared case-insensitively using [`lower`].
 
 use super::types::{Node, Task};
 
-/// The name of a task.
-///
-/// Its own name if it has one, else `<service>.<slot>.<task id>`, with the node's ID in place of the
-/// slot for tasks that have none (those of global services).
+/// Returns the task's explicit name, or else `<service>.<slot>.<task id>`. Tasks of global services
+/// use the node ID in place of the slot.
 pub fn task_name(task: &Task) -> String {
     if let Some(own) = task.annotations.as_ref().filter(|own| !own.name.is_empty()) {
         return own.name.clone();
@@ -25,7 +22,7 @@ pub fn task_name(task: &Task) -> String {
     }
 }
 
-/// The name of a task without its ID, where that is told beside it or is of no use.
+/// Returns the task's name without the ID suffix.
 pub fn short_task_name(task: &Task) -> String {
     let full = task_name(task);
     match full.strip_suffix(&format!(".{}", task.id)) {
@@ -34,7 +31,7 @@ pub fn short_task_name(task: &Task) -> String {
     }
 }
 
-/// The name a person gave the node, else its host name.
+/// Returns the node's user-assigned name, or else its hostname.
 pub fn node_name(node: &Node) -> String {
     let given = node
         .spec
@@ -51,10 +48,10 @@ pub fn node_name(node: &Node) -> String {
     }
 }
 
-/// A name in lower case, character by character.
+/// Lower-cases a name one character at a time.
 ///
-/// Unlike [`str::to_lowercase`] this knows no context (a Greek sigma becomes the same letter
-/// everywhere in a word) and never turns one character into two.
+/// Unlike [`str::to_lowercase`], this ignores context (such as a final Greek sigma) and never
+/// expands one character into two.
 pub fn lower(name: &str) -> String {
     if name.is_ascii() {
         return name.to_ascii_lowercase();

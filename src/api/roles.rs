@@ -1,12 +1,9 @@
-//! Who may call which method: the authorization table of every RPC this program serves.
+//! The authorization and forwarding table for all RPCs.
 //!
-//! The table is generated from the recorded facts of the wire interface, so it cannot drift from
-//! the interface itself. It only states the rule; deciding who a caller is, and what to answer when
-//! the rule says no, is the business of the identity room.
-//!
-//! A method that is not in the table may be called by nobody.
+//! `build.rs` generates the table from the recorded SwarmKit schema, so the two cannot drift apart.
+//! The `identity` module authenticates callers and enforces it. Unlisted methods are denied.
 
-/// What a node's certificate says it is: the organizational unit of its subject.
+/// A node's role, carried in the organizational unit (OU) of its certificate subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
     /// Runs tasks: `swarm-worker`.
@@ -16,7 +13,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The organizational unit that stands for the role in a certificate's subject.
+    /// Returns the role's organizational unit.
     pub const fn unit(self) -> &'static str {
         match self {
             Role::Worker => "swarm-worker",
@@ -24,7 +21,7 @@ impl Role {
         }
     }
 
-    /// The role an organizational unit stands for, if it is one of a node's.
+    /// Parses an organizational unit. Returns `None` if it is not a node role.
     pub fn from_unit(unit: &str) -> Option<Role> {
         match unit {
             "swarm-worker" => Some(Role::Worker),
@@ -43,18 +40,18 @@ pub struct MethodAuth {
     pub roles: &'static [Role],
     /// True if the method may be called without any certificate.
     pub insecure: bool,
-    /// Only the leader answers it on the remote port; other managers pass the call on.
+    /// True if followers forward calls on the remote port to the leader.
     pub leader_remote: bool,
-    /// The same on the control socket.
+    /// True if followers forward calls on the control socket to the leader.
     pub leader_local: bool,
-    /// The caller sends a stream of messages.
+    /// True if the request is a stream.
     pub client_stream: bool,
-    /// The answer is a stream of messages.
+    /// True if the response is a stream.
     pub server_stream: bool,
 }
 
 impl MethodAuth {
-    /// Whether a caller may use the method; `None` is a caller without a valid certificate.
+    /// Returns true if the caller may use the method. `None` is an unauthenticated caller.
     pub fn allows(&self, caller: Option<Role>) -> bool {
         self.insecure || caller.is_some_and(|role| self.roles.contains(&role))
     }
@@ -62,12 +59,12 @@ impl MethodAuth {
 
 include!(concat!(env!("OUT_DIR"), "/method_auth.rs"));
 
-/// All rules, ordered by path.
+/// Returns all rules, ordered by path.
 pub fn all() -> &'static [MethodAuth] {
     &METHODS
 }
 
-/// The rule for a request path, or `None` for a method we do not know.
+/// Returns the rule for a request path, or `None` if the method is unknown.
 pub fn lookup(path: &str) -> Option<&'static MethodAuth> {
     let at = METHODS
         .binary_search_by(|method| method.path.cmp(path))
@@ -90,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_and_strangers_stay_outside_of_manager_methods() {
+    fn manager_methods_reject_workers_and_anonymous_callers() {
         let control = lookup("/docker.swarmkit.v1.Control/GetNode").unwrap();
         assert!(control.allows(Some(Role::Manager)));
         assert!(!control.allows(Some(Role::Worker)));
@@ -103,10 +100,10 @@ mod tests {
     }
 
     #[test]
-    fn what_only_the_leader_answers() {
+    fn leader_only_methods() {
         let count = |of: fn(&MethodAuth) -> bool| all().iter().filter(|method| of(method)).count();
-        // Spec 02 section 10.2: CA 2, NodeCA 2, Dispatcher 6, ResourceAllocator 2, LogBroker 2, and
-        // RaftMembership 2 on the remote port, Control and Logs on the control socket instead. And ours: RootKey 1,
+        // CA 2, NodeCA 2, Dispatcher 6, ResourceAllocator 2, LogBroker 2; plus RaftMembership 2 on
+        // the remote port, or Control and Logs on the control socket. Extensions: RootKey 1,
         // Orchestration 5, JoinTokens 3, Nodes 3.
         assert_eq!(count(|method| method.leader_remote), 16 + 12);
         let control = count(|method| method.path.contains(".Control/"));

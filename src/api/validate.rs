@@ -1,10 +1,8 @@
-//! Rules for names and spans of time that several kinds of objects share.
-//!
-//! Pure functions: they look at a value and say what is wrong with it (spec 05 sections 3 and 20).
+//! Name and duration validation shared by several object kinds.
 
 use prost_types::Duration;
 
-/// What is wrong with a value: one clear sentence, already naming the field.
+/// A validation error. The message names the offending field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Invalid(pub String);
@@ -15,19 +13,19 @@ impl Invalid {
     }
 }
 
-/// Longest DNS label, in bytes: services and networks are found by name through DNS.
+/// Maximum DNS label length. Service and network names are resolved through DNS.
 pub const DNS_NAME_BYTES_MAX: usize = 63;
 
 /// Longest name of a secret or config, in bytes.
 pub const SECRET_NAME_BYTES_MAX: usize = 64;
 
-/// Largest span of time either way: 10,000 years, in seconds.
-const SPAN_SECONDS_MAX: i64 = 315_576_000_000;
+/// Maximum magnitude of a protobuf duration: 10,000 years.
+const DURATION_SECONDS_MAX: i64 = 315_576_000_000;
 
-/// Largest count of nanoseconds beside full seconds.
-const SPAN_NANOS_MAX: i32 = 999_999_999;
+/// Maximum magnitude of a duration's nanosecond field.
+const DURATION_NANOS_MAX: i32 = 999_999_999;
 
-/// The name of a service or network: letters and digits, with `-` and `_` inside.
+/// Validates a service or network name: alphanumeric, with inner `-` and `_`.
 pub fn dns_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("meta: name must be provided"));
@@ -41,7 +39,7 @@ pub fn dns_name(name: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The name of a secret or config: letters and digits, with `-`, `_` and `.` inside.
+/// Validates a secret or config name: alphanumeric, with inner `-`, `_` and `.`.
 pub fn secret_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("name must be provided"));
@@ -55,31 +53,33 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The nanoseconds of a span, if it is well-formed: within 10,000 years, and seconds and nanoseconds
-/// with the same sign. `field` names the span in the message.
-pub fn span_nanos(field: &str, span: &Duration) -> Result<i128, Invalid> {
-    let in_range = (-SPAN_SECONDS_MAX..=SPAN_SECONDS_MAX).contains(&span.seconds)
-        && (-SPAN_NANOS_MAX..=SPAN_NANOS_MAX).contains(&span.nanos);
-    let same_sign = span.seconds == 0 || span.nanos == 0 || (span.seconds < 0) == (span.nanos < 0);
+/// Validates a duration and returns its nanoseconds. It must be within 10,000 years and both parts
+/// must have the same sign. `field` is used in the error message.
+//@ duration_nanos
+pub fn span_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
+    let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
+        && (-DURATION_NANOS_MAX..=DURATION_NANOS_MAX).contains(&duration.nanos);
+    let same_sign = duration.seconds == 0 || duration.nanos == 0 || (duration.seconds < 0) == (duration.nanos < 0);
     if !in_range || !same_sign {
         return Err(Invalid(format!(
             "{field}: {} s {} ns is not a valid duration",
-            span.seconds, span.nanos
+            duration.seconds, duration.nanos
         )));
     }
-    Ok(super::time::duration_nanos(span))
+    Ok(super::time::duration_nanos(duration))
 }
 
-/// The nanoseconds of a span that may be absent (zero) but not negative.
-pub fn span_not_negative(field: &str, span: Option<&Duration>) -> Result<i128, Invalid> {
-    let nanos = span.map_or(Ok(0), |span| span_nanos(field, span))?;
+/// Validates a non-negative duration and returns its nanoseconds, or 0 if it is absent.
+//@ non_negative_duration
+pub fn span_not_negative(field: &str, duration: Option<&Duration>) -> Result<i128, Invalid> {
+    let nanos = duration.map_or(Ok(0), |duration| span_nanos(field, duration))?;
     if nanos < 0 {
         return Err(Invalid(format!("{field} cannot be negative")));
     }
     Ok(nanos)
 }
 
-/// Letters and digits at both ends, and between them also the given separators.
+/// Returns true if `text` is alphanumeric apart from inner separators.
 fn is_joined_alphanumeric(text: &str, separators: &[u8]) -> bool {
     let is_end = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
@@ -94,7 +94,6 @@ fn is_joined_alphanumeric(text: &str, separators: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    // 05-A3
     #[test]
     fn dns_names() {
         for good in [
@@ -126,7 +125,6 @@ mod tests {
         assert_eq!(error.0, "name must be 63 characters or fewer");
     }
 
-    // 05-A3
     #[test]
     fn secret_names() {
         for good in [
@@ -172,25 +170,25 @@ mod tests {
     }
 
     #[test]
-    fn spans() {
-        let span = |seconds, nanos| Duration { seconds, nanos };
-        assert_eq!(span_nanos("delay", &span(1, 5)), Ok(1_000_000_005));
-        assert_eq!(span_nanos("delay", &span(-1, -5)), Ok(-1_000_000_005));
-        assert_eq!(span_nanos("delay", &span(0, -5)), Ok(-5));
+    fn durations() {
+        let duration = |seconds, nanos| Duration { seconds, nanos };
+        assert_eq!(span_nanos("delay", &duration(1, 5)), Ok(1_000_000_005));
+        assert_eq!(span_nanos("delay", &duration(-1, -5)), Ok(-1_000_000_005));
+        assert_eq!(span_nanos("delay", &duration(0, -5)), Ok(-5));
         for malformed in [
-            span(1, -5),
-            span(-1, 5),
-            span(0, 1_000_000_000),
-            span(0, i32::MIN),
-            span(315_576_000_001, 0),
-            span(i64::MIN, 0),
+            duration(1, -5),
+            duration(-1, 5),
+            duration(0, 1_000_000_000),
+            duration(0, i32::MIN),
+            duration(315_576_000_001, 0),
+            duration(i64::MIN, 0),
         ] {
             let error = span_nanos("delay", &malformed).unwrap_err();
             assert!(error.0.starts_with("delay: "), "{error}");
         }
         assert_eq!(span_not_negative("delay", None), Ok(0));
         assert_eq!(
-            span_not_negative("delay", Some(&span(0, -1))),
+            span_not_negative("delay", Some(&duration(0, -1))),
             Err(Invalid::new("delay cannot be negative"))
         );
     }

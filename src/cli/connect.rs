@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Where the control socket is unless a flag or `SWARM_SOCKET` says otherwise.
+/// Default control socket path. A flag or `SWARM_SOCKET` overrides it.
 pub const DEFAULT_SOCKET: &str = "/var/run/swarmd.sock";
 
-/// A socket on this machine answers at once or not at all.
+/// Short, because a local socket accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects to the control socket at `path`. The error says what to check.
+/// Connects to the control socket at `path`.
 pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
-    // A first plain connect gives the operating system's own reason, which the HTTP stack would hide.
+    // Connect directly first: the HTTP stack would hide the OS error.
     if let Err(error) = UnixStream::connect(path).await {
         anyhow::bail!(
             "cannot reach the manager at {}: {error}; is swarmd running, and is this its --listen-control-api? (see --socket)",

@@ -1,4 +1,4 @@
-//! Explanations as people read them.
+//! Text rendering of task and service explanations.
 
 use std::fmt::Write as _;
 
@@ -10,78 +10,78 @@ use crate::api::admin::{
 };
 use prost_types::Timestamp;
 
-/// Why a task does not run, or that it does.
-pub fn task(told: &TaskExplanation, now: &Timestamp) -> String {
-    let since = match told.since_unix_seconds {
+/// Renders a task's state and the reason for it.
+pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
+    let since = match explanation.since_unix_seconds {
         0 => String::new(),
         seconds => format!(", {}", age(Some(&Timestamp { seconds, nanos: 0 }), now)),
     };
-    let state = format!("{}{since}, wanted {}", told.state, told.desired_state);
-    let node = match told.node_id.as_str() {
+    let state = format!("{}{since}, desired {}", explanation.state, explanation.desired_state);
+    let node = match explanation.node_id.as_str() {
         "" => "none yet".to_owned(),
-        id => format!("{} ({id})", told.node_name),
+        id => format!("{} ({id})", explanation.node_name),
     };
     let mut text = pairs(&[
-        ("Task", format!("{} ({})", told.name, told.task_id)),
+        ("Task", format!("{} ({})", explanation.name, explanation.task_id)),
         ("State", state),
         ("Node", node),
-        ("Stage", told.stage.clone()),
-        ("Why", told.summary.clone()),
+        ("Stage", explanation.stage.clone()),
+        ("Reason", explanation.summary.clone()),
     ]);
-    text.push_str(&refusals(&told.refusals));
-    text.push_str(&help(&told.help));
+    text.push_str(&refusals(&explanation.refusals));
+    text.push_str(&help(&explanation.help));
     text
 }
 
-/// What keeps the tasks of a service from running.
-pub fn service(told: &ExplainServiceResponse, now: &Timestamp) -> String {
+/// Renders the reasons why a service's tasks are not running.
+pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     let mut lines = vec![
-        ("Service", format!("{} ({})", told.name, told.service_id)),
-        ("Running", format!("{} of {}", told.running, told.desired)),
+        ("Service", format!("{} ({})", response.name, response.service_id)),
+        ("Running", format!("{} of {}", response.running, response.desired)),
     ];
-    if !told.update_state.is_empty() {
-        let update = format!("{}: {}", told.update_state, told.update_message);
+    if !response.update_state.is_empty() {
+        let update = format!("{}: {}", response.update_state, response.update_message);
         lines.push(("Update", update));
     }
-    if told.unfilled > 0 {
-        let missing = format!("{} replicas: {}", told.unfilled, told.unfilled_reason);
+    if response.unfilled > 0 {
+        let missing = format!("{} replicas: {}", response.unfilled, response.unfilled_reason);
         lines.push(("Missing", missing));
     }
-    lines.push(("Why", told.summary.clone()));
+    lines.push(("Reason", response.summary.clone()));
     let mut text = pairs(&lines);
-    for waiting in &told.waiting {
+    for waiting in &response.waiting {
         let Some(example) = &waiting.example else {
             continue;
         };
         let _ = match waiting.tasks {
-            1 => write!(text, "\n1 task waits:\n"),
-            tasks => write!(text, "\n{tasks} tasks wait for the same, such as:\n"),
+            1 => write!(text, "\n1 task is waiting:\n"),
+            tasks => write!(text, "\n{tasks} tasks are waiting for the same reason, for example:\n"),
         };
         text.push_str(&task(example, now));
     }
-    if told.omitted > 0 {
+    if response.omitted > 0 {
         let _ = write!(
             text,
-            "\n{} more tasks wait for other things.\n",
-            told.omitted
+            "\n{} more tasks are waiting for other reasons.\n",
+            response.omitted
         );
     }
     text
 }
 
-/// Where tasks would go.
-pub fn simulation(told: &SimulateServiceResponse) -> String {
+/// Renders the result of a simulated placement.
+pub fn simulation(response: &SimulateServiceResponse) -> String {
     let mut text = format!(
         "{} of {} tasks would find a node. Nothing was changed.\n",
-        told.placed, told.tried
+        response.placed, response.tried
     );
-    if told.tried < told.desired {
-        let _ = writeln!(text, "Tried were {} of {}.", told.tried, told.desired);
+    if response.tried < response.desired {
+        let _ = writeln!(text, "Simulated {} of {} tasks.", response.tried, response.desired);
     }
-    for note in &told.notes {
+    for note in &response.notes {
         let _ = writeln!(text, "Note: {}.", output::clean(note));
     }
-    if !told.nodes.is_empty() {
+    if !response.nodes.is_empty() {
         let cells = |node: &NodeShare| {
             vec![
                 node.name.clone(),
@@ -90,23 +90,23 @@ pub fn simulation(told: &SimulateServiceResponse) -> String {
             ]
         };
         text.push('\n');
-        let columns = ["NODE", "TASKS", "HAS ALREADY"];
-        text.push_str(&output::table(&columns, told.nodes.iter().map(cells)));
+        let columns = ["NODE", "TASKS", "EXISTING"];
+        text.push_str(&output::table(&columns, response.nodes.iter().map(cells)));
     }
-    if told.nodes_left_out > 0 {
-        let _ = writeln!(text, "and {} nodes more", told.nodes_left_out);
+    if response.nodes_left_out > 0 {
+        let _ = writeln!(text, "and {} more nodes", response.nodes_left_out);
     }
-    text.push_str(&refusals(&told.refusals));
+    text.push_str(&refusals(&response.refusals));
     text
 }
 
-/// Names with values, one per line. Control characters in what nodes say do not reach the terminal.
+/// Renders aligned `name: value` lines, with control characters removed.
 fn pairs(pairs: &[(&str, String)]) -> String {
     let cells = pairs
         .iter()
         .map(|(name, value)| vec![format!("{name}:"), value.clone()]);
     let table = output::table(&["", ""], cells);
-    // The titles are empty.
+    // Drop the empty header row.
     let rows = table.split_once('\n').map_or("", |(_, rows)| rows);
     rows.to_owned()
 }
@@ -117,7 +117,7 @@ fn refusals(refusals: &[Refusal]) -> String {
     }
     let cells = |refusal: &Refusal| {
         let examples = refusal.examples.iter();
-        let mut names: Vec<String> = examples.map(refusing).collect();
+        let mut names: Vec<String> = examples.map(rejected_node).collect();
         let others = (refusal.nodes as usize).saturating_sub(names.len());
         if others > 0 {
             names.push(format!("{others} more"));
@@ -128,12 +128,12 @@ fn refusals(refusals: &[Refusal]) -> String {
             names.join(", "),
         ]
     };
-    let columns = ["NODES", "REASON", "WHICH"];
+    let columns = ["NODES", "REASON", "EXAMPLES"];
     let table = output::table(&columns, refusals.iter().map(cells));
     format!("\n{table}")
 }
 
-fn refusing(node: &RejectedNode) -> String {
+fn rejected_node(node: &RejectedNode) -> String {
     match node.text.as_str() {
         "" => node.name.clone(),
         text => format!("{} ({text})", node.name),
@@ -148,7 +148,7 @@ fn help(help: &[String]) -> String {
         .iter()
         .map(|line| format!("  {}\n", output::clean(line)))
         .collect();
-    format!("\nWhat would help:\n{lines}")
+    format!("\nSuggestions:\n{lines}")
 }
 
 #[cfg(test)]

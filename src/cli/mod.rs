@@ -1,7 +1,9 @@
-//! What the command-line tools share: the control socket, aligned tables, JSON of stored objects,
-//! explanations, sizes and durations as people write them, passphrases and unlock keys.
+//! Code shared by the command-line tools.
 //!
-//! Nothing here decides anything about the cluster; it turns words into requests and answers into text.
+//! The tools are thin clients: they parse arguments ([`units`]), read credentials ([`passphrase`],
+//! [`unlock`]), call a manager ([`connect`]) and render the response ([`output`], [`explain`]).
+//! Results go to standard output and [`progress`] to standard error, so output can be piped. All
+//! cluster logic stays in the manager.
 
 pub mod calibrate;
 pub mod connect;

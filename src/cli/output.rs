@@ -1,4 +1,4 @@
-//! Aligned tables for people, JSON for programs.
+//! Table and JSON output.
 
 use crate::api;
 use clap::CommandFactory;
@@ -9,7 +9,7 @@ use prost_reflect::{DescriptorError, DescriptorPool, DynamicMessage, SerializeOp
 use std::io::{self, Write};
 use std::sync::OnceLock;
 
-/// How a list or an object is printed.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
     /// Aligned columns.
@@ -19,15 +19,15 @@ pub enum Format {
     Json,
 }
 
-/// A line of a list: what the table shows, and what a program gets.
+/// A list item that can be printed as a table row or as JSON.
 pub trait Row: serde::Serialize {
     /// Column titles, upper case.
     const COLUMNS: &'static [&'static str];
-    /// One cell per column.
+    /// Returns one cell per column.
     fn cells(&self) -> Vec<String>;
 }
 
-/// Prints rows in the wanted format. A broken pipe is not an error: the reader has seen enough.
+/// Prints rows in the given format. Ignores a broken pipe.
 pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> io::Result<()> {
     match format {
         Format::Table => print_text(&table(R::COLUMNS, rows.iter().map(Row::cells))),
@@ -35,7 +35,7 @@ pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> io::Result<()> {
     }
 }
 
-/// Aligned columns without borders, as one text that ends in a line break.
+/// Renders a borderless table with a trailing newline.
 pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
@@ -56,15 +56,14 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
     text
 }
 
-/// Control characters in names or messages must not reach a terminal, nor break a line of a table.
+/// Replaces control characters, which could inject terminal escapes or break a table row.
 pub(super) fn clean(cell: &str) -> String {
     cell.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
 
-/// An error with its causes as one line. Many errors say in their own text what the one below them says: nothing
-/// is told twice.
+/// Formats an error chain on one line, omitting causes that an outer message already includes.
 pub fn causes(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain() {
@@ -96,24 +95,24 @@ pub fn print_text(text: &str) -> io::Result<()> {
     }
 }
 
-/// Prints the script that completes the words of a program of this name in a shell.
+/// Prints the shell completion script for `program`.
 pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> io::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut C::command(), program, &mut script);
     print_text(&String::from_utf8_lossy(&script))
 }
 
-/// The canonical JSON form of a message of the wire interface (`docker.swarmkit.v1.Service`, ...):
-/// camel-case names, enum values by name, bytes in base64, times in RFC 3339.
+/// Converts a protobuf message such as `docker.swarmkit.v1.Service` to canonical JSON: camel-case
+/// fields, enum names, base64 bytes and RFC 3339 times.
 pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<serde_json::Value> {
-    // Read once: listings ask for many messages.
+    // Cached because listings convert many messages.
     static POOL: OnceLock<Result<DescriptorPool, DescriptorError>> = OnceLock::new();
     let pool = POOL.get_or_init(|| DescriptorPool::decode(api::FILE_DESCRIPTOR_SET));
     let descriptor = pool
         .as_ref()
-        .map_err(|error| anyhow::anyhow!("the wire interface cannot be read: {error}"))?
+        .map_err(|error| anyhow::anyhow!("cannot decode protobuf descriptors: {error}"))?
         .get_message_by_name(full_name)
-        .ok_or_else(|| anyhow::anyhow!("the wire interface has no message {full_name}"))?;
+        .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {full_name}"))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     Ok(dynamic.serialize_with_options(serde_json::value::Serializer, &options)?)
@@ -138,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_told_once() {
+    fn causes_are_deduplicated() {
         #[derive(Debug, thiserror::Error)]
         #[error("cannot start: {0}")]
         struct Repeating(#[from] io::Error);

@@ -1,5 +1,5 @@
-//! The passphrase of a sealed backup: from a file or the environment, never from the command line, which
-//! every process of the machine can read.
+//! Backup passphrase input. It comes from a file or the environment, because command lines are
+//! visible to every process on the host.
 
 use crate::identity::CaPassphrases;
 use crate::services::admin::backups::read_passphrase;
@@ -10,10 +10,10 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use zeroize::Zeroizing;
 
-/// Holds the passphrase when no file is named.
+/// Environment variable used when no file is given.
 const VARIABLE: &str = "SWARM_BACKUP_PASSPHRASE";
 
-/// Where the passphrase is.
+/// Passphrase options.
 #[derive(Debug, clap::Args)]
 pub struct PassphraseArgs {
     /// File with the passphrase of a sealed backup (default: $SWARM_BACKUP_PASSPHRASE)
@@ -22,7 +22,7 @@ pub struct PassphraseArgs {
 }
 
 impl PassphraseArgs {
-    /// The passphrase, if there is one.
+    /// Reads the passphrase, if one was provided.
     pub fn read(&self) -> anyhow::Result<Option<Passphrase>> {
         if let Some(path) = &self.passphrase_file {
             return Ok(Some(read_passphrase(path)?));

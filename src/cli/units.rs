@@ -1,4 +1,4 @@
-//! Sizes, fractions of CPUs and durations as people write them.
+//! Parsing and formatting of sizes, CPU counts and durations.
 
 use std::time::Duration;
 
@@ -20,40 +20,40 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
         "t" => 40,
         _ => {
             return Err(format!(
-                "{text:?} is not a size: write a number with k, m, g or t, such as 64m"
+                "invalid size {text:?}: expected a suffix of k, m, g or t, such as 64m"
             ));
         }
     };
     let number: f64 = number
         .parse()
-        .map_err(|_| format!("{text:?} is not a size: write for example 64m or 1.5g"))?;
+        .map_err(|_| format!("invalid size {text:?}: expected a value such as 64m or 1.5g"))?;
     let bytes = number * (1u64 << shift) as f64;
     if bytes > i64::MAX as f64 {
-        return Err(format!("{text:?} is larger than any machine's memory"));
+        return Err(format!("size {text:?} is too large"));
     }
     Ok(bytes as i64)
 }
 
-/// Parses CPUs with up to nine decimals, such as `0.5`, into billionths.
+/// Parses a CPU count with up to nine decimals, such as `0.5`, into nano-CPUs.
 pub fn parse_cpus(text: &str) -> Result<i64, String> {
-    let wrong = || {
-        format!("{text:?} is not a number of CPUs: write for example 0.5, with up to nine decimals")
+    let invalid = || {
+        format!("invalid CPU count {text:?}: expected a number with up to nine decimals")
     };
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
     if fraction.len() > 9 || !digits(whole) || !digits(fraction) || text.is_empty() || text == "." {
-        return Err(wrong());
+        return Err(invalid());
     }
     let whole: i64 = if whole.is_empty() {
         0
     } else {
-        whole.parse().map_err(|_| wrong())?
+        whole.parse().map_err(|_| invalid())?
     };
-    let fraction: i64 = format!("{fraction:0<9}").parse().map_err(|_| wrong())?;
+    let fraction: i64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
     whole
         .checked_mul(NANO_CPUS_PER_CPU)
         .and_then(|nanos| nanos.checked_add(fraction))
-        .ok_or_else(wrong)
+        .ok_or_else(invalid)
 }
 
 /// Parses `500ms`, `1m30s`, `2160h` into the API's duration.
@@ -62,18 +62,18 @@ pub fn parse_duration(text: &str) -> Result<prost_types::Duration, String> {
         Duration::ZERO
     } else {
         humantime::parse_duration(text).map_err(|error| {
-            format!("{text:?} is not a duration ({error}): write for example 10s or 1m30s")
+            format!("invalid duration {text:?} ({error}): expected e.g. 10s or 1m30s")
         })?
     };
     Ok(crate::api::time::from_std(duration))
 }
 
-/// `3s ago`, `2 hours ago`: the coarse age of a timestamp.
-pub fn age(stamp: Option<&prost_types::Timestamp>, now: &prost_types::Timestamp) -> String {
-    let Some(stamp) = stamp else {
+/// Formats the approximate age of a timestamp, such as `2 hours ago`.
+pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timestamp) -> String {
+    let Some(timestamp) = timestamp else {
         return String::new();
     };
-    let seconds = now.seconds.saturating_sub(stamp.seconds).max(0);
+    let seconds = now.seconds.saturating_sub(timestamp.seconds).max(0);
     let (count, unit) = match seconds {
         0..60 => (seconds, "second"),
         60..3_600 => (seconds / 60, "minute"),
@@ -84,7 +84,7 @@ pub fn age(stamp: Option<&prost_types::Timestamp>, now: &prost_types::Timestamp)
     format!("{count} {unit}{plural} ago")
 }
 
-/// A duration as people write it, such as `5s` or `1m 30s`; empty when absent.
+/// Formats a duration such as `1m 30s`. Returns an empty string for `None`.
 pub fn show_duration(duration: Option<&prost_types::Duration>) -> String {
     match duration {
         None => String::new(),
@@ -104,8 +104,8 @@ mod tests {
         assert_eq!(parse_bytes("1.5GiB"), Ok(3 << 29));
         assert_eq!(parse_bytes("4096"), Ok(4096));
         assert_eq!(parse_bytes("10kb"), Ok(10 << 10));
-        for wrong in ["", "m", "ten", "5x", "1.2.3m", "9999999999t"] {
-            assert!(parse_bytes(wrong).is_err(), "{wrong}");
+        for invalid in ["", "m", "ten", "5x", "1.2.3m", "9999999999t"] {
+            assert!(parse_bytes(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -115,8 +115,8 @@ mod tests {
         assert_eq!(parse_cpus(".25"), Ok(250_000_000));
         assert_eq!(parse_cpus("2"), Ok(2_000_000_000));
         assert_eq!(parse_cpus("0.000000001"), Ok(1));
-        for wrong in ["", ".", "-1", "0.0000000001", "half", "99999999999"] {
-            assert!(parse_cpus(wrong).is_err(), "{wrong}");
+        for invalid in ["", ".", "-1", "0.0000000001", "half", "99999999999"] {
+            assert!(parse_cpus(invalid).is_err(), "{invalid}");
         }
     }
 

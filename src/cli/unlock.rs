@@ -1,5 +1,4 @@
-//! The unlock key of a locked node, as the tools are given it: as text, in a file, on standard input, or from a
-//! command that fetches it.
+//! Unlock key input: from a flag, the environment, a file, standard input or a command.
 
 use crate::agent::exec::process::spawn::Spawn;
 use crate::identity::UnlockKey;
@@ -16,33 +15,33 @@ use std::sync::mpsc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// Holds the unlock key when none is given.
+/// Environment variable used when no flag is given.
 const VARIABLE: &str = "SWARM_UNLOCK_KEY";
-/// Longest text on standard input, or that a command prints.
+/// Maximum input read from standard input or a command.
 const INPUT_BYTES_MAX: u64 = 4096;
-/// Longest run of a command that fetches the key.
+/// Timeout for `--unlock-key-command`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the unlock key is.
+/// Unlock key options.
 #[derive(clap::Args)]
 pub struct UnlockArgs {
-    /// Unlock key of a locked node; every process of the machine can read it, so a file is better (default:
+    /// Unlock key of a locked node. Visible to other processes; prefer --unlock-key-file (default:
     /// $SWARM_UNLOCK_KEY)
     #[arg(long, value_parser = secret)]
     unlock_key: Option<Zeroizing<String>>,
-    /// File with the unlock key of a locked node; - is standard input. It may hold several keys, one per
-    /// line: the one that fits is used
+    /// File containing the unlock key, or - for standard input. With several keys, one per line,
+    /// the matching one is used
     #[arg(long, value_name = "FILE", conflicts_with = "unlock_key")]
     unlock_key_file: Option<PathBuf>,
 }
 
-/// Any text will do here: a refusal by the parser would print it.
+/// Accepts any value, because clap would echo a rejected key in its error.
 fn secret(text: &str) -> Result<Zeroizing<String>, Infallible> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 
 impl UnlockArgs {
-    /// The keys, if any were given.
+    /// Reads the keys, if any were provided.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         match (&self.unlock_key, &self.unlock_key_file) {
             (Some(text), _) => Ok(UnlockKey::parse_all(text)?),
@@ -61,7 +60,7 @@ fn from_environment() -> anyhow::Result<Vec<UnlockKey>> {
         .with_context(|| format!("cannot use ${VARIABLE}"))
 }
 
-/// The keys in a file; `-` is standard input.
+/// Reads keys from a file, or from standard input if the path is `-`.
 pub fn read(path: &Path) -> anyhow::Result<Vec<UnlockKey>> {
     let context = || format!("cannot read the unlock key from {}", path.display());
     let text = match path.as_os_str() == "-" {
@@ -76,13 +75,13 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<UnlockKey>> {
     UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(context)
 }
 
-/// Has a shell command print the unlock key, and reads it.
+/// Runs a shell command and parses its output as unlock keys.
 pub fn run(command: &str) -> anyhow::Result<Vec<UnlockKey>> {
-    run_within(command, COMMAND_TIMEOUT)
+    run_with_timeout(command, COMMAND_TIMEOUT)
 }
 
-fn run_within(command: &str, time: Duration) -> anyhow::Result<Vec<UnlockKey>> {
-    let what = "--unlock-key-command";
+fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<UnlockKey>> {
+    let flag = "--unlock-key-command";
     let mut child = Spawn {
         args: vec!["-c".into(), command.into()],
         env: std::env::vars_os()
@@ -93,27 +92,27 @@ fn run_within(command: &str, time: Duration) -> anyhow::Result<Vec<UnlockKey>> {
         ..Spawn::new("/bin/sh")
     }
     .start()
-    .with_context(|| format!("cannot run {what}"))?;
+    .with_context(|| format!("cannot run {flag}"))?;
     let group = Pid::from_child(&child);
     let output = child.stdout.take().context("no output to read")?;
-    let (sender, ended) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Zeroizing::new(Vec::new());
         let read = output.take(INPUT_BYTES_MAX).read_to_end(&mut text);
-        // Nobody waits any more if it came too late.
+        // The receiver is gone after a timeout.
         let _ = sender.send((read.map(|_| text), child.wait()));
     });
-    let Ok((text, status)) = ended.recv_timeout(time) else {
+    let Ok((text, status)) = receiver.recv_timeout(timeout) else {
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
-        bail!("{what} did not end within {} s", time.as_secs());
+        bail!("{flag} timed out after {} s", timeout.as_secs());
     };
     let status = status?;
-    anyhow::ensure!(status.success(), "{what} failed: {status}");
-    let text = text.with_context(|| format!("cannot read what {what} prints"))?;
-    UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(|| what.to_owned())
+    anyhow::ensure!(status.success(), "{flag} failed: {status}");
+    let text = text.with_context(|| format!("cannot read the output of {flag}"))?;
+    UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(|| flag.to_owned())
 }
 
-/// Whether a variable of this process is not for the programs that it starts.
+/// Returns true if an environment variable must be withheld from child processes.
 fn is_secret(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"SWARM_")
 }
@@ -123,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_prints_the_key() {
+    fn key_is_read_from_file_or_command() {
         let key = UnlockKey::generate().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
@@ -143,10 +142,10 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_does_not_end_is_given_up() {
+    fn hanging_command_times_out() {
         for command in ["sleep 600", "exec >&-; sleep 600"] {
-            let error = run_within(command, Duration::from_secs(1)).unwrap_err();
-            assert!(error.to_string().contains("did not end"), "{error}");
+            let error = run_with_timeout(command, Duration::from_secs(1)).unwrap_err();
+            assert!(error.to_string().contains("timed out"), "{error}");
         }
     }
 }

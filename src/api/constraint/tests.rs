@@ -1,7 +1,7 @@
 use super::*;
 use crate::api::types::{Annotations, NodeSpec, NodeStatus, Platform};
 
-/// A described worker: labels `region=EU`, engine label `disk=ssd`, address 186.17.9.41.
+/// Returns a worker with label `region=EU`, engine label `disk=ssd` and address 186.17.9.41.
 fn node() -> Node {
     Node {
         id: "NodeOne".into(),
@@ -37,9 +37,8 @@ fn matches(expression: &str, node: &Node) -> bool {
     Constraint::parse(expression).unwrap().matches(node)
 }
 
-// 05-A37 07-A20
 #[test]
-fn what_does_not_parse() {
+fn invalid_expressions_are_rejected() {
     use ConstraintError::{Key, Operator, Value};
     let key = |k: &str| Key(k.to_owned());
     let value = |v: &str| Value(v.to_owned());
@@ -62,7 +61,7 @@ fn what_does_not_parse() {
         ("node==ä", value("ä")),
         ("node==a=b", value("a=b")),
         ("node==a!", value("a!")),
-        // `==` is looked for first, wherever it stands.
+        // `==` takes precedence regardless of position.
         ("node!=a==b", key("node!=a")),
     ] {
         assert_eq!(Constraint::parse(expression), Err(error), "{expression:?}");
@@ -75,9 +74,8 @@ fn what_does_not_parse() {
     assert_eq!(value("").to_string(), "value '' is invalid");
 }
 
-// 05-A37 07-A20
 #[test]
-fn what_parses() {
+fn valid_expressions_parse() {
     for expression in [
         " node==a",
         "Node.Labels.Region == EU",
@@ -101,7 +99,6 @@ fn what_parses() {
     );
 }
 
-// 07-A20 07-A21
 #[test]
 fn matching() {
     let node = node();
@@ -140,9 +137,8 @@ fn matching() {
     assert!(matches_all(&[], &node));
 }
 
-// 07-A21
 #[test]
-fn what_is_unknown_of_a_node_is_the_empty_string() {
+fn missing_attribute_is_empty_string() {
     let blank = Node::default();
     for key in [
         "node.hostname",
@@ -158,7 +154,6 @@ fn what_is_unknown_of_a_node_is_the_empty_string() {
     }
 }
 
-// 05-A37 07-A20
 #[test]
 fn addresses() {
     let at = |addr: &str| {
@@ -178,7 +173,7 @@ fn addresses() {
         ("2001:db8::2", "2001:db8:0::2", true, false),
         ("2001:db8::2", "2001:db8::/32", true, false),
         ("2001:db8::2", "10.0.0.0/8", false, true),
-        // No address of the node: equal to nothing.
+        // A node without an address equals nothing.
         ("", "186.17.9.41", false, true),
         ("localhost", "186.17.9.0/24", false, true),
         // Neither an address nor a network: never satisfied.

@@ -4,7 +4,7 @@ fn names(kind: &str, values: &[&str]) -> Vec<GenericResource> {
     values.iter().map(|value| named(kind, *value)).collect()
 }
 
-/// A list as text, `apple=3 orange=red`.
+/// Formats a list as `apple=3 orange=red`.
 fn show(entries: &[GenericResource]) -> String {
     let show_one = |entry: &GenericResource| match &entry.resource {
         Some(Resource::DiscreteResourceSpec(d)) => format!("{}={}", d.kind, d.value),
@@ -22,9 +22,8 @@ fn task_resources_are_amounts() {
     assert!(validate_task(&[GenericResource::default()]).is_err());
 }
 
-// 05-A37 07-A22
 #[test]
-fn enough() {
+fn has_enough_compares_amounts() {
     let mut node = vec![discrete("apple", 3)];
     node.extend(names("orange", &["red", "green"]));
     for (kind, amount, expected) in [
@@ -34,8 +33,8 @@ fn enough() {
         ("orange", 3, false),
         ("pear", 1, false),
     ] {
-        let answer = has_enough(&node, &discrete(kind, amount));
-        assert_eq!(answer, Ok(expected), "{kind}={amount}");
+        let result = has_enough(&node, &discrete(kind, amount));
+        assert_eq!(result, Ok(expected), "{kind}={amount}");
     }
     assert_eq!(
         has_enough(&node, &named("orange", "red")),
@@ -43,9 +42,8 @@ fn enough() {
     );
 }
 
-// 05-A37 07-A22
 #[test]
-fn having_an_assigned_resource() {
+fn has_resource_matches_kind_and_value() {
     let mut node = vec![discrete("apple", 3)];
     node.extend(names("orange", &["red", "green"]));
     assert!(has_resource(&node, &discrete("apple", 3)));
@@ -57,9 +55,8 @@ fn having_an_assigned_resource() {
     assert!(!has_resource(&node, &discrete("pear", 1)));
 }
 
-// 05-A37 07-A22
 #[test]
-fn claims() {
+fn claim_moves_resources_to_task() {
     let claimed = |node: &[GenericResource], reservations: &[GenericResource]| {
         let (mut left, mut task) = (node.to_vec(), Vec::new());
         let result = claim(&mut left, &mut task, reservations);
@@ -113,9 +110,8 @@ fn claims() {
     }
 }
 
-// 05-A37 07-A22
 #[test]
-fn reclaims() {
+fn reclaim_is_capped_by_node_description() {
     let described = [discrete("apple", 6)];
     let mut node = Vec::new();
     reclaim(&mut node, &[discrete("apple", 2)], &described);
@@ -137,9 +133,8 @@ fn reclaims() {
     );
 }
 
-// 05-A37 07-A22
 #[test]
-fn sanitizing() {
+fn sanitize_follows_node_description() {
     let sanitized = |available: &[GenericResource], described: &[GenericResource]| {
         let mut available = available.to_vec();
         sanitize(&mut available, described);
@@ -167,7 +162,7 @@ fn sanitizing() {
         sanitized(&colours, &names("orange", &["blue", "red"])),
         "orange=red orange=blue"
     );
-    // Changes of the type, both ways: the description replaces what was there, once.
+    // A type change in either direction replaces the kind exactly once.
     assert_eq!(sanitized(&colours, &[orange(5)]), "orange=5");
     assert_eq!(
         sanitized(
@@ -178,9 +173,8 @@ fn sanitizing() {
     );
 }
 
-// 07-A22
 #[test]
-fn textual_form() {
+fn parse_resource_list() {
     for (text, parsed) in [
         ("apple=3", "apple=3"),
         (" apple = 3 , orange=red", "apple=3 orange=red"),
@@ -215,7 +209,7 @@ fn textual_form() {
 }
 
 #[test]
-fn environment_of_a_container() {
+fn environment_groups_values_by_kind() {
     let entries = [named("gpu", "g0"), discrete("ssd", 2), named("gpu", "g1")];
     assert_eq!(
         environment(&entries, "DOCKER_RESOURCE"),

@@ -1,20 +1,18 @@
-//! Evaluates a parsed template against a context.
+//! Template evaluation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::parse::{Branch, Node, Operand, Pipeline, Start};
+use super::parse::{Branch, Node, Operand, Pipeline, Term};
 use super::{EXPANDED_BYTES_MAX, Expander, Functions, STEP_WORK, TemplateError, WORK_MAX};
 
-/// Why evaluation ended early.
-enum Stop {
-    /// The template is wrong.
+enum EvalError {
     Invalid(String),
-    /// The template may be right, but uses what is not evaluated here.
+    /// The template may be valid but uses an unsupported construct.
     Unsupported,
 }
 
-type Outcome<T> = Result<T, Stop>;
+type EvalResult<T> = Result<T, EvalError>;
 
 #[derive(Debug, Clone, PartialEq)]
 enum Value {
@@ -23,12 +21,12 @@ enum Value {
     Int(i64),
     Str(String),
     Map(Arc<BTreeMap<String, String>>),
-    Struct(Part),
+    Struct(StructKind),
 }
 
-/// The structures of a context.
+/// The structs reachable from the template context.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Part {
+enum StructKind {
     Root,
     Service,
     Node,
@@ -36,12 +34,12 @@ enum Part {
     Task,
 }
 
-/// Expands a parsed template; `None` if it uses something that is not evaluated here.
+/// Expands a parsed template. Returns `None` if it uses an unsupported construct.
 pub(super) fn run(
     nodes: &[Node],
     expander: &mut Expander<'_>,
 ) -> Result<Option<String>, TemplateError> {
-    let root = Value::Struct(Part::Root);
+    let root = Value::Struct(StructKind::Root);
     let mut evaluation = Evaluation {
         expander,
         variables: vec![(String::new(), root.clone())],
@@ -49,13 +47,13 @@ pub(super) fn run(
     };
     match evaluation.list(nodes, &root) {
         Ok(()) => Ok(Some(evaluation.output)),
-        Err(Stop::Unsupported) => Ok(None),
-        Err(Stop::Invalid(reason)) => Err(TemplateError(reason)),
+        Err(EvalError::Unsupported) => Ok(None),
+        Err(EvalError::Invalid(reason)) => Err(TemplateError(reason)),
     }
 }
 
-fn invalid<T>(reason: impl Into<String>) -> Outcome<T> {
-    Err(Stop::Invalid(reason.into()))
+fn invalid<T>(reason: impl Into<String>) -> EvalResult<T> {
+    Err(EvalError::Invalid(reason.into()))
 }
 
 struct Evaluation<'e, 'c> {
@@ -66,7 +64,7 @@ struct Evaluation<'e, 'c> {
 }
 
 impl Evaluation<'_, '_> {
-    fn list(&mut self, nodes: &[Node], dot: &Value) -> Outcome<()> {
+    fn list(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
         for node in nodes {
             self.step()?;
             match node {
@@ -74,23 +72,23 @@ impl Evaluation<'_, '_> {
                 Node::Action(pipeline) => {
                     let value = self.pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.write(&printed(&value)?)?;
+                        self.write(&format_value(&value)?)?;
                     }
                 }
                 Node::If(branch) => self.branch(branch, dot, false)?,
                 Node::With(branch) => self.branch(branch, dot, true)?,
                 Node::Range(branch) => self.range(branch, dot)?,
-                Node::Opaque => return Err(Stop::Unsupported),
+                Node::Opaque => return Err(EvalError::Unsupported),
             }
         }
         Ok(())
     }
 
-    fn step(&mut self) -> Outcome<()> {
-        self.work(STEP_WORK)
+    fn step(&mut self) -> EvalResult<()> {
+        self.charge(STEP_WORK)
     }
 
-    fn work(&mut self, bytes: usize) -> Outcome<()> {
+    fn charge(&mut self, bytes: usize) -> EvalResult<()> {
         match self.expander.work_left.checked_sub(bytes) {
             Some(left) => {
                 self.expander.work_left = left;
@@ -105,15 +103,15 @@ impl Evaluation<'_, '_> {
         }
     }
 
-    fn write(&mut self, text: &str) -> Outcome<()> {
+    fn write(&mut self, text: &str) -> EvalResult<()> {
         if self.output.len() + text.len() > EXPANDED_BYTES_MAX {
             return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
         }
         self.output.push_str(text);
-        self.work(text.len())
+        self.charge(text.len())
     }
 
-    fn branch(&mut self, branch: &Branch, dot: &Value, moves_dot: bool) -> Outcome<()> {
+    fn branch(&mut self, branch: &Branch, dot: &Value, moves_dot: bool) -> EvalResult<()> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
         match (is_true(&value), moves_dot) {
@@ -125,13 +123,13 @@ impl Evaluation<'_, '_> {
         Ok(())
     }
 
-    fn range(&mut self, branch: &Branch, dot: &Value) -> Outcome<()> {
+    fn range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
         let map = match value {
             Value::Map(map) => map,
             // Newer engines range over integers.
-            Value::Int(_) => return Err(Stop::Unsupported),
+            Value::Int(_) => return Err(EvalError::Unsupported),
             other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
         };
         if map.is_empty() {
@@ -139,7 +137,7 @@ impl Evaluation<'_, '_> {
         }
         for (key, value) in map.iter() {
             self.step()?;
-            self.work(key.len() + value.len())?;
+            self.charge(key.len() + value.len())?;
             let value = Value::Str(value.clone());
             // A single variable gets the value.
             let assigned = match &branch.pipeline.variables[..] {
@@ -160,8 +158,8 @@ impl Evaluation<'_, '_> {
         Ok(())
     }
 
-    /// The value of a pipeline, also assigned to its variables.
-    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Outcome<Value> {
+    /// Evaluates a pipeline and assigns the result to its variables.
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> EvalResult<Value> {
         let mut result = None;
         for command in &pipeline.commands {
             result = Some(self.command(command, dot, result)?);
@@ -194,11 +192,11 @@ impl Evaluation<'_, '_> {
         command: &[Operand],
         dot: &Value,
         previous: Option<Value>,
-    ) -> Outcome<Value> {
+    ) -> EvalResult<Value> {
         let Some((first, arguments)) = command.split_first() else {
-            return Err(Stop::Unsupported);
+            return Err(EvalError::Unsupported);
         };
-        if let Start::Function(name) = &first.start {
+        if let Term::Function(name) = &first.start {
             let value = self.call(name, arguments, dot, previous)?;
             return self.fields(value, &first.fields);
         }
@@ -208,40 +206,40 @@ impl Evaluation<'_, '_> {
         self.operand(first, dot)
     }
 
-    fn operand(&mut self, operand: &Operand, dot: &Value) -> Outcome<Value> {
+    fn operand(&mut self, operand: &Operand, dot: &Value) -> EvalResult<Value> {
         self.step()?;
         let start = match &operand.start {
-            Start::Dot => dot.clone(),
-            Start::Variable(name) => self.variable(name)?,
-            Start::Function(name) => self.call(name, &[], dot, None)?,
-            Start::Str(value) => Value::Str(value.clone()),
-            Start::Int(value) => Value::Int(*value),
-            Start::Bool(value) => Value::Bool(*value),
-            Start::Nil => Value::Nil,
-            Start::OtherConstant => return Err(Stop::Unsupported),
-            Start::Nested(pipeline) => self.pipeline(pipeline, dot)?,
+            Term::Dot => dot.clone(),
+            Term::Variable(name) => self.variable(name)?,
+            Term::Function(name) => self.call(name, &[], dot, None)?,
+            Term::Str(value) => Value::Str(value.clone()),
+            Term::Int(value) => Value::Int(*value),
+            Term::Bool(value) => Value::Bool(*value),
+            Term::Nil => Value::Nil,
+            Term::OtherConstant => return Err(EvalError::Unsupported),
+            Term::Nested(pipeline) => self.pipeline(pipeline, dot)?,
         };
         self.fields(start, &operand.fields)
     }
 
-    fn variable(&self, name: &str) -> Outcome<Value> {
+    fn variable(&self, name: &str) -> EvalResult<Value> {
         match self.variables.iter().rev().find(|(known, _)| known == name) {
             Some((_, value)) => Ok(value.clone()),
             None => invalid(format!("undefined variable \"${name}\"")),
         }
     }
 
-    fn fields(&mut self, start: Value, fields: &[String]) -> Outcome<Value> {
+    fn fields(&mut self, start: Value, fields: &[String]) -> EvalResult<Value> {
         let value = fields
             .iter()
             .try_fold(start, |value, field| self.field(&value, field))?;
         if let Value::Str(text) = &value {
-            self.work(text.len())?;
+            self.charge(text.len())?;
         }
         Ok(value)
     }
 
-    fn field(&self, value: &Value, field: &str) -> Outcome<Value> {
+    fn field(&self, value: &Value, field: &str) -> EvalResult<Value> {
         let context = self.expander.context;
         let text = |text: &String| Ok(Value::Str(text.clone()));
         match (value, field) {
@@ -249,22 +247,22 @@ impl Evaluation<'_, '_> {
                 Some(value) => text(value),
                 None => invalid(format!("map has no entry for key {key:?}")),
             },
-            (Value::Struct(Part::Root), "Service") => Ok(Value::Struct(Part::Service)),
-            (Value::Struct(Part::Root), "Node") => Ok(Value::Struct(Part::Node)),
-            (Value::Struct(Part::Root), "Task") => Ok(Value::Struct(Part::Task)),
-            (Value::Struct(Part::Service), "ID") => text(&context.service_id),
-            (Value::Struct(Part::Service), "Name") => text(&context.service_name),
-            (Value::Struct(Part::Service), "Labels") => {
+            (Value::Struct(StructKind::Root), "Service") => Ok(Value::Struct(StructKind::Service)),
+            (Value::Struct(StructKind::Root), "Node") => Ok(Value::Struct(StructKind::Node)),
+            (Value::Struct(StructKind::Root), "Task") => Ok(Value::Struct(StructKind::Task)),
+            (Value::Struct(StructKind::Service), "ID") => text(&context.service_id),
+            (Value::Struct(StructKind::Service), "Name") => text(&context.service_name),
+            (Value::Struct(StructKind::Service), "Labels") => {
                 Ok(Value::Map(self.expander.labels.clone()))
             }
-            (Value::Struct(Part::Node), "ID") => text(&context.node_id),
-            (Value::Struct(Part::Node), "Hostname") => text(&context.node_hostname),
-            (Value::Struct(Part::Node), "Platform") => Ok(Value::Struct(Part::Platform)),
-            (Value::Struct(Part::Platform), "OS") => text(&context.node_os),
-            (Value::Struct(Part::Platform), "Architecture") => text(&context.node_architecture),
-            (Value::Struct(Part::Task), "ID") => text(&context.task_id),
-            (Value::Struct(Part::Task), "Name") => text(&context.task_name),
-            (Value::Struct(Part::Task), "Slot") => text(&context.task_slot),
+            (Value::Struct(StructKind::Node), "ID") => text(&context.node_id),
+            (Value::Struct(StructKind::Node), "Hostname") => text(&context.node_hostname),
+            (Value::Struct(StructKind::Node), "Platform") => Ok(Value::Struct(StructKind::Platform)),
+            (Value::Struct(StructKind::Platform), "OS") => text(&context.node_os),
+            (Value::Struct(StructKind::Platform), "Architecture") => text(&context.node_architecture),
+            (Value::Struct(StructKind::Task), "ID") => text(&context.task_id),
+            (Value::Struct(StructKind::Task), "Name") => text(&context.task_name),
+            (Value::Struct(StructKind::Task), "Slot") => text(&context.task_slot),
             (other, field) => invalid(format!(
                 "can't evaluate field {field} in a {}",
                 type_name(other)
@@ -278,9 +276,9 @@ impl Evaluation<'_, '_> {
         arguments: &[Operand],
         dot: &Value,
         previous: Option<Value>,
-    ) -> Outcome<Value> {
+    ) -> EvalResult<Value> {
         if matches!(name, "and" | "or") {
-            return self.choose(name == "and", arguments, dot, previous);
+            return self.short_circuit(name == "and", arguments, dot, previous);
         }
         let mut values = Vec::with_capacity(arguments.len() + 1);
         for argument in arguments {
@@ -288,23 +286,23 @@ impl Evaluation<'_, '_> {
         }
         values.extend(previous);
         match self.expander.functions {
-            Some(more) if more.names().contains(&name) => {
-                let text = call_more(more, name, &values)?;
-                self.work(text.len())?;
+            Some(custom) if custom.names().contains(&name) => {
+                let text = call_custom(custom, name, &values)?;
+                self.charge(text.len())?;
                 Ok(Value::Str(text))
             }
-            _ => apply(name, &values),
+            _ => call_builtin(name, &values),
         }
     }
 
-    /// `and` and `or`: the first argument that decides, or the last one.
-    fn choose(
+    /// Evaluates `and` or `or`, returning the first deciding argument or else the last.
+    fn short_circuit(
         &mut self,
         until_false: bool,
         arguments: &[Operand],
         dot: &Value,
         previous: Option<Value>,
-    ) -> Outcome<Value> {
+    ) -> EvalResult<Value> {
         let mut last = None;
         for argument in arguments {
             let value = self.operand(argument, dot)?;
@@ -320,8 +318,8 @@ impl Evaluation<'_, '_> {
     }
 }
 
-/// Calls a function that is not of the language.
-fn call_more(more: &dyn Functions, name: &str, values: &[Value]) -> Outcome<String> {
+/// Calls a caller-supplied function.
+fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
     let mut arguments = Vec::with_capacity(values.len());
     for value in values {
         match value {
@@ -334,12 +332,12 @@ fn call_more(more: &dyn Functions, name: &str, values: &[Value]) -> Outcome<Stri
             }
         }
     }
-    more.call(name, &arguments)
+    custom.call(name, &arguments)
         .or_else(|reason| invalid(format!("error calling {name}: {reason}")))
 }
 
-/// All functions of the language that always evaluate their arguments.
-fn apply(name: &str, values: &[Value]) -> Outcome<Value> {
+/// Calls a built-in function that does not short-circuit.
+fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
     match (name, values) {
         ("not", [value]) => Ok(Value::Bool(!is_true(value))),
         ("len", [Value::Str(text)]) => Ok(length(text.len())),
@@ -367,7 +365,7 @@ fn apply(name: &str, values: &[Value]) -> Outcome<Value> {
         ("not" | "len" | "eq" | "ne" | "lt" | "le" | "gt" | "ge", _) | ("index", []) => invalid(
             format!("wrong number of arguments for {name}: {}", values.len()),
         ),
-        _ => Err(Stop::Unsupported),
+        _ => Err(EvalError::Unsupported),
     }
 }
 
@@ -376,7 +374,7 @@ fn length(len: usize) -> Value {
 }
 
 /// The first argument is the separator of the others.
-fn join(values: &[Value]) -> Outcome<Value> {
+fn join(values: &[Value]) -> EvalResult<Value> {
     let mut texts = Vec::with_capacity(values.len());
     for value in values {
         match value {
@@ -399,8 +397,8 @@ fn join(values: &[Value]) -> Outcome<Value> {
     Ok(Value::Str(parts.join(separator)))
 }
 
-/// `print` puts a blank between two arguments if neither is a string, `println` between all.
-fn print(values: &[Value], line: bool) -> Outcome<Value> {
+/// Implements `print` (a space between two non-strings) and `println` (between all arguments).
+fn print(values: &[Value], line: bool) -> EvalResult<Value> {
     let mut text = String::new();
     for (at, value) in values.iter().enumerate() {
         let is_str = |value: Option<&Value>| matches!(value, Some(Value::Str(_)));
@@ -408,7 +406,7 @@ fn print(values: &[Value], line: bool) -> Outcome<Value> {
         if at > 0 && (line || !(is_str(before) || is_str(Some(value)))) {
             text.push(' ');
         }
-        text.push_str(&printed(value)?);
+        text.push_str(&format_value(value)?);
         if text.len() > EXPANDED_BYTES_MAX {
             return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
         }
@@ -419,18 +417,18 @@ fn print(values: &[Value], line: bool) -> Outcome<Value> {
     Ok(Value::Str(text))
 }
 
-fn equal(left: &Value, right: &Value) -> Outcome<bool> {
+fn equal(left: &Value, right: &Value) -> EvalResult<bool> {
     match (left, right) {
         (Value::Str(_), Value::Str(_))
         | (Value::Int(_), Value::Int(_))
         | (Value::Bool(_), Value::Bool(_)) => Ok(left == right),
         (Value::Map(_) | Value::Struct(_) | Value::Nil, _)
-        | (_, Value::Map(_) | Value::Struct(_) | Value::Nil) => Err(Stop::Unsupported),
+        | (_, Value::Map(_) | Value::Struct(_) | Value::Nil) => Err(EvalError::Unsupported),
         _ => invalid("incompatible types for comparison"),
     }
 }
 
-fn less(left: &Value, right: &Value) -> Outcome<bool> {
+fn less(left: &Value, right: &Value) -> EvalResult<bool> {
     match (left, right) {
         (Value::Str(left), Value::Str(right)) => Ok(left < right),
         (Value::Int(left), Value::Int(right)) => Ok(left < right),
@@ -452,7 +450,7 @@ fn is_true(value: &Value) -> bool {
     }
 }
 
-fn printed(value: &Value) -> Outcome<String> {
+fn format_value(value: &Value) -> EvalResult<String> {
     match value {
         Value::Str(text) => Ok(text.clone()),
         Value::Int(value) => Ok(value.to_string()),
@@ -461,7 +459,7 @@ fn printed(value: &Value) -> Outcome<String> {
             let entries: Vec<String> = map.iter().map(|(k, v)| format!("{k}:{v}")).collect();
             Ok(format!("map[{}]", entries.join(" ")))
         }
-        Value::Struct(_) | Value::Nil => Err(Stop::Unsupported),
+        Value::Struct(_) | Value::Nil => Err(EvalError::Unsupported),
     }
 }
 
@@ -472,10 +470,10 @@ fn type_name(value: &Value) -> &'static str {
         Value::Int(_) => "number",
         Value::Str(_) => "string",
         Value::Map(_) => "map",
-        Value::Struct(Part::Root) => "context",
-        Value::Struct(Part::Service) => "service",
-        Value::Struct(Part::Node) => "node",
-        Value::Struct(Part::Platform) => "platform",
-        Value::Struct(Part::Task) => "task",
+        Value::Struct(StructKind::Root) => "context",
+        Value::Struct(StructKind::Service) => "service",
+        Value::Struct(StructKind::Node) => "node",
+        Value::Struct(StructKind::Platform) => "platform",
+        Value::Struct(StructKind::Task) => "task",
     }
 }

@@ -1,4 +1,4 @@
-//! Splits a template into literal text and actions, and an action into tokens.
+//! The template lexer: splits input into text and actions, and actions into tokens.
 
 use super::TemplateError;
 
@@ -37,7 +37,7 @@ pub(super) enum Token {
     Comma,
     Open,
     Close,
-    /// White space; it tells `.A .B` from `.A.B`.
+    /// Whitespace, which distinguishes `.A .B` from `.A.B`.
     Space,
 }
 
@@ -80,7 +80,7 @@ fn push_text(pieces: &mut Vec<Piece>, text: &str, trim_start: bool, trim_end: bo
     }
 }
 
-/// Removes a `- ` right after the left delimiter and says whether it was there.
+/// Strips a `- ` trim marker after the left delimiter and returns whether it was present.
 fn strip_left_marker(action: &str) -> (&str, bool) {
     match action.strip_prefix('-') {
         Some(rest) if rest.starts_with(SPACE) => (rest.trim_start_matches(SPACE), true),
@@ -88,7 +88,7 @@ fn strip_left_marker(action: &str) -> (&str, bool) {
     }
 }
 
-/// What follows a right delimiter, if the text starts with one, and whether it trims.
+/// Strips a leading right delimiter. Returns the remainder and whether it had a trim marker.
 fn right_delimiter(text: &str) -> Option<(&str, bool)> {
     if let Some(rest) = text.strip_prefix(RIGHT) {
         return Some((rest, false));
@@ -105,7 +105,7 @@ fn skip_comment(text: &str) -> Result<(&str, bool), TemplateError> {
         .ok_or_else(|| TemplateError("comment ends before closing delimiter".into()))
 }
 
-/// The tokens of an action, what follows its right delimiter, and whether that one trims.
+/// Lexes an action. Returns its tokens, the remaining input and whether to trim that input.
 fn tokens(action: &str) -> Result<(Vec<Token>, &str, bool), TemplateError> {
     let mut tokens = Vec::new();
     let mut rest = action;
@@ -137,7 +137,7 @@ fn token(text: &str) -> Result<(Token, &str), TemplateError> {
     };
     let after_first = &text[first.len_utf8()..];
     match first {
-        c if SPACE.contains(&c) => Ok((Token::Space, blanks(text))),
+        c if SPACE.contains(&c) => Ok((Token::Space, skip_spaces(text))),
         '"' => quoted(after_first),
         '`' => match after_first.split_once('`') {
             Some((raw, rest)) => Ok((Token::Str(raw.to_owned()), rest)),
@@ -166,8 +166,8 @@ fn token(text: &str) -> Result<(Token, &str), TemplateError> {
     }
 }
 
-/// Skips blanks, but leaves one that belongs to a trimming right delimiter.
-fn blanks(text: &str) -> &str {
+/// Skips whitespace, except for a space that belongs to a closing trim marker.
+fn skip_spaces(text: &str) -> &str {
     let rest = text.trim_start_matches(SPACE);
     let skipped = text.len() - rest.len();
     if rest.starts_with("-}}") && skipped > 1 {
@@ -185,7 +185,7 @@ fn word(text: &str) -> (&str, &str) {
     text.split_at(end)
 }
 
-/// Names must be followed by something that can follow a name.
+/// Checks that an identifier is followed by a valid terminator.
 fn terminated(token: Token, rest: &str) -> Result<(Token, &str), TemplateError> {
     match rest.chars().next() {
         None => Err(TemplateError("unclosed action".into())),
@@ -241,7 +241,7 @@ fn integer(text: &str) -> Option<i64> {
     i64::try_from(if negative { -magnitude } else { magnitude }).ok()
 }
 
-/// A character constant, which begins after its opening quote.
+/// Lexes a character constant, starting after the opening quote.
 fn character(text: &str) -> Result<(Token, &str), TemplateError> {
     let mut escaped = false;
     for (at, c) in text.char_indices() {
@@ -254,7 +254,7 @@ fn character(text: &str) -> Result<(Token, &str), TemplateError> {
     Err(TemplateError("unterminated character constant".into()))
 }
 
-/// A quoted string, which begins after its opening quote.
+/// Lexes a quoted string, starting after the opening quote.
 fn quoted(text: &str) -> Result<(Token, &str), TemplateError> {
     let unterminated = || TemplateError("unterminated quoted string".into());
     let mut value = String::new();
@@ -275,7 +275,7 @@ fn quoted(text: &str) -> Result<(Token, &str), TemplateError> {
     }
 }
 
-/// The character that an escape sequence stands for; the sequence begins after its backslash.
+/// Decodes an escape sequence, starting after the backslash.
 fn escape(text: &str) -> Result<(char, &str), TemplateError> {
     let bad = || TemplateError("invalid escape sequence in a quoted string".into());
     let kind = text.chars().next().ok_or_else(bad)?;

@@ -1,19 +1,14 @@
-//! Templates in container specs: `{{.Service.Name}}-{{.Task.Slot}}` and the like.
+//! Templates in container specs, such as `{{.Service.Name}}-{{.Task.Slot}}`.
 //!
-//! The language is that of Go's `text/template`, with one more function (`join`) and the rule that a
-//! missing map key is an error. The manager checks with it that a spec can be expanded at all, against
-//! placeholder values; a worker expands with the values of one task (spec 05 section 16).
+//! The language is Go's `text/template` plus a `join` function, and a missing map key is an error.
+//! Managers validate a spec by expanding it with placeholders; workers expand it for each task.
+//! [`Expander`] expands a string and [`visit`] walks the templated fields of a container spec.
 //!
-//! * [`Expander`] expands texts;
-//! * [`visit`] walks through exactly those fields of a container spec that are templates.
+//! Only a subset of the language is evaluated. Expansion returns `Ok(None)` for a well-formed
+//! template that uses an unsupported construct. A manager accepts it, since a Docker Engine may run
+//! the task; our own agent must reject it.
 //!
-//! Only a part of the language is evaluated here. What a text may say is divided into three: it
-//! expands, it is wrong ([`TemplateError`]), or it uses a construct that is not evaluated here
-//! (`Ok(None)`). The manager accepts the third, because the worker that will run the task may know
-//! more; a worker must refuse it.
-//!
-//! Templates come from users, so the work is bounded: depth of nesting, size of each result and the
-//! work for all texts of one expander have limits, and reaching one is an error.
+//! Templates are untrusted input, so nesting depth, output size and total work are limited.
 
 mod eval;
 mod lex;
@@ -24,28 +19,28 @@ use std::sync::Arc;
 
 use super::types::ContainerSpec;
 
-/// Deepest nesting of blocks and parentheses.
+/// Maximum nesting depth of blocks and parentheses.
 const NESTING_MAX: usize = 64;
 
-/// Most variables in scope: each use of one looks through them.
+/// Maximum number of variables in scope. Lookup is linear.
 const VARIABLES_MAX: usize = 256;
 
-/// Largest work for all texts of one expander, counted in bytes produced on the way, and
-/// [`STEP_WORK`] for each step: far above any real spec, and well below a second.
+/// Work budget per expander: bytes produced plus [`STEP_WORK`] per step. Far more than any real
+/// spec needs, yet well under a second of CPU time.
 const WORK_MAX: usize = 32 * 1_048_576;
 
-/// What a node or argument costs besides the bytes of its value.
+/// Fixed cost of evaluating a node or argument.
 const STEP_WORK: usize = 64;
 
-/// Largest expanded text: no field of a spec can be larger in a log entry.
+/// Maximum size of one expansion. A larger spec field would not fit in a log entry.
 const EXPANDED_BYTES_MAX: usize = 1_048_576;
 
-/// What is wrong with a template, as a sentence for the person who wrote it.
+/// A template syntax or evaluation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("template: {0}")]
 pub struct TemplateError(pub(crate) String);
 
-/// The values that a template can ask for.
+/// The values available to a template.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
     pub service_id: String,
@@ -63,7 +58,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Placeholder values for checking a spec, with the service's own name and labels.
+    /// Creates a context for validation: the service's name and labels, and placeholders otherwise.
     pub fn placeholder(
         service_name: impl Into<String>,
         service_labels: BTreeMap<String, String>,
@@ -83,15 +78,15 @@ impl Context {
     }
 }
 
-/// Functions that a text may call besides those of the language, all from strings to a string.
+/// Additional template functions that map strings to a string.
 pub trait Functions {
     fn names(&self) -> &[&'static str];
 
-    /// The result, or a sentence why there is none. Called with one of the names.
+    /// Calls the function `name`, which is one of [`Self::names`].
     fn call(&self, name: &str, arguments: &[&str]) -> Result<String, String>;
 }
 
-/// Expands texts with the values of one context.
+/// A template expander with a fixed context and work budget.
 pub struct Expander<'a> {
     context: &'a Context,
     functions: Option<&'a dyn Functions>,
@@ -109,7 +104,7 @@ impl<'a> Expander<'a> {
         }
     }
 
-    /// An expander whose texts may call more functions.
+    /// Creates an expander with additional functions.
     pub fn with_functions(context: &'a Context, functions: &'a dyn Functions) -> Expander<'a> {
         Expander {
             functions: Some(functions),
@@ -117,20 +112,20 @@ impl<'a> Expander<'a> {
         }
     }
 
-    /// Expands a text. `None` if it is well-formed but uses a construct that is not evaluated here.
+    /// Expands a template. Returns `None` if it is well-formed but uses an unsupported construct.
     pub fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
         if !text.contains(lex::LEFT) {
             return Ok(Some(text.to_owned()));
         }
-        let more = self.functions.map_or(&[][..], Functions::names);
-        let nodes = parse::parse(text, more)?;
+        let custom = self.functions.map_or(&[][..], Functions::names);
+        let nodes = parse::parse(text, custom)?;
         eval::run(&nodes, self)
     }
 }
 
-/// Calls `f` on each template of a container spec and puts its result in place: values of environment
-/// variables, hostname, source and target of mounts, label values and driver options of volumes. Map
-/// keys, names of environment variables and all other fields are plain text.
+/// Replaces each templated field of a container spec with the result of `f`: environment values,
+/// the hostname, mount sources and targets, and volume label and driver option values. Map keys and
+/// environment variable names are not templated.
 pub fn visit<E>(
     spec: &mut ContainerSpec,
     mut f: impl FnMut(&str) -> Result<String, E>,

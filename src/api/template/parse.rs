@@ -1,5 +1,5 @@
-//! Turns the pieces of a template into a tree, and finds everything that is wrong without knowing the
-//! values: unknown functions and variables, misplaced keywords, incomplete actions.
+//! The template parser. Reports static errors: unknown functions and variables, misplaced keywords
+//! and incomplete actions.
 
 use super::lex::{self, Piece, Token};
 use super::{NESTING_MAX, TemplateError, VARIABLES_MAX};
@@ -15,7 +15,7 @@ pub(super) enum Node {
     Opaque,
 }
 
-/// A pipeline that decides, and what follows from it.
+/// The condition and bodies of an `if`, `with` or `range`.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Branch {
     pub pipeline: Pipeline,
@@ -29,19 +29,19 @@ pub(super) struct Pipeline {
     pub variables: Vec<String>,
     /// Whether the variables are new.
     pub declares: bool,
-    /// At least one; each gets the result of the one before as its last argument.
+    /// Non-empty. Each command receives the previous result as its last argument.
     pub commands: Vec<Vec<Operand>>,
 }
 
-/// One value of a command: a start and the fields that are looked up in it.
+/// A term followed by a chain of field accesses.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Operand {
-    pub start: Start,
+    pub start: Term,
     pub fields: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Start {
+pub(super) enum Term {
     Dot,
     Variable(String),
     Function(String),
@@ -53,16 +53,16 @@ pub(super) enum Start {
     Nested(Box<Pipeline>),
 }
 
-/// Functions of the language; those of them that are evaluated here are listed in `eval`.
+/// Built-in functions. `eval` implements a subset.
 const FUNCTIONS: [&str; 20] = [
     "and", "call", "eq", "ge", "gt", "html", "index", "join", "js", "le", "len", "lt", "ne", "not",
     "or", "print", "printf", "println", "slice", "urlquery",
 ];
 
-/// `more` are names of functions besides those of the language.
-pub(super) fn parse(template: &str, more: &[&str]) -> Result<Vec<Node>, TemplateError> {
+/// Parses a template. `custom` names the functions available in addition to the built-ins.
+pub(super) fn parse(template: &str, custom: &[&str]) -> Result<Vec<Node>, TemplateError> {
     let mut parser = Parser {
-        more,
+        custom,
         pieces: lex::split(template)?.into_iter(),
         variables: vec![String::new()],
         ranges: 0,
@@ -80,8 +80,8 @@ fn error(reason: impl Into<String>) -> TemplateError {
 }
 
 struct Parser<'m> {
-    /// Names of functions besides those of the language.
-    more: &'m [&'m str],
+    /// Names of caller-supplied functions.
+    custom: &'m [&'m str],
     pieces: std::vec::IntoIter<Piece>,
     /// Names of the variables in scope, the root variable `$` (empty name) first.
     variables: Vec<String>,
@@ -91,7 +91,7 @@ struct Parser<'m> {
     depth: usize,
 }
 
-/// What ended a list of nodes.
+/// The terminator of a node list.
 enum End {
     Template,
     Block,
@@ -149,7 +149,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `define` and `block`.
+    /// Parses `define` or `block`.
     fn named_block(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
         action.name(keyword)?;
         if keyword == "block" {
@@ -193,7 +193,7 @@ impl Parser<'_> {
         })
     }
 
-    /// What follows `else`. In `else if` the chained branch takes the closing `end` with it.
+    /// Parses an `else` branch. In `else if`, the chained branch consumes the closing `end`.
     fn otherwise(&mut self, keyword: &str, rest: Vec<Token>) -> Result<Vec<Node>, TemplateError> {
         let mut action = Action::new(rest);
         if action.keyword() == Some(keyword) && keyword != "range" {
@@ -216,11 +216,11 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// A pipeline up to the end of its action or to its closing parenthesis.
+    /// Parses a pipeline up to the end of the action or a closing parenthesis.
     fn pipeline(&mut self, action: &mut Action, context: &str) -> Result<Pipeline, TemplateError> {
         let (variables, declares) = action.declarations(context == "range")?;
         if !declares {
-            variables.iter().try_for_each(|name| self.known(name))?;
+            variables.iter().try_for_each(|name| self.check_defined(name))?;
         }
         let mut commands = Vec::new();
         loop {
@@ -250,18 +250,18 @@ impl Parser<'_> {
         })
     }
 
-    fn known(&self, name: &str) -> Result<(), TemplateError> {
-        if self.variables.iter().any(|known| known == name) {
+    fn check_defined(&self, name: &str) -> Result<(), TemplateError> {
+        if self.variables.iter().any(|variable| variable == name) {
             return Ok(());
         }
         Err(error(format!("undefined variable \"${name}\"")))
     }
 
-    /// Operands up to a pipe or the end of the pipeline; they are separated by blanks.
+    /// Parses space-separated operands up to a pipe or the end of the pipeline.
     fn command(&mut self, action: &mut Action) -> Result<Vec<Operand>, TemplateError> {
         let mut operands = Vec::new();
         loop {
-            action.skip_blanks();
+            action.skip_spaces();
             let Some(start) = self.start(action)? else {
                 return Ok(operands);
             };
@@ -283,25 +283,25 @@ impl Parser<'_> {
         }
     }
 
-    /// The start of an operand, or `None` if no operand stands here.
-    fn start(&mut self, action: &mut Action) -> Result<Option<Start>, TemplateError> {
+    /// Parses the leading term of an operand, if there is one.
+    fn start(&mut self, action: &mut Action) -> Result<Option<Term>, TemplateError> {
         let start = match action.peek() {
-            Some(Token::Dot) => Start::Dot,
-            // Its name stays and is read as the first field of what the dot means.
-            Some(Token::Field(_)) => return Ok(Some(Start::Dot)),
+            Some(Token::Dot) => Term::Dot,
+            // Leave the token to be parsed as the first field access on dot.
+            Some(Token::Field(_)) => return Ok(Some(Term::Dot)),
             Some(Token::Variable(name)) => {
-                self.known(name)?;
-                Start::Variable(name.clone())
+                self.check_defined(name)?;
+                Term::Variable(name.clone())
             }
-            Some(Token::Str(value)) => Start::Str(value.clone()),
-            Some(Token::Int(value)) => Start::Int(*value),
-            Some(Token::OtherConstant) => Start::OtherConstant,
+            Some(Token::Str(value)) => Term::Str(value.clone()),
+            Some(Token::Int(value)) => Term::Int(*value),
+            Some(Token::OtherConstant) => Term::OtherConstant,
             Some(Token::Word(word)) => match word.as_str() {
-                "true" => Start::Bool(true),
-                "false" => Start::Bool(false),
-                "nil" => Start::Nil,
-                name if FUNCTIONS.contains(&name) || self.more.contains(&name) => {
-                    Start::Function(name.to_owned())
+                "true" => Term::Bool(true),
+                "false" => Term::Bool(false),
+                "nil" => Term::Nil,
+                name if FUNCTIONS.contains(&name) || self.custom.contains(&name) => {
+                    Term::Function(name.to_owned())
                 }
                 name => return Err(error(format!("function {name:?} not defined"))),
             },
@@ -315,27 +315,27 @@ impl Parser<'_> {
         Ok(Some(start))
     }
 
-    fn nested(&mut self, action: &mut Action) -> Result<Start, TemplateError> {
+    fn nested(&mut self, action: &mut Action) -> Result<Term, TemplateError> {
         self.enter()?;
         let pipeline = self.pipeline(action, "parenthesis")?;
         self.depth -= 1;
         if !action.take(&Token::Close) {
             return Err(error("unclosed left paren"));
         }
-        Ok(Start::Nested(Box::new(pipeline)))
+        Ok(Term::Nested(Box::new(pipeline)))
     }
 }
 
-impl Start {
+impl Term {
     fn is_constant(&self) -> bool {
         matches!(
             self,
-            Start::Str(_) | Start::Int(_) | Start::Bool(_) | Start::Nil | Start::OtherConstant
+            Term::Str(_) | Term::Int(_) | Term::Bool(_) | Term::Nil | Term::OtherConstant
         )
     }
 }
 
-/// Constants can only begin a pipeline, and `nil` alone is no command.
+/// Rejects constants after the first pipeline stage, and `nil` as a command.
 fn check_commands(commands: &[Vec<Operand>]) -> Result<(), TemplateError> {
     for (stage, command) in commands.iter().enumerate() {
         let Some(first) = command.first() else {
@@ -347,45 +347,45 @@ fn check_commands(commands: &[Vec<Operand>]) -> Result<(), TemplateError> {
                 stage + 1
             )));
         }
-        if first.start == Start::Nil {
+        if first.start == Term::Nil {
             return Err(error("nil is not a command"));
         }
     }
     Ok(())
 }
 
-/// The tokens of one action, read from front to back.
+/// A cursor over the tokens of one action.
 struct Action {
     tokens: Vec<Token>,
-    at: usize,
+    pos: usize,
 }
 
 impl Action {
     fn new(tokens: Vec<Token>) -> Action {
-        let mut action = Action { tokens, at: 0 };
-        action.skip_blanks();
+        let mut action = Action { tokens, pos: 0 };
+        action.skip_spaces();
         action
     }
 
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at)
+        self.tokens.get(self.pos)
     }
 
     fn skip(&mut self) {
-        self.at += 1;
+        self.pos += 1;
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_spaces(&mut self) {
         while self.peek() == Some(&Token::Space) {
             self.skip();
         }
     }
 
-    /// Skips a token, and blanks before it, if it stands here.
+    /// Skips whitespace, then consumes `token` if it is next.
     fn take(&mut self, token: &Token) -> bool {
-        self.skip_blanks();
+        self.skip_spaces();
         let found = self.peek() == Some(token);
-        self.at += usize::from(found);
+        self.pos += usize::from(found);
         found
     }
 
@@ -413,11 +413,11 @@ impl Action {
     }
 
     fn rest(mut self) -> Vec<Token> {
-        self.tokens.split_off(self.at.min(self.tokens.len()))
+        self.tokens.split_off(self.pos.min(self.tokens.len()))
     }
 
     fn is_finished(&mut self) -> bool {
-        self.skip_blanks();
+        self.skip_spaces();
         self.peek().is_none()
     }
 
@@ -428,9 +428,9 @@ impl Action {
         Err(error(format!("unexpected token in {context}")))
     }
 
-    /// The quoted name after `template`, `define` and `block`.
+    /// Consumes the quoted name after `template`, `define` or `block`.
     fn name(&mut self, keyword: &str) -> Result<(), TemplateError> {
-        self.skip_blanks();
+        self.skip_spaces();
         match self.peek() {
             Some(Token::Str(_)) => {
                 self.skip();
@@ -440,12 +440,12 @@ impl Action {
         }
     }
 
-    /// `$x :=`, `$x =` or, in a range, `$k, $v :=` at the start of a pipeline.
+    /// Parses a leading `$x :=`, `$x =` or, in a range, `$k, $v :=`.
     fn declarations(&mut self, in_range: bool) -> Result<(Vec<String>, bool), TemplateError> {
-        let begin = self.at;
+        let begin = self.pos;
         let mut names = Vec::new();
         loop {
-            self.skip_blanks();
+            self.skip_spaces();
             let Some(Token::Variable(name)) = self.peek() else {
                 break;
             };
@@ -464,7 +464,7 @@ impl Action {
                 return Err(error("too many declarations"));
             }
         }
-        self.at = begin;
+        self.pos = begin;
         Ok((Vec::new(), false))
     }
 }

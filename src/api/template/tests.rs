@@ -20,9 +20,8 @@ fn expand(text: &str) -> Result<Option<String>, TemplateError> {
     Expander::new(&context).expand(text)
 }
 
-// 05-A38
 #[test]
-fn what_expands() {
+fn valid_templates_expand() {
     for (template, expanded) in [
         ("", ""),
         ("plain }} text", "plain }} text"),
@@ -64,18 +63,17 @@ fn what_expands() {
         ("{{print 1 2 \"x\" 3}}{{println \"y\" 1}}", "1 2x3y 1\n"),
         ("{{define \"x\"}}never used{{end}}", "?"),
     ] {
-        let answer = match expand(template) {
+        let result = match expand(template) {
             Ok(Some(text)) => text,
             Ok(None) => "?".to_owned(),
             Err(_) => "!".to_owned(),
         };
-        assert_eq!(answer, expanded, "{template}");
+        assert_eq!(result, expanded, "{template}");
     }
 }
 
-// 05-A38
 #[test]
-fn what_is_wrong() {
+fn invalid_templates_report_the_cause() {
     for (template, reason) in [
         (
             "{{.Nothing.here}}",
@@ -151,7 +149,7 @@ fn what_is_wrong() {
 }
 
 #[test]
-fn what_is_left_to_the_worker() {
+fn unsupported_constructs_return_none() {
     for template in [
         "{{printf \"%05d\" 7}}",
         "{{1.5}}{{'a'}}",
@@ -245,9 +243,8 @@ fn only_the_template_fields_are_visited() {
     );
 }
 
-/// No text makes the parser panic or run away.
 #[test]
-fn hostile_texts() {
+fn random_input_does_not_panic_or_hang() {
     let alphabet = [
         "{{", "}}", " -}}", "{{- ", ".", "$", "x", "(", ")", "|", ":=", "\"", "'", "`", "\\",
         "if ", "else ", "end", "range ", "define ", "-", "0", "/*", "*/", ",", "é", "\n", " ",

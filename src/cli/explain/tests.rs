@@ -1,4 +1,4 @@
-//! From objects in a store to what a person reads.
+//! End-to-end tests from stored objects to rendered explanations.
 
 use super::*;
 use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest};
@@ -64,15 +64,15 @@ fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
     task
 }
 
-/// A store with these objects, and somebody who explains it.
-struct Ground {
+/// A populated store and an explainer over it.
+struct Fixture {
     store: TestStore,
     explainer: Explainer,
     _scheduling: Scheduling,
 }
 
-impl Ground {
-    async fn new(nodes: Vec<Node>, services: Vec<Service>, tasks: Vec<Task>) -> Ground {
+impl Fixture {
+    async fn new(nodes: Vec<Node>, services: Vec<Service>, tasks: Vec<Task>) -> Fixture {
         let store = TestStore::new();
         let created = store.update(|tx| {
             nodes
@@ -89,7 +89,7 @@ impl Ground {
         let mut scheduling = Scheduling::sharing(scheduler.knowledge());
         let loaded = store.view(|view| scheduling.load(view, Now::system()));
         loaded.unwrap();
-        Ground {
+        Fixture {
             explainer: Explainer::new(store.store(), scheduler.knowledge()),
             store,
             _scheduling: scheduling,
@@ -100,25 +100,25 @@ impl Ground {
         let request = ExplainTaskRequest {
             task_id: task_id.to_owned(),
         };
-        let told = self.explainer.task(request).await.unwrap();
-        super::task(&told.explanation.unwrap(), &NOW)
+        let output = self.explainer.task(request).await.unwrap();
+        super::task(&output.explanation.unwrap(), &NOW)
     }
 
     async fn service(&self, service_id: &str) -> String {
         let request = ExplainServiceRequest {
             service_id: service_id.to_owned(),
         };
-        let told = self.explainer.service(request).await.unwrap();
-        super::service(&told, &NOW)
+        let output = self.explainer.service(request).await.unwrap();
+        super::service(&output, &NOW)
     }
 
     async fn simulate(&self, service: &Service) -> String {
         let spec = service.spec.as_ref().unwrap().encode_to_vec();
         let request = SimulateServiceRequest { spec };
         let before = self.store.applied();
-        let told = self.explainer.simulate(request).await.unwrap();
+        let output = self.explainer.simulate(request).await.unwrap();
         assert_eq!(self.store.applied(), before, "something was written");
-        simulation(&told)
+        simulation(&output)
     }
 }
 
@@ -133,9 +133,8 @@ fn three_nodes_and_a_drained_one() -> Vec<Node> {
     nodes
 }
 
-// P154
 #[tokio::test]
-async fn a_task_without_a_node() {
+async fn explains_unschedulable_task() {
     let (old, new) = (service("old", 2, 512), service("db", 3, 1536));
     let tasks = vec![
         task(&old, 1, TaskState::Running, "worker-1"),
@@ -145,66 +144,66 @@ async fn a_task_without_a_node() {
         task(&new, 2, TaskState::Pending, ""),
         task(&new, 3, TaskState::Pending, ""),
     ];
-    let ground = Ground::new(three_nodes_and_a_drained_one(), vec![old, new], tasks).await;
+    let fixture = Fixture::new(three_nodes_and_a_drained_one(), vec![old, new], tasks).await;
     let explained = "\
-Task:   db.1 (db1)
-State:  PENDING, 12 seconds ago, wanted RUNNING
-Node:   none yet
-Stage:  scheduling
-Why:    no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
+Task:    db.1 (db1)
+State:   PENDING, 12 seconds ago, desired RUNNING
+Node:    none yet
+Stage:   scheduling
+Reason:  no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
 
-NODES  REASON                                 WHICH
+NODES  REASON                                 EXAMPLES
 3      with less than 1.5 GiB of memory free  worker-2 (memory: need 1.5 GiB, free 1 GiB), worker-1 (memory: need 1.5 GiB, free 512 MiB), worker-3 (memory: need 1.5 GiB, free 512 MiB)
 1      drained                                worker-4
 
-What would help:
+Suggestions:
   a node with 1.5 GiB of memory free, or smaller reservations
   swarmctl node activate worker-4
 ";
-    assert_eq!(ground.task("db1").await, explained);
+    assert_eq!(fixture.task("db1").await, explained);
     let summary = "\
 Service:  db (db)
 Running:  0 of 3
-Why:      0 of 3 tasks run; 3 tasks: no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
+Reason:   0 of 3 tasks run; 3 tasks: no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
 
-3 tasks wait for the same, such as:
+3 tasks are waiting for the same reason, for example:
 ";
-    assert_eq!(ground.service("db").await, format!("{summary}{explained}"));
-    assert!(ground.service("old").await.contains("all 3 tasks run"));
+    assert_eq!(fixture.service("db").await, format!("{summary}{explained}"));
+    assert!(fixture.service("old").await.contains("all 3 tasks run"));
 }
 
 #[tokio::test]
-async fn a_service_that_is_only_tried() {
-    let ground = Ground::new(three_nodes_and_a_drained_one(), vec![], vec![]).await;
+async fn simulation_reports_placement_without_writing() {
+    let fixture = Fixture::new(three_nodes_and_a_drained_one(), vec![], vec![]).await;
     let mut spec = service("db", 5, 1000);
     assert_eq!(
-        ground.simulate(&spec).await,
+        fixture.simulate(&spec).await,
         "\
 3 of 5 tasks would find a node. Nothing was changed.
 
-NODE      TASKS  HAS ALREADY
+NODE      TASKS  EXISTING
 worker-2  2      0
 worker-1  1      0
 
-NODES  REASON                                  WHICH
+NODES  REASON                                  EXAMPLES
 3      with less than 1000 MiB of memory free  worker-3 (memory: need 1000 MiB, free 512 MiB), worker-2 (memory: need 1000 MiB, free 48 MiB), worker-1 (memory: need 1000 MiB, free 24 MiB)
 1      drained                                 worker-4
 "
     );
-    // On every node that suits.
+    // A global service is placed on every eligible node.
     let inner = spec.spec.get_or_insert_default();
     inner.mode = Some(service_spec::Mode::Global(Default::default()));
-    let told = ground.simulate(&spec).await;
+    let output = fixture.simulate(&spec).await;
     assert!(
-        told.starts_with("2 of 4 tasks would find a node."),
-        "{told}"
+        output.starts_with("2 of 4 tasks would find a node."),
+        "{output}"
     );
-    assert!(told.contains("\n1      drained"), "{told}");
+    assert!(output.contains("\n1      drained"), "{output}");
     assert!(
-        told.contains("worker-3 (memory: need 1000 MiB, free 512 MiB)\n"),
-        "{told}"
+        output.contains("worker-3 (memory: need 1000 MiB, free 512 MiB)\n"),
+        "{output}"
     );
-    // What the Control API would refuse is refused.
+    // Simulation validates the spec as the Control API does.
     let inner = spec.spec.get_or_insert_default();
     inner.task.get_or_insert_default().placement = Some(Placement {
         constraints: vec!["nonsense".to_owned()],
@@ -213,15 +212,15 @@ NODES  REASON                                  WHICH
     let request = SimulateServiceRequest {
         spec: inner.encode_to_vec(),
     };
-    let refused = ground.explainer.simulate(request).await.unwrap_err();
+    let error = fixture.explainer.simulate(request).await.unwrap_err();
     assert!(
-        refused.to_string().contains("expected one operator"),
-        "{refused}"
+        error.to_string().contains("expected one operator"),
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn who_follows_in_the_first_slot_of_a_job() {
+async fn failed_job_task_in_slot_zero_names_its_replacement() {
     let mut job = service("job", 1, 0);
     job.job_status = Some(JobStatus::default());
     job.spec.get_or_insert_default().mode =
@@ -237,13 +236,13 @@ async fn who_follows_in_the_first_slot_of_a_job() {
     };
     let neighbour = task(&job, 1, TaskState::Running, "worker-1");
     let nodes = vec![node("worker-1", 0), node("worker-2", 0)];
-    let ground = Ground::new(nodes, vec![job], vec![failed, successor, neighbour]).await;
-    let told = ground.task("job0").await;
-    assert!(told.contains("task successor has its place"), "{told}");
+    let fixture = Fixture::new(nodes, vec![job], vec![failed, successor, neighbour]).await;
+    let output = fixture.task("job0").await;
+    assert!(output.contains("task successor has its place"), "{output}");
 }
 
 #[tokio::test]
-async fn every_stage_has_its_reason() {
+async fn each_stage_is_explained() {
     let mut web = service("web", 9, 0);
     let constraints = vec!["node.labels.zone==a".to_owned()];
     let spec = web.spec.get_or_insert_default();
@@ -280,8 +279,8 @@ async fn every_stage_has_its_reason() {
         delayed,
     ];
     let nodes = vec![node("worker-1", 0), down];
-    let ground = Ground::new(nodes, vec![web, networked], tasks).await;
-    for (id, stage, why) in [
+    let fixture = Fixture::new(nodes, vec![web, networked], tasks).await;
+    for (id, stage, reason) in [
         ("net1", "allocation", "waiting for the allocator"),
         (
             "web1",
@@ -307,26 +306,26 @@ async fn every_stage_has_its_reason() {
         ),
         ("web6", "start delay", "starts 5s after it"),
     ] {
-        let told = ground.task(id).await;
-        assert!(told.contains(&format!("Stage:  {stage}\n")), "{told}");
-        assert!(told.contains(why), "{why}: {told}");
+        let output = fixture.task(id).await;
+        assert!(output.contains(&format!("Stage:   {stage}\n")), "{output}");
+        assert!(output.contains(reason), "{reason}: {output}");
     }
-    let told = ground.service("web").await;
-    assert!(told.contains("Running:  1 of 9\n"), "{told}");
+    let output = fixture.service("web").await;
+    assert!(output.contains("Running:  1 of 9\n"), "{output}");
     assert!(
-        told.contains("4 replicas: their tasks have ended"),
-        "{told}"
+        output.contains("4 replicas: their tasks have ended"),
+        "{output}"
     );
     let missing = ExplainTaskRequest {
         task_id: "ghost".to_owned(),
     };
-    let error = ground.explainer.task(missing).await.unwrap_err();
+    let error = fixture.explainer.task(missing).await.unwrap_err();
     assert_eq!(error.to_string(), "task ghost not found");
 }
 
-/// The labels that are given to a node replace those that it has.
+/// `node update --label` replaces all labels, so the suggestion must repeat the existing ones.
 #[tokio::test]
-async fn whoever_labels_a_node_as_advised_takes_no_label_from_it() {
+async fn label_suggestion_keeps_existing_labels() {
     let mut labelled = node("worker-1", 0);
     let spec = labelled.spec.get_or_insert_default();
     let annotations = spec.annotations.get_or_insert_default();
@@ -342,8 +341,8 @@ async fn whoever_labels_a_node_as_advised_takes_no_label_from_it() {
         .get_or_insert_default();
     placement.constraints.push("node.labels.zone==a".to_owned());
     let tasks = vec![task(&web, 1, TaskState::Pending, "")];
-    let ground = Ground::new(vec![labelled], vec![web], tasks).await;
-    let told = ground.task("web1").await;
+    let fixture = Fixture::new(vec![labelled], vec![web], tasks).await;
+    let output = fixture.task("web1").await;
     let advice = "swarmctl node update worker-1 --label 'disk=big one' --label zone=a)";
-    assert!(told.contains(advice), "{told}");
+    assert!(output.contains(advice), "{output}");
 }
