@@ -37,8 +37,7 @@ test: deps-test
 ifeq ($(NEXTEST),yes)
 	$(CARGO) nextest run --locked --features failpoints $(if $(CI),--profile ci)
 else
-	$(CARGO) test --locked --lib --bins --tests -- --test-threads 2
-	$(CARGO) test --locked --features failpoints --lib --test cluster -- --test-threads 1 failpoints a_full_disk_on_the_real_log killed_between
+	$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1
 endif
 
 test-compat: deps-test build

@@ -1,7 +1,7 @@
-//! What a manager costs when nothing happens, and how soon an empty one takes its first write.
+//! Startup time and idle footprint of a real `swarmd` process.
 //!
-//! Goals: first accepted write within 500 ms of the start of the process; idle below 35 MB resident, 20 MB
-//! of disk and 1 % of a core. Runs the real program; the disk's sync rate is printed beside the times.
+//! Goals: first write within 500 ms of process start; when idle, under 35 MB RSS, 20 MB of disk and
+//! 1% of a core.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -11,9 +11,9 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 use swarm_manager::cli::calibrate::sync_rate;
 use swarm_manager::cli::connect::control_socket;
 
-/// Starts measured; the median counts.
+/// Number of starts. The median is reported.
 const STARTS: usize = 10;
-/// How long the idle manager is watched.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(20);
 /// Clock ticks per second of `/proc/<pid>/stat` on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -36,7 +36,7 @@ fn start(dir: &Path) -> Child {
         .expect("swarmd starts")
 }
 
-/// The time from the start of the process to its first acknowledged write.
+/// Starts a manager and returns the time to its first acknowledged write.
 async fn first_write(dir: &Path) -> (Child, Duration) {
     let begin = Instant::now();
     let child = start(dir);
@@ -46,7 +46,7 @@ async fn first_write(dir: &Path) -> (Child, Duration) {
     (child, begin.elapsed())
 }
 
-/// Whether a write was acknowledged.
+/// Attempts a write and returns true if it was acknowledged.
 async fn write(dir: &Path) -> bool {
     let Ok(channel) = control_socket(&dir.join("control.sock")).await else {
         return false;
@@ -92,7 +92,7 @@ fn cpu_seconds(pid: u32) -> f64 {
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
-/// Bytes that the files of a directory occupy.
+/// Returns the disk space allocated to a directory tree.
 fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let entries = std::fs::read_dir(dir).expect("a directory").flatten();

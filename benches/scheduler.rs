@@ -1,14 +1,14 @@
-//! Scheduling passes in memory, without a store: so many nodes, so many one-off tasks.
+//! In-memory scheduler benchmarks, with the same cases as SwarmKit's.
 //!
-//! The cases are those of the peer's own benchmarks, `…Constraints…` being those in
-//! which every third node has the network plugin that the tasks need. A case learns of all nodes and tasks,
-//! then passes are run until every task has a node; both are timed apart. The last column tells what a task
-//! of the last tenth cost, compared with one of the first: it should not depend on what is placed already.
+//! Each case loads all nodes and tasks, then runs passes until every task is assigned; the two
+//! phases are timed separately. In the `Constraints` cases only every third node has the required
+//! network plugin. The last column compares the per-task cost of the last and first tenth, which
+//! should be equal.
 //!
-//! Goals: 1k nodes × 10k tasks within 0.3 s (stretch 0.03), 100k × 1k within 1 s (0.1), 100k × 1M within
-//! 120 s (15), and the last tenth within 1.5 times the first.
+//! Goals (stretch goals in parentheses): 1k nodes × 10k tasks in 0.3 s (0.03), 100k × 1k in 1 s
+//! (0.1), 100k × 1M in 120 s (15), and a last/first ratio below 1.5.
 //!
-//! An argument selects the cases whose name contains it.
+//! Arguments filter cases by name.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,7 +50,7 @@ const CASES: [Case; 10] = [
     case("Constraints5kNodes100kTasks", 5_000, 100_000, true),
 ];
 
-/// A case is repeated for this long, [`RUNS_MAX`] times at most; the median counts.
+/// Each case repeats for this long, up to [`RUNS_MAX`] times. The median is reported.
 const REPEAT_FOR: Duration = Duration::from_secs(4);
 const RUNS_MAX: usize = 15;
 
@@ -115,11 +115,11 @@ fn task(number: usize, constrained: bool) -> Task {
     }
 }
 
-/// What one run took.
+/// Timings of one run.
 struct Run {
-    learning: Duration,
+    loading: Duration,
     passes: Duration,
-    /// The cost of a task of the last tenth as a multiple of one of the first; unknown after few passes.
+    /// Per-task cost of the last tenth relative to the first. `None` with too few passes.
     growth: Option<f64>,
 }
 
@@ -129,23 +129,23 @@ fn run(case: &Case) -> Run {
         .map(|number| Arc::new(node(number)))
         .collect();
     let mut state = State::default();
-    let mut learning = Duration::ZERO;
+    let mut loading = Duration::ZERO;
     let begin = Instant::now();
     for node in &nodes {
         state.observe_node(node, false);
     }
-    learning += begin.elapsed();
+    loading += begin.elapsed();
     for number in 0..case.tasks {
-        // Made one by one: a million of them are not the scheduler's memory.
+        // Create tasks lazily so that they do not inflate memory use.
         let task = task(number, case.constrained);
         let begin = Instant::now();
         state.observe_task(&task, now);
-        learning += begin.elapsed();
+        loading += begin.elapsed();
     }
 
-    // The time when a tenth, two tenths and so on were placed, by the passes that went past them.
+    // Record the cumulative task count and time after each pass.
     let mut placed = 0;
-    let mut marks = vec![(0, Duration::ZERO)];
+    let mut samples = vec![(0, Duration::ZERO)];
     let mut passes = Duration::ZERO;
     while placed < case.tasks {
         let begin = Instant::now();
@@ -162,27 +162,27 @@ fn run(case: &Case) -> Run {
             case.tasks
         );
         placed += assigned;
-        marks.push((placed, passes));
+        samples.push((placed, passes));
     }
     Run {
-        learning,
+        loading,
         passes,
-        growth: growth(&marks, case.tasks),
+        growth: growth(&samples, case.tasks),
     }
 }
 
-/// Cost per task in the last tenth over that in the first, if there were passes enough to tell.
-fn growth(marks: &[(usize, Duration)], tasks: usize) -> Option<f64> {
-    if marks.len() <= 10 {
+/// Computes [`Run::growth`] from the per-pass samples.
+fn growth(samples: &[(usize, Duration)], tasks: usize) -> Option<f64> {
+    if samples.len() <= 10 {
         return None;
     }
     let tenth = tasks / 10;
-    let first = marks.iter().find(|(placed, _)| *placed >= tenth);
-    let last = marks
+    let first = samples.iter().find(|(placed, _)| *placed >= tenth);
+    let last = samples
         .iter()
         .rev()
         .find(|(placed, _)| *placed <= tasks - tenth);
-    let (first, last, end) = (first?, last?, marks.last()?);
+    let (first, last, end) = (first?, last?, samples.last()?);
     let per_task = |(count, took): (usize, Duration)| took.as_secs_f64() / count as f64;
     Some(per_task((end.0 - last.0, end.1 - last.1)) / per_task(*first))
 }
@@ -194,16 +194,16 @@ fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
 }
 
 fn main() {
-    let wanted: Vec<String> = std::env::args()
+    let filters: Vec<String> = std::env::args()
         .skip(1)
         .filter(|arg| !arg.starts_with('-'))
         .collect();
     println!(
         "{:<30}{:>5}{:>12}{:>12}{:>14}{:>14}",
-        "case", "runs", "learning s", "passes s", "tasks/s", "last/first"
+        "case", "runs", "loading s", "passes s", "tasks/s", "last/first"
     );
     for case in &CASES {
-        if !wanted.is_empty() && !wanted.iter().any(|part| case.name.contains(part.as_str())) {
+        if !filters.is_empty() && !filters.iter().any(|part| case.name.contains(part.as_str())) {
             continue;
         }
         let begin = Instant::now();
@@ -220,7 +220,7 @@ fn main() {
             "{:<30}{:>5}{:>12.4}{:>12.4}{:>14.0}{:>14}",
             case.name,
             runs.len(),
-            seconds(|run| run.learning),
+            seconds(|run| run.loading),
             passes,
             case.tasks as f64 / passes,
             growth.map_or_else(|| "-".to_owned(), |growth| format!("{growth:.2}")),

@@ -1,12 +1,13 @@
-//! A store with many tasks: loading, opening, memory, and what single operations cost.
+//! Load time, open time, memory and operation latency of a large store.
 //!
-//! Goals with 1,000,000 tasks on two cores: load through batches within 150 s; open to the first read
-//! within 1.5 s; at most 700 MB resident (150 MB with 100,000 tasks, 25 MB empty); a cached get within
-//! 3 us; 100 tasks of one node within 0.5 ms. Every size runs in processes of its own, so that one does
-//! not see the memory of another. `SWARM_BENCH_TASKS` sets another number than a million.
+//! Each size runs in separate processes to isolate memory use. `SWARM_BENCH_TASKS` overrides the
+//! default of 1,000,000 tasks. Goals at that size, on two cores:
 //!
-//! Beside the largest store: `swarm-db inspect` within 5 s and 300 MB; writes whose p99 changes by less than a
-//! tenth when the log is compacted all the time, and by less than a quarter while a backup is written.
+//! * batch load in 150 s, and first read within 1.5 s of opening;
+//! * at most 700 MB RSS (150 MB with 100,000 tasks, 25 MB empty);
+//! * a cached get in 3 µs, and one node's 100 tasks in 0.5 ms;
+//! * `swarm-db inspect` in 5 s and 300 MB;
+//! * write p99 up by under 10% during log compaction and under 25% during a backup.
 
 use criterion::Criterion;
 use std::hint::black_box;
@@ -32,20 +33,19 @@ use swarm_manager::storage::db::{ColumnFamily, Db};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{By, EngineOptions, Engines, Store, StoreError};
 
-/// Tasks of one node and of one service.
 const TASKS_PER_NODE: u64 = 100;
 const TASKS_PER_SERVICE: u64 = 1000;
-/// Makes a process of this program do one part: `load TASKS DIR`, `open TASKS DIR` or `busy TASKS DIR`.
+/// Selects the phase that a child process runs: `load|open|busy TASKS DIR`.
 const PART: &str = "SWARM_BENCH_PART";
 
-/// The data key in the node key file of this directory, which is made if it is missing.
+/// Loads the data key from the node key file, creating the file if needed.
 fn ring(certificates: &Path) -> DekRing {
     let file = KeyFile::new(certificates, Kek::default());
     if !file.key_path().exists() {
         let key = PrivateKey::generate().expect("a key");
         file.write(b"", &key, None).expect("a key file");
     }
-    // There is no certificate; the data key is taken in all the same.
+    // This fails for lack of a certificate, but still loads the data key.
     let _ = file.read();
     file.data_keys().expect("a data key")
 }
@@ -62,7 +62,7 @@ fn service_id(number: u64) -> String {
     format!("service{number:018}")
 }
 
-/// A task as a service's spec makes it, about 600 bytes.
+/// Builds a typical task of about 600 bytes.
 fn task(number: u64) -> Task {
     let container = ContainerSpec {
         image: "registry.example.com/team/application:1.2.3@sha256:0123456789abcdef".into(),
@@ -109,7 +109,7 @@ fn service(number: u64) -> Service {
     }
 }
 
-/// A group of one member in `dir`, which leads.
+/// Starts a single-member raft group in `dir` and waits for leadership.
 async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
     let state_dir = StateDir::open(dir).expect("the directory");
     let ring = ring(&state_dir.certificates());
@@ -142,7 +142,7 @@ fn resident_mb() -> f64 {
         / 1024.0
 }
 
-/// What the memory of a store is used for, as far as its parts count it.
+/// Formats the store's memory use by component.
 fn memory_parts(store: &Store, db: &Db) -> String {
     let buffers = ColumnFamily::ALL.into_iter().map(|family| {
         let bytes = db.property(family, "rocksdb.size-all-mem-tables");
@@ -206,7 +206,7 @@ async fn open(dir: &Path, tasks: u64) {
     }
 }
 
-/// Mean time of one call in microseconds.
+/// Returns the mean time per call in microseconds.
 fn mean_us(calls: u64, mut call: impl FnMut(u64)) -> f64 {
     let begin = Instant::now();
     (0..calls).for_each(&mut call);
@@ -218,7 +218,7 @@ fn operations(store: &Store, tasks: u64) {
         let found = store.view(|tx| tx.get::<Task>(&task_id(number)));
         black_box(found.expect("a read"));
     };
-    // A stride that meets every task once, far apart.
+    // A prime stride visits each task once, with no locality.
     let uncached = mean_us(20_000.min(tasks), |n| get(n * 7919 % tasks));
     let cached = mean_us(200_000, |n| get(n % 100));
     let nodes = tasks.div_ceil(TASKS_PER_NODE);
@@ -231,7 +231,7 @@ fn operations(store: &Store, tasks: u64) {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), all)
     });
     let node_warm = mean_us(2000, |_| by_node(3 % nodes, all));
-    // Exact sets by every index.
+    // Every index must return the exact set.
     let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
     let service_id = service_id(0);
     assert_eq!(
@@ -266,7 +266,7 @@ fn operations(store: &Store, tasks: u64) {
     );
 }
 
-/// How long `swarm-db inspect` takes, and how much memory.
+/// Measures the time and peak memory of `swarm-db inspect`.
 fn inspect(dir: &Path) {
     let begin = Instant::now();
     let mut child = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -277,9 +277,9 @@ fn inspect(dir: &Path) {
         .expect("swarm-db runs");
     let status = format!("/proc/{}/status", child.id());
     let mut peak_kb = 0;
-    let ended = loop {
-        if let Some(ended) = child.try_wait().expect("a process") {
-            break ended;
+    let exit_status = loop {
+        if let Some(exit_status) = child.try_wait().expect("a process") {
+            break exit_status;
         }
         let text = std::fs::read_to_string(&status).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -287,7 +287,7 @@ fn inspect(dir: &Path) {
         peak_kb = kb.and_then(|kb| kb.trim().parse().ok()).unwrap_or(peak_kb);
         std::thread::sleep(Duration::from_millis(5));
     };
-    assert!(ended.success(), "{ended}");
+    assert!(exit_status.success(), "{exit_status}");
     println!(
         "  swarm-db inspect: {:.2} s, {} MB",
         begin.elapsed().as_secs_f64(),
@@ -295,11 +295,11 @@ fn inspect(dir: &Path) {
     );
 }
 
-/// Callers that write side by side, and for how long.
+/// Number of concurrent writers.
 const WRITERS: u64 = 16;
 const WRITE_FOR: Duration = Duration::from_secs(8);
 
-/// The median and the 99th percentile of the time that a write takes, in milliseconds.
+/// Returns the median and p99 write latency in milliseconds.
 async fn write_times(store: &Store, next: &Arc<AtomicU64>) -> (f64, f64) {
     let end = Instant::now() + WRITE_FOR;
     let writers = (0..WRITERS).map(|_| {
@@ -374,12 +374,12 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         passphrase: None,
         at_work: Some(dir),
     };
-    let mut courtesy = IoThrottle::new(store.clone());
-    let go_on = &mut |_| {
-        courtesy.rest();
+    let mut throttle = IoThrottle::new(store.clone());
+    let on_progress = &mut |_| {
+        throttle.rest();
         ControlFlow::Continue(())
     };
-    let written = backup::write(&plan, &facts, &[], &staging, ring, go_on).expect("a backup");
+    let written = backup::write(&plan, &facts, &[], &staging, ring, on_progress).expect("a backup");
     std::fs::remove_dir_all(&staging).expect("the copy");
     std::fs::remove_dir_all(&directory).expect("the backup");
     written.label.bytes
@@ -389,14 +389,14 @@ async fn busy(dir: &Path, tasks: u64) {
     let (member, store, _) = member(dir).await;
     let next = Arc::new(AtomicU64::new(tasks + 1_000_000));
     set_interval(&store, 0).await;
-    let (median, calm) = write_times(&store, &next).await;
-    println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {calm:.2} ms");
+    let (median, baseline) = write_times(&store, &next).await;
+    println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {baseline:.2} ms");
     set_interval(&store, 1000).await;
     let (_, compacting) = write_times(&store, &next).await;
-    let more = |p99: f64| (p99 / calm - 1.0) * 100.0;
+    let increase = |p99: f64| (p99 / baseline - 1.0) * 100.0;
     println!(
         "  with a compaction every 1000 entries: p99 {compacting:.2} ms, {:+.0} %",
-        more(compacting)
+        increase(compacting)
     );
     let done = Arc::new(AtomicBool::new(false));
     let backups = {
@@ -415,9 +415,9 @@ async fn busy(dir: &Path, tasks: u64) {
     done.store(true, Ordering::Relaxed);
     let (count, bytes) = backups.join().expect("backups");
     println!(
-        "  beside {count} backups of {} MB: p99 {backing_up:.2} ms, {:+.0} %",
+        "  during {count} backups of {} MB: p99 {backing_up:.2} ms, {:+.0} %",
         bytes >> 20,
-        more(backing_up)
+        increase(backing_up)
     );
     member.stop().await.expect("an orderly end");
 }
@@ -440,7 +440,7 @@ fn runtime() -> tokio::runtime::Runtime {
         .expect("a runtime")
 }
 
-/// Single operations on a store of moderate size, measured with statistics.
+/// Runs Criterion benchmarks of single operations on a medium-sized store.
 fn criterion_part(dir: &Path, tasks: u64) {
     let runtime = runtime();
     let (member, store, _) = runtime.block_on(member(dir));
@@ -490,25 +490,25 @@ fn main() {
             _ => runtime.block_on(open(Path::new(&dir), tasks)),
         };
     }
-    let most = std::env::var("SWARM_BENCH_TASKS").ok();
-    let most: u64 = most.and_then(|n| n.parse().ok()).unwrap_or(1_000_000);
+    let max_tasks = std::env::var("SWARM_BENCH_TASKS").ok();
+    let max_tasks: u64 = max_tasks.and_then(|n| n.parse().ok()).unwrap_or(1_000_000);
     let temp = tempfile::tempdir().expect("a directory");
     let rate = sync_rate(temp.path(), Duration::from_secs(2)).expect("a rate");
     println!(
         "F, 4 KiB append + fdatasync: {:.0}/s",
         rate.syncs_per_second
     );
-    let mut sizes = vec![0, (most / 10).max(1), most];
+    let mut sizes = vec![0, (max_tasks / 10).max(1), max_tasks];
     sizes.dedup();
     for tasks in sizes {
         let dir = temp.path().join(tasks.to_string());
         std::fs::create_dir(&dir).expect("a directory");
         part("load", &dir, tasks);
         part("open", &dir, tasks);
-        if tasks == most / 10 {
+        if tasks == max_tasks / 10 {
             criterion_part(&dir, tasks);
         }
-        if tasks == most {
+        if tasks == max_tasks {
             inspect(&dir);
             part("busy", &dir, tasks);
         }

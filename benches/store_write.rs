@@ -1,14 +1,11 @@
-//! Acknowledged writes per second of one manager, and of three on one disk: a 1 KiB object per write, all
-//! indexes and encryption, through the store in the same process and through gRPC on the control socket.
+//! Write throughput of one manager, in-process and over gRPC, and of three managers on one disk.
+//! Each write creates an indexed, encrypted 1 KiB object.
 //!
-//! F, the disk's 4 KiB append + fdatasync rate, is measured first; the summary at the end prints every
-//! rate as a ratio to it, and the processor time of the process for each write. Goals: 0.6 / 5 / 9 / 15 F
-//! in-process at 1 / 16 / 64 / 256 callers, and 3 F through gRPC at 256 callers with p99 below 60 ms; 20 F
-//! for the changes of transactions that make as many as one may, at 4 callers. Three managers, which sync three times for
-//! each write: 800 writes/s at 1 caller, 1.5 F at 16, 5,000 writes/s at 64. The last column says which goals
-//! were met; they are meant for a machine that does nothing else.
+//! Rates are reported relative to F, the disk's rate of synced 4 KiB appends, along with CPU time
+//! per write. [`Kind::goal`] lists the goals for an otherwise idle machine; gRPC with 256 callers
+//! should also keep p99 below 60 ms.
 //!
-//! A part of it alone: `cargo bench --bench store_write -- in-process/256`.
+//! To run one case: `cargo bench --bench store_write -- in-process/256`.
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use hdrhistogram::Histogram;
@@ -31,22 +28,22 @@ use tonic::transport::Channel;
 
 const CALLERS: [u64; 4] = [1, 16, 64, 256];
 const PAYLOAD_BYTES: usize = 1024;
-/// Payload of an object that is written together with many others.
+/// Payload size in bulk transactions.
 const BULK_PAYLOAD_BYTES: usize = 64;
 const CALIBRATION: Duration = Duration::from_secs(3);
 
-/// What the summary shows of one bench.
-struct Seen {
+/// Accumulated results of one benchmark.
+struct Stats {
     writes: u64,
     total: Duration,
-    /// Processor time of the whole process, callers included.
+    /// CPU time of the process, including the callers.
     cpu: Duration,
     times_us: Histogram<u64>,
 }
 
-impl Default for Seen {
-    fn default() -> Seen {
-        Seen {
+impl Default for Stats {
+    fn default() -> Stats {
+        Stats {
             writes: 0,
             total: Duration::ZERO,
             cpu: Duration::ZERO,
@@ -55,9 +52,9 @@ impl Default for Seen {
     }
 }
 
-type Summary = Arc<Mutex<BTreeMap<(Kind, u64), Seen>>>;
+type Summary = Arc<Mutex<BTreeMap<(Kind, u64), Stats>>>;
 
-/// How writes are made.
+/// The write path under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     InProcess,
@@ -66,7 +63,7 @@ enum Kind {
     Three,
 }
 
-/// What is to be reached.
+/// A throughput goal.
 enum Goal {
     /// A multiple of the disk's sync rate.
     F(f64),
@@ -113,7 +110,7 @@ impl Kind {
     }
 }
 
-/// Names of one process must differ over all benches.
+/// Keeps object names unique across benchmarks.
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
 fn spec(payload_bytes: usize) -> ConfigSpec {
@@ -138,7 +135,7 @@ fn config(payload_bytes: usize) -> Config {
 #[derive(Clone)]
 enum Path {
     Store(Store),
-    /// As many objects in one transaction as may be.
+    /// Writes the maximum number of objects per transaction.
     Bulk(Store),
     Grpc(ControlClient<Channel>),
 }
@@ -168,26 +165,26 @@ impl Path {
     }
 }
 
-/// `writes` writes shared by `callers` tasks; the time from the first to the last.
+/// Performs `writes` writes from `callers` tasks and returns the elapsed time.
 async fn run(path: &Path, callers: u64, writes: u64, times: &Mutex<Histogram<u64>>) -> Duration {
-    let left = Arc::new(AtomicU64::new(writes));
+    let remaining = Arc::new(AtomicU64::new(writes));
     let begin = Instant::now();
     let tasks: Vec<_> = (0..callers.min(writes))
         .map(|_| {
-            let (mut path, left) = (path.clone(), left.clone());
+            let (mut path, remaining) = (path.clone(), remaining.clone());
             tokio::spawn(async move {
-                let mut own = Vec::new();
-                while left
-                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
-                        left.checked_sub(1)
+                let mut latencies = Vec::new();
+                while remaining
+                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
+                        remaining.checked_sub(1)
                     })
                     .is_ok()
                 {
-                    let one = Instant::now();
+                    let write_start = Instant::now();
                     path.write().await;
-                    own.push(one.elapsed().as_micros() as u64);
+                    latencies.push(write_start.elapsed().as_micros() as u64);
                 }
-                own
+                latencies
             })
         })
         .collect();
@@ -225,14 +222,15 @@ fn bench(
                     let times = Mutex::new(Histogram::new(3).expect("three digits"));
                     let before = cpu_time();
                     let total = runtime.block_on(run(path, callers, writes, &times));
-                    // Runs shorter than the callers can share say nothing about them.
+                    // Ignore runs too short to keep all callers busy.
                     if writes >= callers * 4 {
                         let mut summary = summary.lock();
-                        let seen = summary.entry((kind, callers)).or_default();
-                        seen.writes += writes * kind.changes();
-                        seen.total += total;
-                        seen.cpu += cpu_time().saturating_sub(before);
-                        seen.times_us
+                        let stats = summary.entry((kind, callers)).or_default();
+                        stats.writes += writes * kind.changes();
+                        stats.total += total;
+                        stats.cpu += cpu_time().saturating_sub(before);
+                        stats
+                            .times_us
                             .add(times.into_inner())
                             .expect("equal precision");
                     }
@@ -244,7 +242,7 @@ fn bench(
     group.finish();
 }
 
-/// Processor time that this process has used.
+/// Returns this process's CPU time.
 fn cpu_time() -> Duration {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -254,7 +252,7 @@ fn cpu_time() -> Duration {
     Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
 }
 
-/// A manager below `dir`, the first of its cluster or one that joins it.
+/// Starts a manager under `dir` that bootstraps or joins a cluster.
 fn start(
     runtime: &tokio::runtime::Runtime,
     dir: &std::path::Path,
@@ -292,7 +290,7 @@ fn start(
     node
 }
 
-/// Two more members for the group of `first`.
+/// Adds two managers to the cluster of `first`.
 fn join_two(runtime: &tokio::runtime::Runtime, dir: &std::path::Path, first: &Node) -> [Node; 2] {
     let manager = first.manager().expect("a manager");
     let clusters = manager.store().view(|tx| tx.find::<Cluster>(By::All));
@@ -303,7 +301,7 @@ fn join_two(runtime: &tokio::runtime::Runtime, dir: &std::path::Path, first: &No
     ["two", "three"].map(|name| start(runtime, dir, name, Some(join.clone())))
 }
 
-/// The store of the member that leads: leadership may have moved while the others joined.
+/// Returns the leader's store. Leadership may have moved while the others joined.
 fn leading_store(runtime: &tokio::runtime::Runtime, nodes: [&Node; 3]) -> Store {
     loop {
         for node in nodes {
@@ -381,8 +379,8 @@ fn main() {
         disk.syncs_per_second, after.syncs_per_second
     );
     println!("path        callers   writes/s       F    p50 ms    p99 ms    cpu us  goal");
-    for ((kind, callers), seen) in summary.lock().iter() {
-        let rate = seen.writes as f64 / seen.total.as_secs_f64();
+    for ((kind, callers), stats) in summary.lock().iter() {
+        let rate = stats.writes as f64 / stats.total.as_secs_f64();
         let goal = kind.goal(*callers).map(|goal| match goal {
             Goal::F(ratio) => (format!("{ratio} F"), rate >= ratio * f),
             Goal::PerSecond(least) => (format!("{least}/s"), rate >= least),
@@ -392,9 +390,9 @@ fn main() {
             "{:<12}{callers:>6}{rate:>11.0}{:>8.2}{:>10.2}{:>10.2}{:>10.1}  {}",
             kind.name(),
             rate / f,
-            seen.times_us.value_at_quantile(0.5) as f64 / 1e3,
-            seen.times_us.value_at_quantile(0.99) as f64 / 1e3,
-            seen.cpu.as_secs_f64() * 1e6 / seen.writes as f64,
+            stats.times_us.value_at_quantile(0.5) as f64 / 1e3,
+            stats.times_us.value_at_quantile(0.99) as f64 / 1e3,
+            stats.cpu.as_secs_f64() * 1e6 / stats.writes as f64,
             goal.unwrap_or_default(),
         );
     }

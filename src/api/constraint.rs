@@ -121,7 +121,9 @@ impl Constraint {
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(description_field(node, |node| Some(&node.hostname))),
             Key::Role => self.equals(role_name(super::pair::role(node))),
-            Key::Os => self.equals(description_field(node, |node| Some(&node.platform.as_ref()?.os))),
+            Key::Os => self.equals(description_field(node, |node| {
+                Some(&node.platform.as_ref()?.os)
+            })),
             Key::Architecture => self.equals(description_field(node, |node| {
                 Some(&node.platform.as_ref()?.architecture)
             })),

@@ -149,7 +149,10 @@ pub fn claim(
 }
 
 /// Selects entries that satisfy a reservation as far as possible.
-fn choose(available: &[GenericResource], requested: &DiscreteGenericResource) -> Vec<GenericResource> {
+fn choose(
+    available: &[GenericResource],
+    requested: &DiscreteGenericResource,
+) -> Vec<GenericResource> {
     let mut candidates = of_kind(available, &requested.kind).peekable();
     match candidates.peek().and_then(|first| as_discrete(first)) {
         Some(have) if have.value >= requested.value && requested.value != 0 => {

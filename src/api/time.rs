@@ -4,10 +4,12 @@
 //! nanoseconds of the same sign and, unlike a standard duration, may be negative. No function here
 //! panics on out-of-range input.
 
-
 use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
 
-use prost_types::{Duration, Timestamp}; use time::OffsetDateTime; use time::format_description::well_known::Rfc3339; use time::macros::datetime;
+use prost_types::{Duration, Timestamp};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use time::macros::datetime;
 
 use super::types::Annotations;
 
@@ -15,7 +17,7 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Test hook: an environment variable naming a file that holds a clock offset in seconds.
 #[cfg(feature = "failpoints")]
-pub const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
+const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 
 /// Parses a label such as `10m` as a duration. Returns `None` if it is missing or invalid.
 //@ duration_label
@@ -32,7 +34,9 @@ pub fn now() -> Timestamp {
 pub fn system() -> SystemTime {
     let now = SystemTime::now();
     #[cfg(feature = "failpoints")]
-    if let Some(skewed) = apply_test_offset(now) { return skewed; }
+    if let Some(skewed) = apply_test_offset(now) {
+        return skewed;
+    }
     now
 }
 
@@ -42,7 +46,11 @@ fn apply_test_offset(now: SystemTime) -> Option<SystemTime> {
     let file = std::env::var_os(CLOCK_FILE_VARIABLE)?;
     let offset_secs: i64 = std::fs::read_to_string(file).ok()?.trim().parse().ok()?;
     let offset = StdDuration::from_secs(offset_secs.unsigned_abs());
-    if offset_secs < 0 { now.checked_sub(offset) } else { now.checked_add(offset) }
+    if offset_secs < 0 {
+        now.checked_sub(offset)
+    } else {
+        now.checked_add(offset)
+    }
 }
 
 /// Converts a system time to a timestamp, saturating at ±292 billion years.
@@ -142,7 +150,9 @@ pub fn rfc3339_nano(time: &Timestamp) -> String {
     let min = datetime!(0000-01-01 0:00 UTC).unix_timestamp_nanos();
     let max = datetime!(9999-12-31 23:59:59.999_999_999 UTC).unix_timestamp_nanos();
     OffsetDateTime::from_unix_timestamp_nanos(timestamp_nanos(time).clamp(min, max))
-        .ok().and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default()
+        .ok()
+        .and_then(|time| time.format(&Rfc3339).ok())
+        .unwrap_or_default()
 }
 
 fn nanos_to_std(nanos: u128) -> Option<StdDuration> {
@@ -215,7 +225,10 @@ mod tests {
         );
         assert_eq!(to_std_or_zero(Some(&duration(-5, 0))), StdDuration::ZERO);
         assert_eq!(to_std_or_zero(None), StdDuration::ZERO);
-        assert_eq!(duration_from_nanos(-1_500_000_000), duration(-1, -500_000_000));
+        assert_eq!(
+            duration_from_nanos(-1_500_000_000),
+            duration(-1, -500_000_000)
+        );
         assert_eq!(to_std(&duration(i64::MIN, i32::MIN)), None);
     }
 
@@ -239,6 +252,9 @@ mod tests {
         assert_eq!(between(&start, &end), duration(0, 200_000_000));
         assert_eq!(between(&end, &start), duration(0, -200_000_000));
         assert_eq!(add(&end, &between(&end, &start)), start);
-        assert_eq!(add(&at(i64::MAX, 0), &duration(i64::MAX, 0)).seconds, i64::MAX);
+        assert_eq!(
+            add(&at(i64::MAX, 0), &duration(i64::MAX, 0)).seconds,
+            i64::MAX
+        );
     }
 }

@@ -59,7 +59,9 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
 pub fn span_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
     let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
         && (-DURATION_NANOS_MAX..=DURATION_NANOS_MAX).contains(&duration.nanos);
-    let same_sign = duration.seconds == 0 || duration.nanos == 0 || (duration.seconds < 0) == (duration.nanos < 0);
+    let same_sign = duration.seconds == 0
+        || duration.nanos == 0
+        || (duration.seconds < 0) == (duration.nanos < 0);
     if !in_range || !same_sign {
         return Err(Invalid(format!(
             "{field}: {} s {} ns is not a valid duration",

@@ -16,13 +16,19 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         0 => String::new(),
         seconds => format!(", {}", age(Some(&Timestamp { seconds, nanos: 0 }), now)),
     };
-    let state = format!("{}{since}, desired {}", explanation.state, explanation.desired_state);
+    let state = format!(
+        "{}{since}, desired {}",
+        explanation.state, explanation.desired_state
+    );
     let node = match explanation.node_id.as_str() {
         "" => "none yet".to_owned(),
         id => format!("{} ({id})", explanation.node_name),
     };
     let mut text = pairs(&[
-        ("Task", format!("{} ({})", explanation.name, explanation.task_id)),
+        (
+            "Task",
+            format!("{} ({})", explanation.name, explanation.task_id),
+        ),
         ("State", state),
         ("Node", node),
         ("Stage", explanation.stage.clone()),
@@ -36,15 +42,24 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
 /// Renders the reasons why a service's tasks are not running.
 pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     let mut lines = vec![
-        ("Service", format!("{} ({})", response.name, response.service_id)),
-        ("Running", format!("{} of {}", response.running, response.desired)),
+        (
+            "Service",
+            format!("{} ({})", response.name, response.service_id),
+        ),
+        (
+            "Running",
+            format!("{} of {}", response.running, response.desired),
+        ),
     ];
     if !response.update_state.is_empty() {
         let update = format!("{}: {}", response.update_state, response.update_message);
         lines.push(("Update", update));
     }
     if response.unfilled > 0 {
-        let missing = format!("{} replicas: {}", response.unfilled, response.unfilled_reason);
+        let missing = format!(
+            "{} replicas: {}",
+            response.unfilled, response.unfilled_reason
+        );
         lines.push(("Missing", missing));
     }
     lines.push(("Reason", response.summary.clone()));
@@ -55,7 +70,10 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         };
         let _ = match waiting.tasks {
             1 => write!(text, "\n1 task is waiting:\n"),
-            tasks => write!(text, "\n{tasks} tasks are waiting for the same reason, for example:\n"),
+            tasks => write!(
+                text,
+                "\n{tasks} tasks are waiting for the same reason, for example:\n"
+            ),
         };
         text.push_str(&task(example, now));
     }
@@ -76,7 +94,11 @@ pub fn simulation(response: &SimulateServiceResponse) -> String {
         response.placed, response.tried
     );
     if response.tried < response.desired {
-        let _ = writeln!(text, "Simulated {} of {} tasks.", response.tried, response.desired);
+        let _ = writeln!(
+            text,
+            "Simulated {} of {} tasks.",
+            response.tried, response.desired
+        );
     }
     for note in &response.notes {
         let _ = writeln!(text, "Note: {}.", output::clean(note));

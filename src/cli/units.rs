@@ -36,9 +36,8 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
 
 /// Parses a CPU count with up to nine decimals, such as `0.5`, into nano-CPUs.
 pub fn parse_cpus(text: &str) -> Result<i64, String> {
-    let invalid = || {
-        format!("invalid CPU count {text:?}: expected a number with up to nine decimals")
-    };
+    let invalid =
+        || format!("invalid CPU count {text:?}: expected a number with up to nine decimals");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
     if fraction.len() > 9 || !digits(whole) || !digits(fraction) || text.is_empty() || text == "." {

@@ -63,14 +63,13 @@ fn from_environment() -> anyhow::Result<Vec<UnlockKey>> {
 /// Reads keys from a file, or from standard input if the path is `-`.
 pub fn read(path: &Path) -> anyhow::Result<Vec<UnlockKey>> {
     let context = || format!("cannot read the unlock key from {}", path.display());
-    let text = match path.as_os_str() == "-" {
-        true => {
-            let mut text = Zeroizing::new(Vec::new());
-            let mut input = std::io::stdin().take(INPUT_BYTES_MAX);
-            input.read_to_end(&mut text).with_context(context)?;
-            text
-        }
-        false => files::read_secret(path).with_context(context)?,
+    let text = if path.as_os_str() == "-" {
+        let mut text = Zeroizing::new(Vec::new());
+        let mut input = std::io::stdin().take(INPUT_BYTES_MAX);
+        input.read_to_end(&mut text).with_context(context)?;
+        text
+    } else {
+        files::read_secret(path).with_context(context)?
     };
     UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(context)
 }

@@ -1,28 +1,26 @@
-//! How this node's own local records become bytes: identity, marks, hard state, membership, headers.
+//! Encoding of node-local records such as the identity, hard state and membership.
 //!
-//! The encoding is bincode, which is no longer maintained; it is therefore pinned, named in this module
-//! only, never used on the wire and never for replicated bytes. A record is one version byte followed by
-//! the encoded fields. Decoding never panics: an unknown version, missing or trailing bytes and anything
-//! beyond the record's own size limit are errors that name the kind of record.
+//! A record is a version byte followed by bincode. bincode is unmaintained, so it is pinned,
+//! confined to this module and never used for replicated or wire data. Decoding never panics:
+//! unknown versions, truncation, trailing bytes and oversized records are errors.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// No record may claim more memory than this while it is decoded, 1 MiB. Each kind has its own, smaller
-/// or equal, [`Record::BYTES_MAX`].
+/// Allocation limit for decoding any record. See also [`Record::BYTES_MAX`].
 const DECODE_BYTES_MAX: usize = 1 << 20;
 
 /// A kind of local record.
 pub trait Record: Serialize + DeserializeOwned {
-    /// What the record is, for error messages.
+    /// The record's name in error messages.
     const KIND: &'static str;
-    /// Version written into the first byte. Raise it with every change of the fields.
+    /// The format version. Increment it whenever the fields change.
     const VERSION: u8;
     /// Largest encoded size in bytes, version byte included; at most 1 MiB.
     const BYTES_MAX: usize;
 }
 
-/// Why a record could not be encoded or decoded.
+/// A record encoding or decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error(
@@ -33,14 +31,14 @@ pub enum CodecError {
         found: u8,
         known: u8,
     },
-    #[error("the {kind} record is {bytes} bytes long, more than the {max} it may have")]
+    #[error("{kind} record is too large: {bytes} bytes, limit {max}")]
     TooLarge {
         kind: &'static str,
         bytes: usize,
         max: usize,
     },
-    #[error("the {kind} record is damaged: {reason}")]
-    Damaged { kind: &'static str, reason: String },
+    #[error("corrupt {kind} record: {reason}")]
+    Corrupt { kind: &'static str, reason: String },
 }
 
 fn configuration() -> impl bincode::config::Config {
@@ -51,7 +49,7 @@ fn configuration() -> impl bincode::config::Config {
 pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
     let mut bytes = vec![R::VERSION];
     bincode::serde::encode_into_std_write(record, &mut bytes, configuration()).map_err(
-        |error| CodecError::Damaged {
+        |error| CodecError::Corrupt {
             kind: R::KIND,
             reason: error.to_string(),
         },
@@ -63,13 +61,13 @@ pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
 /// Decodes a record that [`encode`] wrote.
 pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
     check_size::<R>(bytes.len())?;
-    let damaged = |reason: String| CodecError::Damaged {
+    let corrupt = |reason: String| CodecError::Corrupt {
         kind: R::KIND,
         reason,
     };
     let (&version, body) = bytes
         .split_first()
-        .ok_or_else(|| damaged("it is empty".into()))?;
+        .ok_or_else(|| corrupt("no data".into()))?;
     if version != R::VERSION {
         return Err(CodecError::Version {
             kind: R::KIND,
@@ -78,10 +76,10 @@ pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
         });
     }
     let (record, used) = bincode::serde::decode_from_slice(body, configuration())
-        .map_err(|error| damaged(error.to_string()))?;
+        .map_err(|error| corrupt(error.to_string()))?;
     match body.len() - used {
         0 => Ok(record),
-        rest => Err(damaged(format!("{rest} unexpected bytes at its end"))),
+        rest => Err(corrupt(format!("{rest} unexpected bytes at its end"))),
     }
 }
 
@@ -133,7 +131,7 @@ mod tests {
         bytes.push(0);
         assert!(matches!(
             decode::<Sample>(&bytes),
-            Err(CodecError::Damaged { reason, .. }) if reason.contains("unexpected bytes")
+            Err(CodecError::Corrupt { reason, .. }) if reason.contains("unexpected bytes")
         ));
         bytes.pop();
         bytes[0] = 4;
@@ -165,7 +163,7 @@ mod tests {
         bytes.extend_from_slice(&(1_u64 << 60).to_le_bytes());
         assert!(matches!(
             decode::<Sample>(&bytes),
-            Err(CodecError::Damaged { .. })
+            Err(CodecError::Corrupt { .. })
         ));
     }
 

@@ -1,9 +1,9 @@
-//! What can go wrong in the store, with the texts that API clients see (spec: they travel verbatim).
+//! Store errors. API clients see these messages verbatim.
 
 use super::ProposeError;
 use super::db::DbError;
 
-/// Errors of reads and transactions. `Display` of the first six variants is part of the wire contract.
+/// A read or transaction error. The first six messages match SwarmKit's and must not change.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// Create with an ID that is already present.
@@ -18,19 +18,19 @@ pub enum StoreError {
     /// A selector that the table does not support.
     #[error("invalid find argument type")]
     InvalidFindBy,
-    /// Update with a stale `meta.version`; both stamps are kept for the caller's message.
+    /// Update with a stale `meta.version`.
     #[error("update out of sequence")]
     SequenceConflict { given: u64, stored: u64 },
     /// A resource whose kind has no extension.
     #[error("object kind is unregistered")]
     NoKind,
-    /// A rule of one table (immutable extensions, an extension in use, a volume without driver).
+    /// A table-specific rule was violated, such as the immutability of extensions.
     #[error("{0}")]
     Rule(&'static str),
     /// The transaction could not be replicated; the outcome may be unknown (see [`ProposeError`]).
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The disk or a stored record is damaged or unreadable: what was attempted, on what, why.
+    /// An I/O error or a corrupt record.
     #[error("{0}")]
     Disk(String),
     /// The store has been closed.

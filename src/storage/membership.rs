@@ -1,12 +1,12 @@
-//! Who is in the raft group, as the state machine knows it at its applied index.
+//! Raft membership as stored in the state machine.
 
 use crate::api::raftpb::ConfState;
 use crate::api::types::RaftMember;
 
-/// Who is in the raft group at some index.
+/// The raft group's membership at a log index.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Membership {
-    /// What the raft library needs to know.
+    /// Voters and learners, as raft-rs needs them.
     pub conf_state: ConfState,
     pub members: Vec<RaftMember>,
     /// Raft IDs that will never be used again.

@@ -1,31 +1,32 @@
-//! How long writes take, in the default registry of metrics.
+//! Storage metrics, registered in the default Prometheus registry.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use prometheus::Histogram;
 
-/// Spans of time, unless they could not be registered.
+/// A latency histogram, or `None` if registration failed.
+//@ LatencyHistogram
 pub type Spans = LazyLock<Option<Histogram>>;
 
-/// Transactions that changed something.
+/// Latency of transactions that wrote at least one change.
 pub static TRANSACTIONS: Spans = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_store_write_tx_latency_seconds",
-        "Time that a transaction takes, until it is committed by the group and applied here"
+        "Time from the start of a transaction until it is committed and applied locally"
     ))
 });
 
-/// A metric that is missing harms nobody.
+/// Logs and discards a registration error; a missing metric is not fatal.
 pub fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
     metric
-        .inspect_err(|error| tracing::warn!(%error, "a metric will be missing"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot register metric"))
         .ok()
 }
 
-/// Counts one more span.
-pub fn observe(spans: &Spans, span: Duration) {
-    if let Some(spans) = &**spans {
-        spans.observe(span.as_secs_f64());
+/// Records one duration.
+pub fn observe(histogram: &Spans, duration: Duration) {
+    if let Some(histogram) = &**histogram {
+        histogram.observe(duration.as_secs_f64());
     }
 }

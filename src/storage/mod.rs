@@ -1,11 +1,30 @@
-//! Everything that touches the disk, and the typed tables.
+//! Durable, encrypted storage: the object store and the raft log.
 //!
-//! The store is the replicated state machine of the raft group: ten tables of protobuf objects with
-//! unique and secondary indexes, kept in RocksDB, changed only by committed log entries. Services read
-//! consistent views, write transactions and subscribe to changes; they never see RocksDB.
+//! The [`Store`] is the raft state machine: ten tables of protobuf objects with secondary indexes,
+//! kept in RocksDB and changed only by committed log entries. Services use [`Store::view`] for
+//! snapshot reads, [`Store::update`] for serializable transactions and [`Store::watch`] for events.
+//! The store does not depend on raft. It submits transactions to a [`Proposer`] and receives
+//! committed entries through [`Store::apply`].
 //!
-//! This room knows nothing of raft: it proposes through the [`Proposer`] trait and is told what was
-//! committed through [`Store`]'s apply calls.
+//! # Durability
+//!
+//! The raft log is synced before a write is acknowledged. RocksDB's WAL is not, so after a power
+//! loss the database may be behind and the log is replayed. The log is therefore compacted only up
+//! to an index that has been synced in the database. At startup, [`recovery`] checks the two
+//! against each other and refuses to open if an acknowledged entry may be missing.
+//!
+//! # Layers
+//!
+//! From the bottom up:
+//!
+//! * [`files`], [`state_dir`], [`codec`], [`crypto`]: atomic file writes, directory layout, local
+//!   record encoding and encryption at rest.
+//! * [`db`], [`log`]: wrappers for RocksDB and raft-engine.
+//! * [`tables`]: object schemas and the row and index formats.
+//! * [`watch`], [`store`]: events, transactions and the apply path.
+//! * [`recovery`], [`snapshot`], [`inspect`], [`backup`]: operations on a complete state.
+//!
+//! See `docs/design/storage.md` for the design and its rationale.
 
 pub mod backup;
 pub mod codec;
@@ -26,7 +45,7 @@ pub mod store;
 pub mod tables;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
+#[cfg(test)]
 pub mod testutil;
 pub mod watch;
 

@@ -1,22 +1,25 @@
-//! The state directory of one node: where everything lies, who may use it, how files are replaced.
+//! Layout and locking of a node's state directory.
 //!
 //! ```text
-//! LOCK            held by whoever uses the directory, with its process ID
-//! certificates/   root CA, node certificate, node key          state.json
-//! raft/FORMAT     version of everything below
-//! raft/MARK       how far the log is known to reach
-//! raft/log/       the raft log                 raft/incoming/  snapshots on their way in
-//! raft/db/ACTIVE  number of the database in use                raft/db/<n>/
-//! raft/checkpoints/<index>/   earlier states that are kept
-//! worker/         key and tasks of the agent
-//! safety/         one-shot flags that have been used
-//! quarantine/     raft data that was given up
+//! LOCK                       lock file with the process ID of the last writer
+//! certificates/              root CA certificate, node certificate, node key
+//! state.json                 known managers
+//! raft/FORMAT                format version of everything under raft/
+//! raft/MARK                  log watermark
+//! raft/log/                  raft log
+//! raft/db/ACTIVE             number of the active database
+//! raft/db/<n>/               RocksDB database
+//! raft/incoming/             snapshots being received
+//! raft/checkpoints/<index>/  retained checkpoints
+//! worker/                    agent key and tasks
+//! safety/                    one-shot flags that have been used
+//! quarantine/raft-<time>/    raft data replaced by a rejoin, still encrypted
+//! quarantine/node-<time>/    a node that left while locked, including its keys
 //! ```
 //!
-//! `LOCK` is taken exclusively by the node before anything else and by every tool that writes; tools that
-//! only read take it shared if it exists and never create it. The kernel drops the lock with the
-//! process, however it ends. The directory is accessible to its owner only (mode 0700), which covers
-//! every file below it whatever its own mode.
+//! The node and all writing tools take `LOCK` exclusively before anything else. Read-only tools
+//! take it shared if it exists and never create it. The kernel releases it when the process exits.
+//! The directory has mode 0700, which protects every file below it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -28,18 +31,15 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::files;
 
-/// Mode of every directory we create: the owner's only.
 const DIR_MODE: u32 = 0o700;
-/// Mode of every file we create, unless its purpose asks for another.
+/// Default mode of created files.
 pub const FILE_MODE: u32 = 0o600;
-/// How long a second opener waits for the first to go away, 500 ms: a killed process may still be
-/// releasing its files when its successor starts, and nobody waits longer for the message.
+/// Time to wait for the lock. A killed process may still hold it when its successor starts.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
-/// Pause between two tries of the lock.
 const LOCK_RETRY: Duration = Duration::from_millis(20);
-/// Longest text of `LOCK`, in bytes: a process ID.
+/// Read limit for `LOCK`, which holds only a process ID.
 const LOCK_TEXT_BYTES_MAX: u64 = 32;
-/// What a directory may already contain when a node is first started in it.
+/// Entries allowed in a directory that is used as a state directory for the first time.
 const KNOWN_NAMES: [&str; 9] = [
     "LOCK",
     "certificates",
@@ -52,7 +52,7 @@ const KNOWN_NAMES: [&str; 9] = [
     "lost+found",
 ];
 
-/// Why a state directory cannot be used.
+/// A state directory error.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
     #[error(
@@ -68,7 +68,7 @@ pub enum StateDirError {
         attempt: &'static str,
         path: String,
         error: io::Error,
-        /// What to do next; starts with "; " or is empty.
+        /// The remedy, prefixed with "; ", or empty.
         advice: &'static str,
     },
 }
@@ -79,7 +79,7 @@ impl StateDirError {
     }
 
     pub(super) fn copy(path: &Path, error: io::Error) -> StateDirError {
-        StateDirError::io("make a copy beside", path, error)
+        StateDirError::io("copy", path, error)
     }
 
     pub(super) fn io(attempt: &'static str, path: &Path, error: io::Error) -> StateDirError {
@@ -98,12 +98,12 @@ impl StateDirError {
     }
 }
 
-/// How a state directory was opened.
+/// The lock mode of an open state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Alone, for writing.
+    /// Read-write.
     Exclusive,
-    /// Beside other readers, for reading.
+    /// Read-only.
     Shared,
 }
 
@@ -116,8 +116,7 @@ pub struct StateDir {
 }
 
 impl StateDir {
-    /// Opens the directory alone, for writing; creates it if it is missing. Waits up to half a second
-    /// for another user to go away.
+    /// Opens the directory exclusively, creating it if needed. Waits up to 500 ms for the lock.
     pub fn open(path: impl AsRef<Path>) -> Result<StateDir, StateDirError> {
         let path = path.as_ref();
         prepare_root(path)?;
@@ -140,7 +139,7 @@ impl StateDir {
         })
     }
 
-    /// Opens an existing directory for reading, beside other readers. Changes nothing.
+    /// Opens an existing directory read-only, with a shared lock.
     pub fn open_shared(path: impl AsRef<Path>) -> Result<StateDir, StateDirError> {
         let path = path.as_ref();
         if !path.is_dir() {
@@ -225,7 +224,7 @@ impl StateDir {
         self.raft().join("db")
     }
 
-    /// The file that names the database in use.
+    /// Returns the path of the file that names the active database.
     pub fn raft_active(&self) -> PathBuf {
         self.raft_db().join("ACTIVE")
     }
@@ -238,21 +237,21 @@ impl StateDir {
         self.raft().join("checkpoints")
     }
 
-    /// Bytes that this user may still write on the file system of the state directory.
+    /// Returns the bytes available on the directory's file system.
     pub fn free_bytes(&self) -> Result<u64, StateDirError> {
         files::free_bytes(&self.path)
-            .map_err(|error| StateDirError::io("ask for the free space of", &self.path, error))
+            .map_err(|error| StateDirError::io("query the free space of", &self.path, error))
     }
 }
 
-/// Creates the state directory, or makes sure that an existing one may be used as such.
+/// Creates the state directory, or validates an existing one.
 fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             create_dir(path)?;
             return Ok(());
         }
-        Err(error) => return Err(StateDirError::io("look at", path, error)),
+        Err(error) => return Err(StateDirError::io("stat", path, error)),
         Ok(metadata) => {
             let unsuitable = |reason: String| StateDirError::Unsuitable {
                 path: path.display().to_string(),
@@ -262,7 +261,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
                 return Err(unsuitable("is not a directory".into()));
             }
             if !path.join("LOCK").exists() {
-                refuse_foreign(path)?;
+                reject_foreign(path)?;
             }
             if metadata.uid() != rustix::process::geteuid().as_raw() {
                 return Err(unsuitable(format!(
@@ -279,8 +278,8 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     Ok(())
 }
 
-/// A directory that holds anything else is somebody's: it is neither locked nor restricted.
-fn refuse_foreign(path: &Path) -> Result<(), StateDirError> {
+/// Rejects a directory with unrelated contents, before it is locked or its mode is changed.
+fn reject_foreign(path: &Path) -> Result<(), StateDirError> {
     let entries = fs::read_dir(path).map_err(|error| StateDirError::io("list", path, error))?;
     for entry in entries {
         let name = entry
@@ -323,9 +322,9 @@ fn take_lock(path: &Path, lock: &mut File, how: FlockOperation) -> Result<(), St
     }
 }
 
-/// Who holds the lock that was refused, as far as that can be told.
+/// Describes the holder of a contended lock.
 fn holder(lock: &mut File) -> String {
-    // Readers let each other in. `LOCK` names who wrote last, which may be any process by now.
+    // If a shared lock succeeds, the holder is a reader and the process ID in `LOCK` is stale.
     if flock(&*lock, FlockOperation::NonBlockingLockShared).is_ok() {
         return "a program that reads it, such as swarm-db".into();
     }
@@ -342,8 +341,7 @@ fn write_holder(mut lock: &File) -> io::Result<()> {
     lock.write_all(format!("{}\n", std::process::id()).as_bytes())
 }
 
-/// Creates a directory with mode 0700 and makes its name durable; an existing one is left as it is.
-/// Missing parents are created the same way.
+/// Durably creates a directory and its parents with mode 0700, unless it exists.
 pub fn create_dir(path: &Path) -> Result<(), StateDirError> {
     if path.is_dir() {
         return Ok(());
@@ -362,7 +360,7 @@ pub fn sync_dir(path: &Path) -> Result<(), StateDirError> {
     files::sync_directory(path).map_err(|error| StateDirError::io("sync", path, error))
 }
 
-/// Replaces a file by new content, durably and at once; see [`files::replace`].
+/// Replaces a file atomically and durably; see [`files::replace`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), StateDirError> {
     files::replace(path, content, mode).map_err(|error| StateDirError::io("write", path, error))
 }
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_and_files_are_the_owners_only() {
+    fn permissions_are_owner_only() {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path().join("a/state");
         let dir = StateDir::open(&root).unwrap();
@@ -396,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_empty_directory_is_restricted() {
+    fn existing_empty_directory_is_restricted() {
         let temp = tempfile::tempdir().unwrap();
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let _dir = StateDir::open(temp.path()).unwrap();
@@ -404,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_something_else_is_refused_and_left_alone() {
+    fn foreign_directory_is_rejected_unchanged() {
         let temp = tempfile::tempdir().unwrap();
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(temp.path().join("docker-state.json"), "{}").unwrap();
@@ -418,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_opener_is_told_who_holds_the_directory() {
+    fn lock_conflict_names_the_holder() {
         let temp = tempfile::tempdir().unwrap();
         let first = StateDir::open(temp.path()).unwrap();
         type Attempt = fn(&Path) -> Result<StateDir, StateDirError>;
@@ -448,7 +446,7 @@ mod tests {
         let one = StateDir::open_shared(temp.path()).unwrap();
         let two = StateDir::open_shared(temp.path()).unwrap();
         assert_eq!(one.access(), Access::Shared);
-        // Not by the process that had it before.
+        // The error must not blame the previous writer.
         let error = StateDir::open(temp.path()).unwrap_err().to_string();
         assert!(error.contains("in use by a program that reads"), "{error}");
         drop((one, two));
@@ -456,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_creates_nothing() {
+    fn reader_creates_nothing() {
         let temp = tempfile::tempdir().unwrap();
         let _dir = StateDir::open_shared(temp.path()).unwrap();
         assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);

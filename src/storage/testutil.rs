@@ -1,8 +1,8 @@
-//! A store for tests: a database in a temporary directory and a double in place of the raft group.
+//! A test store with a temporary database and a fake raft group.
 //!
-//! The double commits every proposal at once, or holds it back while [`TestStore::hold`] is in force. Its
-//! version starts at 0 and grows by 3 per proposal, so that a test notices when it
-//! takes the version of an object for the index of its entry.
+//! The fake commits each proposal immediately unless [`TestStore::hold`] is active. Its index
+//! advances by 3 per proposal, which exposes code that confuses an object's version with the index
+//! of its entry.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -17,10 +17,10 @@ use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal::{HistoryError, Position, Proposal, ProposeError, Proposer};
 use super::store::{Inner, Store};
 
-/// By how much the version grows with each proposal.
+/// The index increment per proposal.
 pub const VERSION_STEP: u64 = 3;
 
-/// A store of its own, removed when dropped. Use it like a [`Store`].
+/// A temporary store that dereferences to [`Store`].
 pub struct TestStore {
     store: Store,
     proposer: Arc<TestProposer>,
@@ -29,7 +29,7 @@ pub struct TestStore {
 }
 
 impl TestStore {
-    /// An empty store whose member is the leader of term 1.
+    /// Creates an empty store that is the leader in term 1.
     pub fn new() -> TestStore {
         let store = TestStore::without_proposer();
         store.proposer.lead(1);
@@ -37,16 +37,15 @@ impl TestStore {
         store
     }
 
-    /// An empty store without anybody to replicate: transactions are applied directly, and neither
-    /// stamped nor compared.
+    /// Creates an empty store that applies transactions directly, without versioning.
     pub fn without_proposer() -> TestStore {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("db");
         let db = Db::create(&path, &ring(), &DbOptions::default()).expect("empty database");
-        TestStore::on(db, path, dir, State::default())
+        TestStore::with_db(db, path, dir, State::default())
     }
 
-    fn on(db: Db, path: PathBuf, dir: tempfile::TempDir, state: State) -> TestStore {
+    fn with_db(db: Db, path: PathBuf, dir: tempfile::TempDir, state: State) -> TestStore {
         let store = Store::open(Arc::new(db)).expect("readable store");
         TestStore {
             proposer: Arc::new(TestProposer {
@@ -59,8 +58,8 @@ impl TestStore {
         }
     }
 
-    /// Closes the store and opens it again, as after a restart; it leads the next term. What waited is
-    /// lost. All clones of the store must be gone.
+    /// Simulates a restart as leader of the next term. Held proposals are lost. All clones of the
+    /// store must have been dropped.
     pub fn reopen(self) -> TestStore {
         let (version, history, term) = {
             let state = self.proposer.state.lock();
@@ -72,24 +71,22 @@ impl TestStore {
         } = self;
         store.close();
         drop(store);
-        let db = Db::open(&path, &ring(), &DbOptions::default()).expect("whole database");
+        let db = Db::open(&path, &ring(), &DbOptions::default()).expect("intact database");
         let state = State {
             version,
             history,
             ..State::default()
         };
-        let reopened = TestStore::on(db, path, _dir, state);
+        let reopened = TestStore::with_db(db, path, _dir, state);
         reopened.proposer.lead(term + 1);
         reopened.store.set_proposer(reopened.proposer.clone());
         reopened
     }
 
-    /// The database below.
     pub fn db(&self) -> Arc<Db> {
         self.store.inner.state.load().view.db().clone()
     }
 
-    /// The store itself, to hand to what is under test.
     pub fn store(&self) -> Store {
         self.store.clone()
     }
@@ -98,32 +95,33 @@ impl TestStore {
         &self.proposer
     }
 
-    /// Refused or idle transactions that wait for the outcome of those below them.
+    /// Returns the number of read-only or failed transactions waiting on pending ones.
+    //@ dependents
     pub fn followers(&self) -> usize {
-        self.store.inner.head.lock().followers()
+        self.store.inner.pipeline.lock().dependents()
     }
 
-    /// Directory of the database.
+    /// Returns the database directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// From now on proposals wait until [`TestStore::release`].
+    /// Holds new proposals until [`TestStore::release`].
     pub fn hold(&self) {
         self.proposer.state.lock().held = true;
     }
 
-    /// Commits what waits, in order, as one run, and goes back to committing at once.
+    /// Commits the held proposals as one batch and stops holding.
     pub fn release(&self) {
         self.proposer.release();
     }
 
-    /// Leadership ends: what waits fails. Returns what the log may still commit later.
+    /// Fails the held proposals and returns their entries, which a new leader could still commit.
     pub fn lose_leadership(&self) -> Vec<CommittedEntry> {
         self.proposer.lose_leadership()
     }
 
-    /// This member leads the given term.
+    /// Becomes leader in `term`.
     pub fn lead(&self, term: u64) {
         self.proposer.lead(term);
     }
@@ -143,12 +141,12 @@ impl Deref for TestStore {
     }
 }
 
-/// The key of all test databases.
+/// Returns the key ring of all test databases.
 pub fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[7; 32]).expect("32 bytes"))
 }
 
-/// Stands in for the raft group.
+/// A fake raft group.
 pub struct TestProposer {
     store: Weak<Inner>,
     state: Mutex<State>,
@@ -161,7 +159,7 @@ struct State {
     held: bool,
     waiting: VecDeque<CommittedEntry>,
     history: Vec<(u64, Vec<u8>)>,
-    /// Entries up to this one are gone from the log.
+    /// The last compacted index.
     compacted: u64,
     refuse: Option<ProposeError>,
 }
@@ -173,32 +171,32 @@ impl TestProposer {
         })
     }
 
-    /// The next proposals are refused with this error, until it is set to `None`.
+    /// Rejects subsequent proposals with the given error, until called with `None`.
     pub fn refuse(&self, with: Option<ProposeError>) {
         self.state.lock().refuse = with;
     }
 
-    /// Proposals that wait.
+    /// Returns the number of held proposals.
     pub fn waiting(&self) -> usize {
         self.state.lock().waiting.len()
     }
 
-    /// Takes the proposals that wait, as the entries that they would become.
+    /// Removes the held proposals and returns them as entries.
     pub fn take_waiting(&self) -> Vec<CommittedEntry> {
         std::mem::take(&mut self.state.lock().waiting).into()
     }
 
-    /// Forgets the log up to and including this entry.
+    /// Compacts the log up to and including `through`.
     pub fn compact(&self, through: u64) {
         self.state.lock().compacted = through;
     }
 
-    /// Every request ever committed, with its index.
+    /// Returns every committed request with its index.
     pub fn history(&self) -> Vec<(u64, Vec<u8>)> {
         self.state.lock().history.clone()
     }
 
-    /// Puts entries into the history that somebody else committed, without applying them.
+    /// Adds another leader's entries to the history without applying them.
     pub fn record(&self, entries: Vec<CommittedEntry>) {
         let mut state = self.state.lock();
         for entry in entries {
@@ -303,11 +301,11 @@ impl Proposer for TestProposer {
         if from < state.compacted {
             return Err(HistoryError::Compacted);
         }
-        let wanted = |index: &u64| from < *index && *index <= to;
+        let in_range = |index: &u64| from < *index && *index <= to;
         Ok(state
             .history
             .iter()
-            .filter(|(index, _)| wanted(index))
+            .filter(|(index, _)| in_range(index))
             .cloned()
             .collect())
     }

@@ -323,7 +323,7 @@ async fn a_full_disk_of_backups_is_told_and_does_not_hurt_the_manager() {
     let failed = node.ctl_output(&["backup", "create", "--dir", path_text(&small)]);
     assert!(!failed.status.success());
     assert!(
-        text(&failed).contains("no room for a backup"),
+        text(&failed).contains("not enough space for a backup"),
         "{}",
         text(&failed)
     );

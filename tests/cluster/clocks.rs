@@ -57,6 +57,7 @@ fn join(manager: &Swarmd) -> Swarmd {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn a_clock_that_jumps_disturbs_nobody() {
     // An authority that is older than the jumps are wide.
     let mut group = Group::start_at(3, -2 * HOUR_SECS).await;

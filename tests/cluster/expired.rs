@@ -26,6 +26,7 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
 // A locked manager, with a passphrase over the CA key, is off for 120 days. Then its clock turns out to have been
 // wrong, and in the end its certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn a_manager_gets_another_certificate_by_itself() {
     let mut node = Swarmd::prepare(IDLE);
     node.with_clock();
@@ -120,6 +121,7 @@ fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
 
 // By the book, see handbook.rs. Nodes keep their IDs, the cluster its root and its tokens; workers join anew.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn a_cluster_wakes_up_after_a_year() {
     const OFF: i64 = 400 * DAY;
     let mut group = Group::start(3).await;

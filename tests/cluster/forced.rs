@@ -233,6 +233,7 @@ pub fn refused(node: &mut Swarmd) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn recovery_accepts_and_renews_an_expired_certificate() {
     const DAY: i64 = 24 * 3600;
     let mut node = Swarmd::prepare(IDLE);

@@ -103,7 +103,7 @@ impl Swarmd {
     /// Lets the clock of this node's process be set, see [`Swarmd::set_clock`].
     pub fn with_clock(&mut self) {
         let file = self.clock_file().to_string_lossy().into_owned();
-        let name = swarm_manager::api::time::CLOCK_FILE_VARIABLE.to_string();
+        let name = "SWARM_TEST_CLOCK_FILE".to_string();
         self.variables.push((name, file));
     }
 

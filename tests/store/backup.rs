@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use swarm_manager::storage::state_dir::StateDir;
 
-/// An unlock key as people are given it, and its bytes.
+/// The text form of the key that [`kek`] returns.
 const UNLOCK_KEY: &str = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
 
 fn kek() -> Vec<u8> {
@@ -31,7 +31,7 @@ fn path_text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// A stopped manager with services 2 to 6, and the entry of service 7 that is not applied.
+/// Creates a stopped manager with services 2 to 6 and an unapplied entry for service 7.
 fn stopped(dir: &Path, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&dir, kek);
@@ -53,7 +53,7 @@ fn backup_in(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_stopped_node_is_backed_up_with_what_its_log_holds_and_nothing_in_it_changes() {
+fn offline_backup_includes_unapplied_entries() {
     let temp = tempfile::tempdir().expect("a directory");
     let (dir, to) = (temp.path().join("state"), temp.path().join("backups"));
     stopped(&dir, None);
@@ -61,7 +61,7 @@ fn a_stopped_node_is_backed_up_with_what_its_log_holds_and_nothing_in_it_changes
     let done = swarm_db(&["backup", path_text(&dir), path_text(&to)]);
     assert!(done.status.success(), "{}", text(&done));
     assert!(
-        text(&done).contains("1 entries of the log were added"),
+        text(&done).contains("applied 1 log entries"),
         "{}",
         text(&done)
     );
@@ -85,7 +85,7 @@ fn a_stopped_node_is_backed_up_with_what_its_log_holds_and_nothing_in_it_changes
 }
 
 #[test]
-fn a_stopped_node_is_not_backed_up_into_its_own_directory() {
+fn backup_into_state_directory_is_rejected() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = temp.path().join("state");
     stopped(&dir, None);
@@ -99,14 +99,14 @@ fn a_stopped_node_is_not_backed_up_into_its_own_directory() {
             .output()
             .expect("swarm-db runs");
         assert!(!refused.status.success(), "{to}");
-        let said = text(&refused);
-        assert!(said.contains("lies in the state directory"), "{said}");
+        let printed = text(&refused);
+        assert!(printed.contains("lies in the state directory"), "{printed}");
         assert!(!inside.exists() && files_below(&dir) == before, "{to}");
     }
 }
 
 #[test]
-fn the_backup_of_a_locked_node_needs_the_unlock_key_of_its_time() {
+fn locked_backup_requires_unlock_key() {
     let temp = tempfile::tempdir().expect("a directory");
     let (dir, to) = (temp.path().join("state"), temp.path().join("backups"));
     stopped(&dir, Some(&kek()));
@@ -136,11 +136,10 @@ fn the_backup_of_a_locked_node_needs_the_unlock_key_of_its_time() {
 }
 
 #[test]
-fn a_damaged_state_is_backed_up_only_with_its_damage_named() {
+fn backup_of_corrupt_database_fails_with_its_path() {
     let temp = tempfile::tempdir().expect("a directory");
     let (dir, to) = (temp.path().join("state"), temp.path().join("backups"));
     stopped(&dir, None);
-    // The tables end in the middle of what they need.
     let current = dir.join("raft/db/1/CURRENT");
     std::fs::remove_file(&current).expect("a file");
     let refused = swarm_db(&["backup", path_text(&dir), path_text(&to)]);

@@ -1,4 +1,4 @@
-//! A process that is killed while it writes loses nothing that it acknowledged.
+//! Acknowledged writes survive SIGKILL.
 
 use crate::member::{Member, node_key, scaled, service};
 use rand::Rng;
@@ -10,14 +10,13 @@ use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{EngineOptions, Table};
 
-/// Directory of the child that writes until it is killed.
+/// Environment variable with the child process's state directory.
 const CHILD_DIR: &str = "SWARM_TEST_CRASH_DIR";
-/// Entries that a child writes at most.
 const ENTRIES_MAX: u64 = 10_000;
-/// Entries between two compactions of the child, after each of which files of the log are purged.
+/// Entries between log compactions and purges.
 const COMPACT_EVERY: u64 = 50;
 
-/// Files of the log so small that the child purges some at every compaction.
+/// Uses log files small enough that every compaction purges some.
 fn options() -> EngineOptions {
     let mut options = EngineOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (4 << 10, 8 << 10);
@@ -28,7 +27,7 @@ fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[9; 32]).expect("32 bytes"))
 }
 
-/// Not a test: what the child process runs. It prints each index once it is acknowledged.
+/// The child process entry point. Prints each acknowledged index.
 #[test]
 fn writing_child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
@@ -54,7 +53,7 @@ fn writing_child() {
     }
 }
 
-/// Starts a child, kills it after a random acknowledgement, and returns the last one it gave.
+/// Kills a child after a random number of writes and returns its last acknowledged index.
 fn write_and_kill(dir: &Path) -> u64 {
     let mut child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", "crash::writing_child", "--nocapture"])
@@ -67,7 +66,7 @@ fn write_and_kill(dir: &Path) -> u64 {
     let (mut last, mut seen) = (0, 0);
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     for line in lines.map_while(Result::ok) {
-        // The test runner writes in front of the first one.
+        // The test runner's output precedes the first line.
         let Some((_, index)) = line.split_once("acknowledged ") else {
             continue;
         };
@@ -81,7 +80,6 @@ fn write_and_kill(dir: &Path) -> u64 {
     last
 }
 
-// 01-A11 04-A34 P186
 #[test]
 fn every_acknowledged_entry_survives_a_kill() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -112,11 +110,11 @@ fn every_acknowledged_entry_survives_a_kill() {
 }
 
 #[test]
-fn a_second_process_is_refused_at_once() {
+fn second_process_is_rejected_at_once() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = StateDir::open(temp.path()).expect("the directory");
     node_key(&dir, None);
-    let wanted = format!("is in use by process {}", std::process::id());
+    let expected = format!("is in use by process {}", std::process::id());
     let refuse = |_| {
         let start = std::time::Instant::now();
         let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -127,11 +125,11 @@ fn a_second_process_is_refused_at_once() {
         let took = start.elapsed();
         assert_eq!(output.status.code(), Some(1));
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(text.contains(&wanted), "{text}");
+        assert!(text.contains(&expected), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
         took
     };
-    // The machine has other things to do, and may have to read the program first.
+    // Take the best of several runs, since the machine may be loaded.
     let quickest = (0..5).map(refuse).min().expect("a refusal");
     assert!(quickest < std::time::Duration::from_secs(1), "{quickest:?}");
 }

@@ -1,4 +1,4 @@
-//! A disk that is full at the worst moment: each step ends in a clear state and goes on when there is space.
+//! Disk-full handling: every operation fails cleanly and succeeds once space is freed.
 
 use crate::member::{Member, append_request, node_key, scaled};
 use crate::mounts::{SmallDisk, fill};
@@ -23,10 +23,10 @@ use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Payload, Ta
 
 /// Bytes of an object that does not compress.
 const OBJECT_BYTES: usize = 20_000;
-/// Longest wait for an engine that had no space to go on.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time allowed for RocksDB to recover after space is freed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes that do not compress, made once.
+/// Returns incompressible bytes.
 fn noise() -> Vec<u8> {
     static NOISE: LazyLock<Vec<u8>> =
         LazyLock::new(|| rand::random_iter().take(8 * OBJECT_BYTES).collect());
@@ -81,7 +81,7 @@ fn write(member: &mut Member) -> Result<u64, String> {
 fn member(path: &Path, ring: &DekRing) -> Member {
     let dir = StateDir::open(path).expect("the directory");
     let mut options = EngineOptions::default();
-    // Small enough to be closed, flushed and purged all the time.
+    // Small sizes force frequent rotations, flushes and purges.
     (options.log.file_bytes, options.log.purge_bytes) = (1 << 20, 2 << 20);
     options.db.write_buffer_bytes = 8 << 20;
     Member::open_with(dir, ring, &options)
@@ -90,8 +90,8 @@ fn member(path: &Path, ring: &DekRing) -> Member {
 /// Mount point of the disk that a child process fills.
 const CHILD_DISK: &str = "SWARM_TEST_FULL_DISK";
 
-/// Not a test: what the child process runs. It writes, fills the disk, writes on until something fails, has the
-/// engines tidy up all the same, and ends the hard way. It prints each index once it is acknowledged.
+/// The child process entry point. Fills the disk, writes until an error, attempts maintenance and
+/// aborts. Prints each acknowledged index.
 #[test]
 fn filling_child() {
     let Ok(disk) = std::env::var(CHILD_DISK) else {
@@ -101,13 +101,13 @@ fn filling_child() {
     let path = disk.join("state");
     let keys = key_file(&StateDir::open(&path).expect("the directory"));
     let mut open = member(&path, &keys.data_keys().expect("data keys"));
-    let say = |index: u64| println!("acknowledged {index}");
+    let report = |index: u64| println!("acknowledged {index}");
     for _ in 0..rand::random_range(1..20) {
-        say(write(&mut open).expect("a write with space left"));
+        report(write(&mut open).expect("a write with space left"));
     }
     fill(disk, rand::random_range(0..1 << 20));
     while let Ok(index) = write(&mut open) {
-        say(index);
+        report(index);
     }
     let first = open.store.applied().saturating_sub(5);
     let _ = open.engines.log.compact(first);
@@ -117,10 +117,8 @@ fn filling_child() {
     std::process::abort();
 }
 
-/// Space runs out somewhere in writes, flushes, merges and purges, and the process ends: the next one, with
-/// space, finds everything that was acknowledged.
 #[test]
-fn no_full_disk_costs_the_state() {
+fn crash_on_full_disk_loses_no_acknowledged_write() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
         return;
@@ -134,8 +132,8 @@ fn no_full_disk_costs_the_state() {
             .env(CHILD_DISK, temp.path())
             .output()
             .expect("a child");
-        let said = String::from_utf8_lossy(&child.stdout);
-        let indexes = said.lines().filter_map(|line| {
+        let printed = String::from_utf8_lossy(&child.stdout);
+        let indexes = printed.lines().filter_map(|line| {
             let (_, index) = line.split_once("acknowledged ")?;
             index.trim().parse::<u64>().ok()
         });
@@ -146,17 +144,16 @@ fn no_full_disk_costs_the_state() {
         let report = open.store.check().expect("a check");
         assert!(report.is_clean(), "round {round}: {report:?}");
         assert_eq!(open.store.len(Table::Config), open.store.applied() - 1);
-        // What is there would fill the disk in the long run.
+        // Stop before the data itself fills the disk.
         if open.store.len(Table::Config) > 1500 {
             break;
         }
     }
 }
 
-/// The exchange of the data key meets a full disk in each of its phases: it fails with everything readable, and
-/// the next attempt brings it to its end.
+/// Fills the disk in each phase. The data must stay readable and a retry must finish.
 #[test]
-fn an_exchange_of_the_data_key_waits_for_space() {
+fn key_rotation_resumes_after_full_disk() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "512m") else {
         return;
@@ -196,7 +193,7 @@ fn an_exchange_of_the_data_key_waits_for_space() {
         assert!(store.check().expect("a check").is_clean(), "{phase:?}");
         disk.clear();
         // The same manager tries again until it is done.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
             let again = rotate(&keys, &store, &log, &mut |_| ControlFlow::Continue(()));
             if let Err(error) = again {
@@ -211,10 +208,10 @@ fn an_exchange_of_the_data_key_waits_for_space() {
     assert!(failures >= 3, "only {failures} phases met the full disk");
 }
 
-/// Configs in a received state.
+/// Number of configs in the test snapshot.
 const CONFIGS: u64 = 1000;
 
-/// Receives and accepts a state, in pieces of ten configs.
+/// Receives and accepts a snapshot in chunks of ten configs.
 fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
     let metadata = SnapshotMetadata {
         conf_state: Some(ConfState {
@@ -231,22 +228,22 @@ fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
     };
     spool.push(&head.encode_to_vec()).expect("a piece");
     for first in (0..CONFIGS).step_by(10) {
-        let piece = Snapshot {
+        let chunk = Snapshot {
             store: Some(StoreSnapshot {
                 configs: (first..first + 10).map(&config).collect(),
                 ..StoreSnapshot::default()
             }),
             ..Snapshot::default()
         };
-        spool.push(&piece.encode_to_vec()).expect("a piece");
+        spool.push(&chunk.encode_to_vec()).expect("a piece");
     }
     spool.finish().expect("a whole snapshot");
     assert!(incoming.accept(5000, 3).expect("an acceptance"));
 }
 
-/// Objects that resemble each other take little space on their way, and all of theirs in the tables.
+/// Similar objects compress well in the spool but not in the database.
 #[test]
-fn a_state_does_not_take_the_last_free_space() {
+fn snapshot_install_preserves_disk_reserve() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
         return;
@@ -259,11 +256,11 @@ fn a_state_does_not_take_the_last_free_space() {
         dir,
     } = member(&path, &ring);
     let incoming = Incoming::new(Arc::new(dir), store.clone());
-    let alike = config(0).spec.expect("a spec").data;
+    let payload = config(0).spec.expect("a spec").data;
     receive(&incoming, |number| {
         let mut config = config(number);
         if let Some(spec) = &mut config.spec {
-            spec.data.clone_from(&alike);
+            spec.data.clone_from(&payload);
         }
         config
     });
@@ -280,10 +277,8 @@ fn a_state_does_not_take_the_last_free_space() {
     assert_eq!(store.len(Table::Config), CONFIGS);
 }
 
-/// A received state that does not fit: the start says so and keeps what was there, and the one after it, with
-/// space, puts the new state in place.
 #[test]
-fn an_installation_waits_for_space() {
+fn startup_install_fails_until_space_is_freed() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
         return;
@@ -317,9 +312,8 @@ fn an_installation_waits_for_space() {
     assert!(store.check().expect("a check").is_clean());
 }
 
-/// An append on a full disk is refused, and the same log goes on afterwards.
 #[test]
-fn the_log_goes_on_when_there_is_space_again() {
+fn log_accepts_appends_after_space_is_freed() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
         return;

@@ -1,4 +1,4 @@
-//! `swarm-db inspect` tells what a stopped directory holds, and changes nothing in it.
+//! `swarm-db inspect`, `ls` and `get`.
 
 use crate::member::{Member, files_below, files_with, node_key, service, service_name};
 use crate::mounts::with_read_only;
@@ -33,7 +33,7 @@ fn json(dir: &Path, arguments: &[&str]) -> Value {
     })
 }
 
-/// A stopped manager with services 2 to `last`, and one entry that is not applied.
+/// Creates a stopped manager with services 2 to `last` and one unapplied entry.
 fn stopped(dir: &Path, last: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&dir, kek);
@@ -46,7 +46,7 @@ fn stopped(dir: &Path, last: u64, kek: Option<&[u8]>) {
 }
 
 #[test]
-fn it_lists_everything_and_changes_nothing() {
+fn inspect_reports_state_without_modifying_it() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 6, None);
     let before = files_below(temp.path());
@@ -58,8 +58,8 @@ fn it_lists_everything_and_changes_nothing() {
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
-    for wanted in [
-        "Verdict whole: a start goes on behind entry 6; 1 more in the log, all readable",
+    for expected in [
+        "Status OK (applied index 6, 1 unapplied log entries)",
         "Raft member abc of node node1, 127.0.0.1:2377, since 2023-11-14T22:13:20Z",
         "Cluster cluster1",
         "Term 1, vote for abc",
@@ -70,8 +70,8 @@ fn it_lists_everything_and_changes_nothing() {
         "task 0",
     ] {
         assert!(
-            flat.iter().any(|line| line == wanted),
-            "{wanted} in\n{text}"
+            flat.iter().any(|line| line == expected),
+            "{expected} in\n{text}"
         );
     }
     assert!(
@@ -102,7 +102,7 @@ fn it_lists_everything_and_changes_nothing() {
 }
 
 #[test]
-fn it_works_on_a_read_only_mount() {
+fn inspect_works_on_read_only_mount() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 3, None);
     let dir = temp.path().to_str().expect("a printable path");
@@ -114,7 +114,7 @@ fn it_works_on_a_read_only_mount() {
 }
 
 #[test]
-fn a_damaged_directory_is_shown_with_its_damage() {
+fn inspect_reports_corruption_and_lists_objects() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 6, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
@@ -132,7 +132,7 @@ fn a_damaged_directory_is_shown_with_its_damage() {
 }
 
 #[test]
-fn a_locked_node_needs_its_unlock_key() {
+fn locked_node_needs_its_unlock_key() {
     let temp = tempfile::tempdir().expect("a directory");
     let kek: Vec<u8> = (0..32).collect();
     stopped(temp.path(), 3, Some(&kek));
@@ -151,19 +151,22 @@ fn a_locked_node_needs_its_unlock_key() {
 }
 
 #[test]
-fn what_is_no_manager_is_said_in_one_line() {
+fn non_manager_directory_gives_one_line_error() {
     let temp = tempfile::tempdir().expect("a directory");
     let missing = temp.path().join("missing");
     let worker = temp.path().join("worker");
     drop(StateDir::open(&worker).expect("a directory"));
-    for (dir, wanted) in [
+    for (dir, expected) in [
         (&missing, "there is no state directory"),
         (&worker, "node key"),
     ] {
         let output = swarm_db(&[], dir);
         assert_eq!(output.status.code(), Some(1));
         let text = stderr(&output);
-        assert!(text.contains(wanted) && text.lines().count() == 1, "{text}");
+        assert!(
+            text.contains(expected) && text.lines().count() == 1,
+            "{text}"
+        );
     }
     assert!(!missing.exists());
 }
@@ -183,7 +186,7 @@ fn objects_are_listed_by_name_and_printed_in_full() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 6, None);
     let before = files_below(temp.path());
-    let wanted = service_name(3);
+    let expected = service_name(3);
 
     let listed = |arguments: &[&str]| -> Vec<Value> {
         let arguments = [&["service", "--format", "json"], arguments].concat();
@@ -192,29 +195,29 @@ fn objects_are_listed_by_name_and_printed_in_full() {
         serde_json::from_slice(&output.stdout).expect("JSON")
     };
     assert_eq!(listed(&[]).len(), 5);
-    let named = listed(&["--name", &wanted]);
+    let named = listed(&["--name", &expected]);
     assert_eq!(named.len(), 1);
     let id = named[0]["id"].as_str().expect("an ID").to_owned();
     assert_eq!(listed(&["--id", &id]), named);
-    assert!(listed(&["--prefix", &wanted]).contains(&named[0]));
-    assert!(listed(&["--name", "nobody"]).is_empty());
+    assert!(listed(&["--prefix", &expected]).contains(&named[0]));
+    assert!(listed(&["--name", "missing"]).is_empty());
 
-    for object in [&id, &wanted] {
+    for object in [&id, &expected] {
         let output = objects("get", temp.path(), &["service", object]);
         let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(found["id"], id.as_str());
-        assert_eq!(found["spec"]["annotations"]["name"], wanted.as_str());
+        assert_eq!(found["spec"]["annotations"]["name"], expected.as_str());
     }
-    let output = objects("get", temp.path(), &["service", "nobody"]);
+    let output = objects("get", temp.path(), &["service", "missing"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        stderr(&output).contains("table service holds no nobody"),
+        stderr(&output).contains("service missing not found"),
         "{}",
         stderr(&output)
     );
     let output = objects("ls", temp.path(), &["things"]);
     assert!(
-        stderr(&output).contains("the tables are"),
+        stderr(&output).contains("unknown table things"),
         "{}",
         stderr(&output)
     );

@@ -1,4 +1,4 @@
-//! The engines on disk: killed processes, and looking at what they leave.
+//! Storage integration tests: crashes, full disks, key rotation and `swarm-db`.
 
 mod backup;
 mod crash;

@@ -1,4 +1,4 @@
-//! A raft member without its group: engines and store, driven entry by entry.
+//! A test member that drives the log and store directly, without raft.
 
 use prost::Message;
 use raft::eraftpb::{Entry, HardState};
@@ -20,7 +20,7 @@ use swarm_manager::storage::log::{Identity, RaftLog};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Membership, Payload, Store};
 
-/// Share of the full counts to run (a tenth unless told otherwise).
+/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
 pub fn scaled(full: u64) -> u64 {
     let scale = std::env::var("SWARM_TEST_SCALE")
         .ok()
@@ -29,7 +29,7 @@ pub fn scaled(full: u64) -> u64 {
     ((full as f64 * scale) as u64).max(1)
 }
 
-/// Makes the node key of a state directory, and returns the data key in it.
+/// Creates a node key file and returns its data key.
 pub fn node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
     let key = PrivateKey::generate().expect("a key");
@@ -125,7 +125,7 @@ impl Member {
         member
     }
 
-    /// Applies what the log holds beyond the applied index.
+    /// Applies the unapplied log entries.
     fn catch_up(&mut self) {
         let last = self.engines.log.last_index();
         for index in self.store.applied() + 1..=last {
@@ -202,7 +202,7 @@ pub fn apply_to(store: &Store, index: u64, data: Vec<u8>) {
     store.apply(vec![entry]).expect("an apply");
 }
 
-/// Every file below a directory with its content.
+/// Reads every file under a directory.
 pub fn files_below(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for item in std::fs::read_dir(path).expect("a directory") {
@@ -217,7 +217,7 @@ pub fn files_below(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Files below a directory that contain `needle`.
+/// Lists the files under a directory that contain `needle`.
 pub fn files_with(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
     let found = files_below(path)
         .into_iter()
@@ -225,8 +225,8 @@ pub fn files_with(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
     found.map(|(path, _)| path).collect()
 }
 
-/// Finds the last byte of the needle with the library's fast search, then looks back: files are large,
-/// and tests are not optimised.
+/// Searches for the last byte with the standard library's optimized scan, because the files are
+/// large and tests are built without optimization.
 fn contains(content: &[u8], needle: &[u8]) -> bool {
     let Some(last) = needle.last() else {
         return true;

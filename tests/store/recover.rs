@@ -1,4 +1,4 @@
-//! `swarm-db recover`: which survivor a lost cluster is made anew from.
+//! `swarm-db recover`.
 
 use crate::member::{Member, files_below, node_key};
 use crate::tools::{path, stderr, stdout, swarm_db};
@@ -9,7 +9,7 @@ use swarm_manager::storage::log::Identity;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Membership, Payload};
 
-/// A stopped member of a group of five, with so many entries, of a cluster.
+/// Creates a stopped member of a five-member group.
 fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&dir, None);
@@ -49,10 +49,8 @@ fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
     member.engines.log.mark().expect("a mark");
 }
 
-// The longest log is named, with what the others would lose; directories that do not belong together
-// are refused; nothing is changed.
 #[test]
-fn the_survivor_with_the_longest_log_is_named() {
+fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = |name: &str| temp.path().join(name);
     let of = |name: &str| path(&dir(name)).to_owned();
@@ -61,7 +59,7 @@ fn the_survivor_with_the_longest_log_is_named() {
         ("long", 2, 52, "one"),
         ("third", 3, 30, "one"),
         ("foreign", 4, 80, "other"),
-        ("twin", 2, 60, "one"),
+        ("duplicate", 2, 60, "one"),
     ] {
         survivor(&dir(name), raft_id, entries, cluster);
     }
@@ -77,7 +75,7 @@ fn the_survivor_with_the_longest_log_is_named() {
     let text = stdout(&plan);
     assert!(plan.status.success(), "{}", stderr(&plan));
     assert!(
-        text.contains("2 of 5 managers are here, 3 are needed"),
+        text.contains("2 of 5 managers are available and quorum is 3"),
         "{text}"
     );
     let start = format!("swarmd --state-dir {} --force-new-cluster", of("long"));
@@ -87,12 +85,12 @@ fn the_survivor_with_the_longest_log_is_named() {
 
     // With a majority there is nothing to recover.
     let text = stdout(&recover(&["short", "long", "third"]));
-    assert!(text.contains("nothing has to be recovered"), "{text}");
+    assert!(text.contains("no recovery is needed"), "{text}");
     assert!(!text.contains("--force-new-cluster"), "{text}");
 
     for (names, reason) in [
         (&["long", "foreign"][..], "belongs to cluster other"),
-        (&["long", "twin"], "copies of one member, 2"),
+        (&["long", "duplicate"], "copies of one member, 2"),
         (&["long", "missing"], "missing"),
         (&[], "--plan"),
     ] {

@@ -1,4 +1,4 @@
-//! The data key is exchanged while entries are written, and the process is killed at every step of it.
+//! Data key rotation with concurrent writes and a crash at every step.
 
 use crate::member::{self, Member, files_with, node_key, service};
 use std::io::{BufRead, BufReader, Write};
@@ -17,13 +17,13 @@ use swarm_manager::storage::log::RaftLog;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{EngineOptions, Engines, Store};
 
-/// Directory of the child, and after how many observations it kills itself.
+/// Environment variables for the child's directory and the progress callback at which it dies.
 const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
 const CHILD_END: &str = "SWARM_TEST_ROTATION_END";
-/// Services that are there before the first exchange: more than one step seals anew.
+/// Enough services to need more than one reseal step.
 const SERVICES: u64 = 300;
 
-/// The log, shared by the one who writes and the one who exchanges its key.
+/// A log shared by the writer and the rotation.
 #[derive(Clone)]
 pub struct SharedLog(pub Arc<Mutex<RaftLog>>);
 
@@ -35,7 +35,7 @@ impl LogKeys for SharedLog {
     }
 }
 
-/// The key file of a directory, read.
+/// Loads a directory's key file.
 pub fn key_file(dir: &StateDir) -> KeyFile {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
     let _ = file.read();
@@ -51,7 +51,7 @@ fn open(path: &Path) -> (KeyFile, SharedLog, Store) {
     (keys, SharedLog(Arc::new(Mutex::new(engines.log))), store)
 }
 
-/// Entries that are written beside one exchange at most.
+/// Maximum number of entries written during one rotation.
 const WRITES_MAX: usize = 20;
 
 /// Writes entries until told to stop; calls `acknowledged` with each.
@@ -69,8 +69,8 @@ fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: 
     }
 }
 
-/// Exchanges the key with a writer beside it.
-fn exchange(
+/// Rotates the key while a writer runs.
+fn rotate_with_writer(
     (keys, log, store): &(KeyFile, SharedLog, Store),
     acknowledged: impl Fn(u64) + Send,
     observe: &mut dyn FnMut(&RotationProgress) -> ControlFlow<()>,
@@ -84,8 +84,8 @@ fn exchange(
     })
 }
 
-/// Not a test: what the child process runs. It prints each index once it is acknowledged, and ends
-/// itself the hard way after some observations.
+/// The child process entry point. Prints each acknowledged index and kills itself at the configured
+/// progress callback.
 #[test]
 fn rotating_child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
@@ -96,18 +96,18 @@ fn rotating_child() {
         .parse()
         .expect("a number");
     let parts = open(Path::new(&dir));
-    let say = |text: String| {
+    let report = |text: String| {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{text}").expect("a pipe");
         out.flush().expect("a pipe");
     };
     let mut seen = 0;
-    let done = exchange(
+    let done = rotate_with_writer(
         &parts,
-        |index| say(format!("acknowledged {index}")),
+        |index| report(format!("acknowledged {index}")),
         &mut |progress| {
             if seen == end {
-                say(format!("killed {}", progress.phase.name()));
+                report(format!("killed {}", progress.phase.name()));
                 let own = rustix::process::getpid();
                 let _ = rustix::process::kill_process(own, rustix::process::Signal::KILL);
             }
@@ -115,7 +115,7 @@ fn rotating_child() {
             ControlFlow::Continue(())
         },
     );
-    done.expect("an exchange");
+    done.expect("rotation succeeds");
 }
 
 /// Runs a child; returns the last entry it acknowledged, and the phase in which it was killed.
@@ -151,17 +151,17 @@ fn id(ring: &DekRing) -> KeyId {
     ring.current().id().expect("a name")
 }
 
-fn check_services(store: &Store, last: u64, place: &str) {
-    assert!(store.applied() >= last, "{place}");
+fn check_services(store: &Store, last: u64, context: &str) {
+    assert!(store.applied() >= last, "{context}");
     store.view(|view| {
         for index in 2..=last {
             let expected = service(index);
             let found = view.get::<Service>(&expected.id).expect("a read");
-            assert_eq!(found.as_deref(), Some(&expected), "{place}");
+            assert_eq!(found.as_deref(), Some(&expected), "{context}");
         }
     });
     let report = store.check().expect("a check");
-    assert!(report.is_clean(), "{place}: {report:?}");
+    assert!(report.is_clean(), "{context}: {report:?}");
 }
 
 fn engines(path: &Path, ring: &DekRing) -> Result<Engines, swarm_manager::storage::OpenError> {
@@ -169,7 +169,7 @@ fn engines(path: &Path, ring: &DekRing) -> Result<Engines, swarm_manager::storag
     Engines::open(&dir, ring, &EngineOptions::default())
 }
 
-/// What a directory looks like whose key was exchanged for good.
+/// Asserts that the rotation is complete and nothing on disk uses the old key.
 pub fn check_done(path: &Path, old: &DekRing) {
     let keys = key_file(&StateDir::open(path).expect("the directory"));
     let deks = keys.deks();
@@ -184,19 +184,18 @@ pub fn check_done(path: &Path, old: &DekRing) {
     let store = Store::open(engines.db.clone()).expect("a store");
     assert!(store.check().expect("a check").is_clean());
     drop((engines, store));
-    // The clear part of a sealed record names its key behind a format byte.
+    // A sealed record starts with a format byte and its key ID.
     for format in [1, 2] {
         let mut mark = vec![format];
         mark.extend_from_slice(&id(old).0);
-        // The start above has left the old files of the log behind.
+        // The open above removed the old log files.
         let found = files_with(&path.join("raft"), &mark);
         assert!(found.is_empty(), "sealed with the old key: {found:?}");
     }
 }
 
-// 04-A36 01-A32 02-A26; of 03-A20 all but a key file that cannot be written
 #[test]
-fn a_kill_at_any_step_loses_nothing_and_ends_with_one_key() {
+fn rotation_survives_a_crash_at_every_step() {
     let temp = tempfile::tempdir().expect("a directory");
     let first = node_key(&StateDir::open(temp.path()).expect("a directory"), None);
     {
@@ -209,23 +208,23 @@ fn a_kill_at_any_step_loses_nothing_and_ends_with_one_key() {
     let mut phases = Vec::new();
     let mut last = SERVICES;
     for end in 0.. {
-        assert!(end < 100, "the exchange does not come to its end");
+        assert!(end < 100, "the rotation never finishes");
         let old = current(&key_file(
             &StateDir::open(temp.path()).expect("a directory"),
         ));
         let (acknowledged, phase) = rotate_and_kill(temp.path(), end);
         last = acknowledged.unwrap_or(last);
-        let place = format!("observation {end}, {phase:?}");
+        let context = format!("observation {end}, {phase:?}");
         let parts = open(temp.path());
-        check_services(&parts.2, last, &place);
-        // The next start finishes what was begun.
+        check_services(&parts.2, last, &context);
+        // A restart resumes the rotation.
         if parts.0.deks().rotation_due() {
-            let done = exchange(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
-            let done = done.expect("an exchange");
+            let done = rotate_with_writer(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
+            let done = done.expect("rotation succeeds");
             assert_eq!((done.phase, done.damaged), (Phase::Done, 0));
             last = parts.2.applied();
         }
-        check_services(&parts.2, last, &place);
+        check_services(&parts.2, last, &context);
         drop(parts);
         check_done(temp.path(), &old);
         match phase {
@@ -233,7 +232,7 @@ fn a_kill_at_any_step_loses_nothing_and_ends_with_one_key() {
             None => break,
         }
     }
-    for wanted in [
+    for expected in [
         "pending",
         "switched",
         "rows",
@@ -241,11 +240,11 @@ fn a_kill_at_any_step_loses_nothing_and_ends_with_one_key() {
         "finishing",
         "done",
     ] {
-        assert!(phases.iter().any(|phase| phase == wanted), "{phases:?}");
+        assert!(phases.iter().any(|phase| phase == expected), "{phases:?}");
     }
 }
 
-/// Everything is readable at every moment of an exchange, through old and new views.
+/// Both old and new views stay readable during a rotation.
 #[test]
 fn rows_are_readable_throughout() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -258,12 +257,12 @@ fn rows_are_readable_throughout() {
         }
         member
     });
-    // Opened again, so that nothing is in memory.
+    // Reopen to empty the cache.
     let parts = open(temp.path());
     let store = parts.2.clone();
     let before = service(2);
     store.view(|old_view| {
-        let done = exchange(&parts, |_| {}, &mut |progress| {
+        let done = rotate_with_writer(&parts, |_| {}, &mut |progress| {
             store.view(|view| {
                 for index in 2..=50 {
                     let expected = service(index);
@@ -273,10 +272,10 @@ fn rows_are_readable_throughout() {
             });
             ControlFlow::Continue(())
         });
-        let done = done.expect("an exchange");
+        let done = done.expect("rotation succeeds");
         assert!(done.rows_resealed >= 50 && done.rows_seen >= done.rows_resealed);
         assert!(done.entries >= 50);
-        // A view from before the exchange.
+        // This view predates the rotation.
         let found = old_view.get::<Service>(&before.id).expect("a read");
         assert_eq!(found.as_deref(), Some(&before));
     });
@@ -287,11 +286,9 @@ fn rows_are_readable_throughout() {
     check_services(&again.2, 51, "reopened");
 }
 
-/// While the key file cannot be written the exchange waits with everything readable, and then goes on with
-/// the key it has begun with.
-// 03-A20, a key file that cannot be written
+/// The data stays readable, and the retry uses the same pending key.
 #[test]
-fn a_key_file_that_cannot_be_written_delays_the_exchange() {
+fn unwritable_key_file_delays_rotation() {
     let temp = tempfile::tempdir().expect("a directory");
     let old = node_key(&StateDir::open(temp.path()).expect("a directory"), None);
     drop({
@@ -307,7 +304,7 @@ fn a_key_file_that_cannot_be_written_delays_the_exchange() {
     let file = certificates.join("swarm-node.key");
     let content = || std::fs::read(&file).expect("the key file");
     let before = content();
-    // Where the new content is built nothing can be built.
+    // A directory at the temporary file's path makes the write fail.
     let obstacle = certificates.join(".tmp-swarm-node.key");
     let block = || std::fs::create_dir(&obstacle).expect("a directory");
     let unblock = || std::fs::remove_dir(&obstacle).expect("the directory");
@@ -326,7 +323,7 @@ fn a_key_file_that_cannot_be_written_delays_the_exchange() {
     assert!(!parts.0.deks().rotation_due());
     unblock();
 
-    // Everything is under the new key, which only has to become the only one.
+    // Now fail only the final key file update.
     check_refused(rotate(&parts.0, &parts.2, &parts.1, &mut |progress| {
         if progress.phase == Phase::Finishing {
             block();
@@ -337,8 +334,8 @@ fn a_key_file_that_cannot_be_written_delays_the_exchange() {
     assert_ne!(id(&pending), id(&old));
     unblock();
 
-    let done = exchange(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
-    let done = done.expect("an exchange");
+    let done = rotate_with_writer(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
+    let done = done.expect("rotation succeeds");
     assert_eq!((done.phase, done.key), (Phase::Done, Some(id(&pending))));
     check_services(&parts.2, 50, "done");
     drop(parts);

@@ -1,4 +1,4 @@
-//! What the verbs of `swarm-db` say of a stopped member's directory.
+//! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`.
 
 use crate::member::{Member, apply_to, files_below, node_key, request, service, service_name};
 use prost::Message as _;
@@ -19,7 +19,7 @@ use swarm_manager::api::types::{
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::state_dir::StateDir;
 
-/// An unlock key as a person has it, and its bytes.
+/// The text form of the key that [`kek`] returns.
 pub const UNLOCK_KEY: &str = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
 
 pub fn kek() -> Vec<u8> {
@@ -54,8 +54,8 @@ fn json(arguments: &[&str]) -> Value {
         .unwrap_or_else(|error| panic!("{error}: {}{}", stdout(&output), stderr(&output)))
 }
 
-/// A stopped manager that applied entries 1 to `applied`, of which one is not known to be committed and the
-/// last one adds a member and is not applied.
+/// Creates a stopped manager with `applied` applied entries, followed by a committed empty entry
+/// and an uncommitted membership change.
 pub fn stopped(dir: &Path, applied: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&dir, kek);
@@ -102,7 +102,7 @@ pub fn stopped(dir: &Path, applied: u64, kek: Option<&[u8]>) {
 }
 
 #[test]
-fn the_log_says_what_each_entry_does() {
+fn log_describes_each_entry() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 5, None);
     let before = files_below(temp.path());
@@ -122,7 +122,7 @@ fn the_log_says_what_each_entry_does() {
     assert!(lines[5].ends_with(&fifth), "{text}");
     assert_eq!(lines[6], "6 1 empty 0 yes");
     assert!(
-        lines[7].ends_with("not known add member bee node2 10.0.0.2:2377"),
+        lines[7].ends_with("unknown add member bee node2 10.0.0.2:2377"),
         "{text}"
     );
     assert!(!text.contains("needle"), "{text}");
@@ -142,18 +142,18 @@ fn the_log_says_what_each_entry_does() {
 }
 
 #[test]
-fn a_damaged_entry_is_named_and_the_others_are_shown() {
+fn log_reports_corrupt_entry() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 5, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     let mut content = std::fs::read(&log).expect("a log");
-    // The sealed text of the third entry's service, somewhere in the first kilobyte.
+    // This offset is inside the third entry's ciphertext.
     content[700] ^= 1;
     std::fs::write(&log, content).expect("a write");
     let output = swarm_db(&["log", path(temp.path())]);
     assert_eq!(output.status.code(), Some(2), "{}", stdout(&output));
-    let said = stdout(&output) + &stderr(&output);
-    assert!(said.contains("0000000000000001.raftlog"), "{said}");
+    let printed = stdout(&output) + &stderr(&output);
+    assert!(printed.contains("0000000000000001.raftlog"), "{printed}");
 }
 
 #[test]
@@ -168,8 +168,8 @@ fn objects_are_found_through_indexes() {
     assert_eq!(found.as_array().map(Vec::len), Some(1));
     assert_eq!(found[0]["id"], service(3).id.as_str());
     assert_eq!(json(&["ls", dir, "service", "--name", &name]), found);
-    for (arguments, wanted) in [
-        (["service", "--index", "nothing"], "the indexes are name"),
+    for (arguments, expected) in [
+        (["service", "--index", "nothing"], "expected one of name"),
         (
             ["service", "--index", "taskstate"],
             "table service has no index taskstate",
@@ -177,7 +177,7 @@ fn objects_are_found_through_indexes() {
     ] {
         let output = swarm_db(&[&["ls", dir], &arguments[..]].concat());
         assert_eq!(output.status.code(), Some(1));
-        assert!(stderr(&output).contains(wanted), "{}", stderr(&output));
+        assert!(stderr(&output).contains(expected), "{}", stderr(&output));
         assert_eq!(stdout(&output), "");
     }
     let output = swarm_db(&[
@@ -197,7 +197,7 @@ fn objects_are_found_through_indexes() {
 }
 
 #[test]
-fn documents_come_as_yaml_too() {
+fn yaml_output() {
     let temp = tempfile::tempdir().expect("a directory");
     stopped(temp.path(), 3, None);
     let dir = path(temp.path());
@@ -216,7 +216,6 @@ fn documents_come_as_yaml_too() {
     assert!(text.contains("clean: true\n"), "{text}");
 }
 
-// Spec 02 sections 3.5 and 15.2: the headers of the node key are sealed with the unlock key.
 #[test]
 fn the_unlock_key_may_come_from_a_file() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -262,7 +261,7 @@ fn the_unlock_key_may_come_from_a_file() {
 }
 
 #[test]
-fn the_unlock_key_in_the_environment_is_for_when_no_other_is_given() {
+fn unlock_key_flag_overrides_environment() {
     let temp = tempfile::tempdir().expect("a directory");
     let (locked, open) = (temp.path().join("locked"), temp.path().join("open"));
     stopped(&locked, 3, Some(&kek()));
@@ -286,7 +285,7 @@ fn the_unlock_key_in_the_environment_is_for_when_no_other_is_given() {
     }
 }
 
-/// Appends and applies one more entry, with a request of the caller's.
+/// Appends and applies an entry with the given request.
 fn append_request(dir: &Path, ring: &DekRing, request: InternalRaftRequest) {
     let dir = StateDir::open(dir).expect("a directory");
     let mut member = Member::open(dir, ring);
@@ -309,7 +308,6 @@ fn action(kind: StoreActionKind, target: Target) -> StoreAction {
     }
 }
 
-/// A secret whose content must not be seen.
 fn secret(data: &str) -> Secret {
     Secret {
         id: "secret-1".into(),
@@ -335,7 +333,7 @@ fn create_secret() -> InternalRaftRequest {
     }
 }
 
-/// A stopped member with services 2 to 6 and a secret.
+/// Creates a stopped member with services 2 to 6 and a secret.
 fn with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
     let state_dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&state_dir, kek);
@@ -349,7 +347,7 @@ fn with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
 }
 
 #[test]
-fn differences_are_named_object_by_object() {
+fn diff_lists_changed_objects() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let ring = with_secret(&first, None);
@@ -391,7 +389,7 @@ fn differences_are_named_object_by_object() {
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
-    for wanted in [
+    for expected in [
         format!(
             "changed service {} needle-service-3 spec.replicated",
             service(3).id
@@ -402,7 +400,7 @@ fn differences_are_named_object_by_object() {
         "service 3 1 1 1 0".to_owned(),
         "secret 0 0 0 1 0".to_owned(),
     ] {
-        assert!(flat.contains(&wanted), "{wanted} in\n{text}");
+        assert!(flat.contains(&expected), "{expected} in\n{text}");
     }
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(3));
@@ -417,7 +415,7 @@ fn differences_are_named_object_by_object() {
     assert!(!text.contains(&encoded), "{text}");
     let output = swarm_db(&["diff", b, a, "--format", "json", "--show-secrets"]);
     assert!(stdout(&output).contains(&encoded));
-    // The second directory was changed by its member, the first one by nobody.
+    // `diff` did not modify the first directory.
     let first_only = |files: &BTreeMap<PathBuf, Vec<u8>>| -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = files.clone();
         files.retain(|file, _| file.starts_with(&first));
@@ -449,11 +447,11 @@ fn directories_with_different_unlock_keys_are_compared() {
 }
 
 #[test]
-fn a_reader_that_leaves_does_not_make_two_directories_the_same() {
+fn diff_exit_status_survives_closed_pipe() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     stopped(&first, 2, None);
-    // Far more differences than are kept back before they are written.
+    // Enough differences to overflow the output buffer.
     stopped(&second, 150, None);
     let mut child = command(&["diff", path(&first), path(&second), "--format", "json"])
         .stdout(Stdio::piped())
@@ -484,7 +482,7 @@ fn one_key_on_standard_input_opens_several_directories() {
     };
     let output = with_key(&["diff", first, second]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    // Both were opened: only then it is seen that one is a copy.
+    // This error proves that both directories were opened.
     let output = with_key(&["recover", "--plan", first, second]);
     assert!(
         stderr(&output).contains("copies of one member"),
@@ -531,7 +529,7 @@ fn statistics_add_up() {
     assert!(text.contains("100 at the next start"), "{text}");
 }
 
-/// The bytes of every message in a file of messages behind their lengths.
+/// Decodes length-prefixed entries.
 fn messages(mut content: &[u8]) -> Vec<raftpb::Entry> {
     let mut found = Vec::new();
     while !content.is_empty() {
@@ -556,7 +554,7 @@ fn names(snapshot: &Snapshot) -> Vec<String> {
 }
 
 #[test]
-fn the_state_is_exported_in_the_peers_format() {
+fn export_writes_swarmkit_snapshot() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
     with_secret(&state, Some(&kek()));
@@ -577,8 +575,8 @@ fn the_state_is_exported_in_the_peers_format() {
     assert_eq!(mode_of(&file), 0o600);
     let content = std::fs::read(&file).expect("a file");
     let snapshot = Snapshot::decode(content.as_slice()).expect("a snapshot");
-    let wanted: Vec<String> = (2..=6).map(service_name).collect();
-    assert_eq!(names(&snapshot), wanted);
+    let expected: Vec<String> = (2..=6).map(service_name).collect();
+    assert_eq!(names(&snapshot), expected);
     let secrets = &snapshot.store.as_ref().expect("a store").secrets;
     assert_eq!(
         secrets[0].spec.as_ref().expect("a spec").data,
@@ -593,14 +591,14 @@ fn the_state_is_exported_in_the_peers_format() {
     let again = swarm_db(&["export", dir, out, "--unlock-key", UNLOCK_KEY]);
     assert_eq!(again.status.code(), Some(1));
     assert!(
-        stderr(&again).contains("exists already"),
+        stderr(&again).contains("already exists"),
         "{}",
         stderr(&again)
     );
     let inside = path(&state).to_owned() + "/raft/state.pb";
     let refused = swarm_db(&["export", dir, &inside, "--unlock-key", UNLOCK_KEY]);
     assert!(
-        stderr(&refused).contains("lies in the state directory"),
+        stderr(&refused).contains("is inside the state directory"),
         "{}",
         stderr(&refused)
     );
@@ -629,12 +627,12 @@ fn state_and_log_are_decrypted() {
     ];
     let output = swarm_db(&arguments);
     assert!(output.status.success(), "{}", stderr(&output));
-    let said: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let printed: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(
-        (&said["applied"], &said["log"]["entries"]),
+        (&printed["applied"], &printed["log"]["entries"]),
         (&5.into(), &7.into())
     );
-    assert_eq!(said["log"]["known_committed"], 6);
+    assert_eq!(printed["log"]["known_committed"], 6);
     assert_eq!(mode_of(&plain), 0o700);
     let read = |name: &str| {
         let file = plain.join(name);
@@ -649,13 +647,17 @@ fn state_and_log_are_decrypted() {
     assert_eq!(entries[2].data(), request(3));
     let change = ConfChange::decode(entries[6].data()).expect("a change");
     assert_eq!(change.node_id(), 0xbee);
-    assert_eq!(swarm_db(&arguments).status.code(), Some(1), "written over");
+    assert_eq!(
+        swarm_db(&arguments).status.code(),
+        Some(1),
+        "must not overwrite"
+    );
     assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 2);
     assert!(files_below(&state) == before, "a byte has changed");
 }
 
 #[test]
-fn a_backup_stands_in_for_a_directory() {
+fn commands_accept_a_backup_as_directory() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
     let ring = with_secret(&state, None);

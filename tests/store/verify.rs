@@ -1,4 +1,4 @@
-//! `swarm-db verify` finds what is broken in any file, also in parts that no start reads.
+//! `swarm-db verify` detects corruption in any file, including data that startup never reads.
 
 use crate::member::{Member, files_below, node_key, scaled};
 use crate::tools::{path, stderr, stdout, swarm_db};
@@ -14,7 +14,7 @@ use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::inspect::verify::{Part, Verification};
 use swarm_manager::storage::state_dir::StateDir;
 
-/// A stopped member with table files, a write-ahead log and a log that has forgotten its beginning.
+/// Creates a stopped member with SST files, a WAL and a partly compacted log.
 fn member(dir: &Path) -> DekRing {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = node_key(&dir, None);
@@ -22,7 +22,7 @@ fn member(dir: &Path) -> DekRing {
     for index in 1..=300 {
         member.create();
         match index {
-            // The lowest level of files is compressed in another way than the others.
+            // The bottom level uses different compression.
             100 => member.engines.db.drop_replaced().expect("a merge"),
             200 | 300 => member.engines.db.flush().expect("a flush"),
             _ => {}
@@ -45,10 +45,10 @@ fn verify(dir: &Path, ring: &DekRing) -> Result<Verification, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The files that something vouches for, with the number of their bytes that hold anything.
-fn vouched_for(dir: &Path) -> BTreeMap<PathBuf, usize> {
+/// Lists the checksummed files and their used lengths.
+fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
     let raft = dir.join("raft");
-    let wanted = |path: &Path| {
+    let has_checksums = |path: &Path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let extension = path.extension().unwrap_or_default();
         ["sst", "log", "raftlog", "rewrite"].contains(&&*extension.to_string_lossy())
@@ -56,9 +56,9 @@ fn vouched_for(dir: &Path) -> BTreeMap<PathBuf, usize> {
     };
     let files = files_below(&raft).into_iter();
     files
-        .filter(|(path, _)| wanted(path))
+        .filter(|(path, _)| has_checksums(path))
         .filter_map(|(path, content)| {
-            // What is only reserved holds nothing.
+            // Ignore preallocated zeros.
             let used = content.iter().rposition(|byte| *byte != 0)? + 1;
             Some((path, used))
         })
@@ -66,18 +66,18 @@ fn vouched_for(dir: &Path) -> BTreeMap<PathBuf, usize> {
 }
 
 #[test]
-fn a_whole_directory_is_clean_and_every_part_is_read() {
+fn intact_directory_verifies_every_part() {
     let temp = tempfile::tempdir().expect("a directory");
     let ring = member(temp.path());
     let before = files_below(temp.path());
     let found = verify(temp.path(), &ring).expect("a verification");
     assert!(found.is_clean() && found.notes.is_empty(), "{found:?}");
-    let whole = |part| {
+    let verified = |part| {
         let found = found.parts.iter().find(|summary| summary.part == part);
-        found.map_or(0, |summary| summary.whole)
+        found.map_or(0, |summary| summary.verified)
     };
-    assert_eq!(whole(Part::LogEntries), 200);
-    assert_eq!(whole(Part::Rows), 349);
+    assert_eq!(verified(Part::LogEntries), 200);
+    assert_eq!(verified(Part::Rows), 349);
     for part in [
         Part::LogFiles,
         Part::WriteAheadLogs,
@@ -86,46 +86,46 @@ fn a_whole_directory_is_clean_and_every_part_is_read() {
         Part::IndexEntries,
         Part::LocalRecords,
     ] {
-        assert!(whole(part) > 0, "{part:?}: {found:?}");
+        assert!(verified(part) > 0, "{part:?}: {found:?}");
     }
     let output = swarm_db(&["verify", path(temp.path()), "--index"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let text = stdout(&output);
-    assert!(text.contains("everything is whole\n"), "{text}");
-    assert!(text.contains("everything adds up\n"), "{text}");
+    assert!(text.contains("no corruption found\n"), "{text}");
+    assert!(text.contains("indexes are consistent\n"), "{text}");
     assert_eq!(files_below(temp.path()), before);
 }
 
 #[test]
-fn a_flipped_bit_in_any_file_is_found() {
+fn flipped_bit_in_any_file_is_found() {
     let temp = tempfile::tempdir().expect("a directory");
     let ring = member(temp.path());
-    let files = vouched_for(temp.path());
+    let files = checksummed_files(temp.path());
     let kinds = |extension: &str| files.keys().any(|file| path(file).ends_with(extension));
     assert!(kinds(".sst") && kinds(".log") && kinds(".raftlog"));
     let mut rng = StdRng::seed_from_u64(7);
-    let mut said_only = 0;
+    let mut noted_only = 0;
     let rounds = scaled(50);
     for (file, used) in &files {
         let content = fs::read(file).expect("a file");
         for _ in 0..rounds {
             let at = rng.random_range(0..*used);
-            let mut damaged = content.clone();
-            damaged[at] ^= 1 << rng.random_range(0..8);
-            fs::write(file, damaged).expect("a write");
-            let place = format!("{}, offset {at} of {used}", file.display());
+            let mut corrupt = content.clone();
+            corrupt[at] ^= 1 << rng.random_range(0..8);
+            fs::write(file, corrupt).expect("a write");
+            let location = format!("{}, offset {at} of {used}", file.display());
             match verify(temp.path(), &ring) {
                 Ok(found) if !found.is_clean() => {}
-                // The last write of a file may be an unfinished one, of which nothing was lost.
-                Ok(found) if !found.notes.is_empty() => said_only += 1,
-                Ok(found) => panic!("{place}: not found: {found:?}"),
-                Err(error) => assert!(error.contains("raft"), "{place}: {error}"),
+                // A flip in a file's last write is indistinguishable from a torn write.
+                Ok(found) if !found.notes.is_empty() => noted_only += 1,
+                Ok(found) => panic!("{location}: not found: {found:?}"),
+                Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
             }
         }
         fs::write(file, content).expect("a write");
     }
     let all = files.len() as u64 * rounds;
-    assert!(said_only * 10 <= all, "{said_only} of {all} only noted");
+    assert!(noted_only * 10 <= all, "{noted_only} of {all} only noted");
     assert!(
         verify(temp.path(), &ring)
             .expect("a verification")
@@ -134,7 +134,7 @@ fn a_flipped_bit_in_any_file_is_found() {
 }
 
 #[test]
-fn damage_in_several_places_is_named_place_by_place() {
+fn each_corrupt_file_is_reported() {
     let temp = tempfile::tempdir().expect("a directory");
     member(temp.path());
     let flip = |file: &Path, at: usize| {
@@ -142,14 +142,14 @@ fn damage_in_several_places_is_named_place_by_place() {
         content[at] ^= 0x40;
         fs::write(file, content).expect("a write");
     };
-    let files = vouched_for(temp.path());
+    let files = checksummed_files(temp.path());
     let mut tables: Vec<_> = files
         .iter()
         .filter(|(file, _)| path(file).ends_with(".sst"))
         .collect();
-    // Those of objects are the largest.
+    // The largest files hold objects.
     tables.sort_by_key(|(_, used)| **used);
-    // Rows of two table files, and an entry of the log that is forgotten.
+    // Corrupt two SST files and a compacted log entry.
     let [.., (first, _), (last, _)] = tables[..] else {
         panic!("two table files");
     };
@@ -168,16 +168,14 @@ fn damage_in_several_places_is_named_place_by_place() {
     assert!(text.contains("\"clean\": false"), "{text}");
     let output = swarm_db(&["verify", path(temp.path())]);
     assert!(
-        stdout(&output).contains("what to do"),
+        stdout(&output).contains("to recover"),
         "{}",
         stdout(&output)
     );
 }
 
-/// A row that a damaged disk or a person has put in the place of another.
-// 01-A31 04-A21
 #[test]
-fn a_row_that_does_not_belong_is_found() {
+fn misplaced_row_is_reported() {
     let temp = tempfile::tempdir().expect("a directory");
     let ring = {
         let dir = StateDir::open(temp.path()).expect("a directory");

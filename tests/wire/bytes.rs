@@ -1,11 +1,9 @@
-//! Bytes of messages: that they are the peer's, that they are the same each time, and that hostile
-//! ones are refused.
+//! Encoding tests: byte compatibility with SwarmKit, determinism and hostile input.
 
 use prost::Message;
 use swarm_manager::api::types::{Annotations, ClusterSnapshot, JoinResponse};
 use swarm_manager::api::{raftpb, types};
 
-// The names exist in Rust, as client and as server.
 #[test]
 fn every_service_is_generated() {
     use types::*;
@@ -38,7 +36,7 @@ fn every_service_is_generated() {
     exists::<raft_client::RaftClient<tonic::transport::Channel>>();
 }
 
-/// A message in which scalar fields are set although they are zero, as the peer writes it.
+/// Builds a message with explicit zero scalars, as SwarmKit writes it.
 fn append_message() -> raftpb::Message {
     raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgApp as i32),
@@ -68,7 +66,7 @@ fn explicit_zeros_are_written() {
     assert_eq!(append_message().encode_to_vec(), APPEND_BYTES);
 }
 
-/// The peer sets the remaining scalar fields too, so a message as it comes from there is longer.
+/// SwarmKit also sets the remaining scalar fields.
 #[test]
 fn remaining_scalars_follow_in_order_of_their_numbers() {
     let message = raftpb::Message {
@@ -81,7 +79,6 @@ fn remaining_scalars_follow_in_order_of_their_numbers() {
     assert_eq!(message.encode_to_vec(), expected);
 }
 
-// 01-A8, the other way: absent and zero are read alike.
 #[test]
 fn absent_and_zero_read_alike() {
     let full = raftpb::Message::decode(&APPEND_BYTES[..]).unwrap();
@@ -98,7 +95,7 @@ fn absent_and_zero_read_alike() {
     assert_eq!(read.commit(), full.commit());
 }
 
-/// Raft messages nested `depth` deep through the list of responses.
+/// Encodes raft messages nested `depth` deep through `responses`.
 fn nested(depth: usize) -> Vec<u8> {
     (0..depth).fold(Vec::new(), |inner, _| {
         let mut outer = Vec::new();
@@ -109,9 +106,8 @@ fn nested(depth: usize) -> Vec<u8> {
     })
 }
 
-// The part about nesting.
 #[test]
-fn messages_nested_too_deep_are_refused() {
+fn deeply_nested_messages_are_rejected() {
     assert!(raftpb::Message::decode(&nested(50)[..]).is_ok());
     let error = raftpb::Message::decode(&nested(200)[..]).unwrap_err();
     assert!(error.to_string().contains("recursion limit"), "{error}");

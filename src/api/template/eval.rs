@@ -257,9 +257,13 @@ impl Evaluation<'_, '_> {
             }
             (Value::Struct(StructKind::Node), "ID") => text(&context.node_id),
             (Value::Struct(StructKind::Node), "Hostname") => text(&context.node_hostname),
-            (Value::Struct(StructKind::Node), "Platform") => Ok(Value::Struct(StructKind::Platform)),
+            (Value::Struct(StructKind::Node), "Platform") => {
+                Ok(Value::Struct(StructKind::Platform))
+            }
             (Value::Struct(StructKind::Platform), "OS") => text(&context.node_os),
-            (Value::Struct(StructKind::Platform), "Architecture") => text(&context.node_architecture),
+            (Value::Struct(StructKind::Platform), "Architecture") => {
+                text(&context.node_architecture)
+            }
             (Value::Struct(StructKind::Task), "ID") => text(&context.task_id),
             (Value::Struct(StructKind::Task), "Name") => text(&context.task_name),
             (Value::Struct(StructKind::Task), "Slot") => text(&context.task_slot),
@@ -332,7 +336,8 @@ fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResu
             }
         }
     }
-    custom.call(name, &arguments)
+    custom
+        .call(name, &arguments)
         .or_else(|reason| invalid(format!("error calling {name}: {reason}")))
 }
 

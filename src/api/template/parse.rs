@@ -220,7 +220,9 @@ impl Parser<'_> {
     fn pipeline(&mut self, action: &mut Action, context: &str) -> Result<Pipeline, TemplateError> {
         let (variables, declares) = action.declarations(context == "range")?;
         if !declares {
-            variables.iter().try_for_each(|name| self.check_defined(name))?;
+            variables
+                .iter()
+                .try_for_each(|name| self.check_defined(name))?;
         }
         let mut commands = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! Simulated nodes against a running manager, until somebody stops them.
+//! `swarm-bench agents`: runs simulated nodes against a manager until interrupted.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use crate::group::join_tokens;
-use crate::told_to_stop;
+use crate::shutdown_signal;
 use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
 use swarm_manager::agent::exec::sim::{Capacity, Plan};
 use swarm_manager::api::types::control_client::ControlClient;
@@ -15,10 +15,10 @@ use swarm_manager::cli::connect::{DEFAULT_SOCKET, control_socket};
 use swarm_manager::cli::output::{Format, print_text};
 use swarm_manager::node::simulated::{Fleet, FleetConfig};
 
-/// Removals in flight at a time.
-const AT_ONCE: usize = 64;
-/// Progress is told about every so many nodes.
-const TELL_EVERY: usize = 500;
+/// Maximum number of concurrent node removals.
+const REMOVAL_CONCURRENCY: usize = 64;
+/// Progress is reported each time this many more nodes are ready.
+const PROGRESS_INTERVAL: usize = 500;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,7 +28,7 @@ Examples:
   swarm-bench agents 500 --join-addr 10.0.0.5 --join-token SWMTKN-1-...
       the same from another machine; the nodes stay listed as down until `swarmctl node prune`
   swarm-bench agents 200 --sim 'prepare=uniform(1s,20s)' --sim 'run=exp(1h)' --sim fail.run=0.2
-      tasks that take time and sometimes fail; labels of containers such as sim.run=5m say it for one service
+      tasks that take time and sometimes fail; labels of containers such as sim.run=5m override this per service
   swarm-bench agents 2000 --reconnect 1m
       every minute all nodes drop their sessions at once, as after the loss of a leader
 
@@ -38,7 +38,7 @@ fail.prepare, fail.start, fail.run (0 to 1), seed.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct AgentsArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     count: u64,
     /// Control socket of the manager to join
@@ -50,24 +50,24 @@ pub struct AgentsArgs {
     /// Token for workers; with --join-addr
     #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
-    /// Host names are this and a number
+    /// Hostname prefix
     #[arg(long, default_value = "sim")]
     name: String,
-    /// How tasks behave; repeatable. By default they start at once and run until they are stopped
+    /// Task behaviour; repeatable. By default tasks start immediately and run until stopped
     #[arg(long, value_name = "KEY=VALUE")]
     sim: Vec<String>,
-    /// Processors of each node
+    /// CPUs per node
     #[arg(long, default_value_t = Capacity::default().cpus)]
     cpus: u32,
     /// Memory of each node in GiB
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(i64).range(1..=1 << 20))]
     memory: i64,
-    /// Every so often all nodes open new sessions at once
+    /// Interval at which all nodes reconnect simultaneously
     #[arg(long, value_parser = humantime::parse_duration)]
     reconnect: Option<Duration>,
-    /// End by itself after this time
+    /// Exit after this duration
     #[arg(long, value_parser = humantime::parse_duration)]
-    length: Option<Duration>,
+    duration: Option<Duration>,
 }
 
 pub async fn run(format: Format, args: AgentsArgs) -> anyhow::Result<()> {
@@ -91,15 +91,15 @@ pub async fn run(format: Format, args: AgentsArgs) -> anyhow::Result<()> {
             memory_bytes: args.memory << 30,
         },
     };
-    let begin = Instant::now();
+    let start = Instant::now();
     let fleet = Fleet::start(config, |ready| {
-        if ready % TELL_EVERY == 0 {
+        if ready % PROGRESS_INTERVAL == 0 {
             eprintln!("{ready} nodes are ready");
         }
     })
     .await?;
-    tell_ready(format, args.count, begin.elapsed())?;
-    stay(&fleet, args.reconnect, args.length).await?;
+    report_ready(format, args.count, start.elapsed())?;
+    run_until_stopped(&fleet, args.reconnect, args.duration).await?;
     let ids: Vec<String> = fleet.node_ids().map(str::to_owned).collect();
     fleet.stop().await;
     if local {
@@ -108,21 +108,23 @@ pub async fn run(format: Format, args: AgentsArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One line, so that a program can wait for it.
-fn tell_ready(format: Format, count: u64, took: Duration) -> anyhow::Result<()> {
-    let seconds = took.as_secs_f64();
+/// Reports readiness on a single line that a parent process can wait for.
+fn report_ready(format: Format, count: u64, elapsed: Duration) -> anyhow::Result<()> {
+    let seconds = elapsed.as_secs_f64();
     let text = match format {
         Format::Json => serde_json::json!({ "ready": count, "seconds": seconds }).to_string(),
-        Format::Table => format!("{count} nodes are ready after {seconds:.1}s; Ctrl-C ends them"),
+        Format::Table => {
+            format!("{count} nodes are ready after {seconds:.1}s; press Ctrl-C to stop")
+        }
     };
     Ok(print_text(&format!("{text}\n"))?)
 }
 
-/// Returns when the nodes are to end.
-async fn stay(
+/// Runs until a signal arrives or `duration` elapses.
+async fn run_until_stopped(
     fleet: &Fleet,
     reconnect: Option<Duration>,
-    length: Option<Duration>,
+    duration: Option<Duration>,
 ) -> anyhow::Result<()> {
     let reconnecting = async {
         let Some(period) = reconnect else {
@@ -133,20 +135,20 @@ async fn stay(
             fleet.reconnect();
         }
     };
-    let over = async {
-        match length {
-            Some(length) => tokio::time::sleep(length).await,
+    let deadline = async {
+        match duration {
+            Some(duration) => tokio::time::sleep(duration).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        told = told_to_stop() => told,
-        () = over => Ok(()),
+        signal_result = shutdown_signal() => signal_result,
+        () = deadline => Ok(()),
         () = reconnecting => Ok(()),
     }
 }
 
-/// Where the leader listens for nodes.
+/// Returns the leader's remote API address.
 async fn leader_addr(socket: &Path) -> anyhow::Result<String> {
     let mut control = ControlClient::new(control_socket(socket).await?);
     let nodes = control.list_nodes(ListNodesRequest::default());
@@ -156,11 +158,11 @@ async fn leader_addr(socket: &Path) -> anyhow::Result<String> {
     Ok(leader.context("the cluster has no leader now")?.addr)
 }
 
-/// Removes the records of nodes that have ended.
+/// Removes the stopped nodes from the cluster.
 async fn remove(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
     let control = ControlClient::new(control_socket(socket).await?);
-    for some in ids.chunks(AT_ONCE) {
-        let removals = some.iter().map(|id| {
+    for chunk in ids.chunks(REMOVAL_CONCURRENCY) {
+        let removals = chunk.iter().map(|id| {
             let mut control = control.clone();
             let request = RemoveNodeRequest {
                 node_id: id.clone(),
@@ -170,7 +172,7 @@ async fn remove(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
         });
         let removed = futures::future::join_all(removals).await;
         for error in removed.into_iter().filter_map(Result::err) {
-            eprintln!("Warning: a node stays listed: {}", error.message());
+            eprintln!("Warning: cannot remove node: {}", error.message());
         }
     }
     Ok(())

@@ -1,8 +1,7 @@
-//! Whether a group of managers on a loaded machine keeps its leader.
+//! `swarm-bench elections`: counts spurious elections under load.
 //!
-//! A throw-away group is watched for a while, during which threads of this program keep the processors busy
-//! and callers write through all managers as fast as they are answered. Nothing fails, so that every election
-//! is a false one.
+//! Runs a temporary cluster while busy threads saturate the CPUs and clients write through every
+//! manager. No faults are injected, so every election is spurious.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,93 +14,92 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
 
-/// Pause between two looks at the group: terms only grow, so no election is missed.
-const PAUSE: Duration = Duration::from_millis(500);
-/// A write that is not answered by then counts as failed.
-const WRITE_WITHIN: Duration = Duration::from_secs(10);
-/// Objects that a caller keeps; it removes the oldest one for each further one, so that the group stays small.
-const KEPT_MAX: usize = 100;
+/// Terms only increase, so polling misses no election.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of live objects per client, which keeps the store small.
+const LIVE_OBJECTS_MAX: usize = 100;
 
-/// What loads the machine.
+/// The load to apply.
 pub struct Load {
-    pub length: Duration,
-    /// Threads that compute without pause.
+    pub duration: Duration,
+    /// Number of CPU-bound threads.
     pub busy: usize,
-    /// Callers at each manager, one write at a time each.
+    /// Number of clients per manager, each with one write in flight.
     pub callers: usize,
 }
 
-/// What was seen.
-pub struct Seen {
+/// The result of a run.
+pub struct ElectionStats {
     /// Terms that began during the run.
     pub elections: u64,
     pub writes: u64,
     pub failed: u64,
-    /// Longest time in which no write was acknowledged to anybody.
+    /// Longest gap between acknowledged writes.
     pub silence_max: Duration,
-    pub length: Duration,
+    pub duration: Duration,
 }
 
-/// What the callers tell.
+/// Counters shared by all clients.
 #[derive(Default)]
 struct Counts {
     stop: AtomicBool,
     writes: AtomicU64,
     failed: AtomicU64,
-    /// Milliseconds from the beginning to the last acknowledgement, and the longest pause before one.
+    /// Time of the last acknowledgement since the start, and the longest gap so far.
     last_ms: AtomicU64,
     silence_max_ms: AtomicU64,
 }
 
 impl Counts {
-    fn acknowledged(&self, begin: Instant) {
-        let now = begin.elapsed().as_millis() as u64;
+    fn acknowledged(&self, start: Instant) {
+        let now = start.elapsed().as_millis() as u64;
         let last = self.last_ms.fetch_max(now, Ordering::Relaxed);
         let silence = now.saturating_sub(last);
         self.silence_max_ms.fetch_max(silence, Ordering::Relaxed);
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn ended(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 }
 
-/// Watches a group under load. `progress` is told the elections so far, about once in ten seconds.
+/// Runs the benchmark, calling `progress` with the election count about every ten seconds.
 pub async fn measure(
     plan: &Plan,
     load: &Load,
     mut progress: impl FnMut(Duration, u64),
-) -> anyhow::Result<Seen> {
+) -> anyhow::Result<ElectionStats> {
     let group = Group::start(plan).await?;
-    let begin_term = term(&group).await;
-    let (counts, begin) = (Arc::new(Counts::default()), Instant::now());
+    let start_term = term(&group).await;
+    let (counts, start) = (Arc::new(Counts::default()), Instant::now());
     let mut callers = Vec::new();
     for member in &group.members {
         for _ in 0..load.callers {
-            let caller = call(member.socket.clone(), counts.clone(), begin);
+            let caller = write_loop(member.socket.clone(), counts.clone(), start);
             callers.push(tokio::spawn(caller));
         }
     }
     let busy: Vec<_> = (0..load.busy)
         .map(|_| {
             let counts = counts.clone();
-            std::thread::spawn(move || compute(&counts))
+            std::thread::spawn(move || spin(&counts))
         })
         .collect();
-    let (mut last_term, mut told) = (begin_term, begin);
-    while begin.elapsed() < load.length {
-        tokio::time::sleep(PAUSE.min(load.length.saturating_sub(begin.elapsed()))).await;
+    let (mut last_term, mut last_report) = (start_term, start);
+    while start.elapsed() < load.duration {
+        tokio::time::sleep(POLL_INTERVAL.min(load.duration.saturating_sub(start.elapsed()))).await;
         last_term = last_term.max(term(&group).await);
-        if told.elapsed() > Duration::from_secs(10) {
-            told = Instant::now();
-            progress(begin.elapsed(), last_term.saturating_sub(begin_term));
+        if last_report.elapsed() > Duration::from_secs(10) {
+            last_report = Instant::now();
+            progress(start.elapsed(), last_term.saturating_sub(start_term));
         }
     }
     counts.stop.store(true, Ordering::Relaxed);
-    let length = begin.elapsed();
+    let duration = start.elapsed();
     for thread in busy {
-        // It only computes.
+        // These threads cannot panic.
         let _ = thread.join();
     }
     for caller in callers {
@@ -109,16 +107,16 @@ pub async fn measure(
     }
     last_term = last_term.max(term(&group).await);
     let silence = counts.silence_max_ms.load(Ordering::Relaxed);
-    Ok(Seen {
-        elections: last_term.saturating_sub(begin_term),
+    Ok(ElectionStats {
+        elections: last_term.saturating_sub(start_term),
         writes: counts.writes.load(Ordering::Relaxed),
         failed: counts.failed.load(Ordering::Relaxed),
         silence_max: Duration::from_millis(silence),
-        length,
+        duration,
     })
 }
 
-/// The highest term that any member knows.
+/// Returns the highest term of any member.
 async fn term(group: &Group) -> u64 {
     let mut highest = 0;
     for member in &group.members {
@@ -129,34 +127,33 @@ async fn term(group: &Group) -> u64 {
     highest
 }
 
-fn compute(counts: &Counts) {
+fn spin(counts: &Counts) {
     let mut number = 1_u64;
-    while !counts.ended() {
+    while !counts.is_stopped() {
         for _ in 0..100_000 {
             number = std::hint::black_box(number.wrapping_mul(6_364_136_223_846_793_005) ^ 1);
         }
     }
 }
 
-async fn call(socket: impl AsRef<Path>, counts: Arc<Counts>, begin: Instant) {
-    let mut kept = std::collections::VecDeque::new();
-    while !counts.ended() {
+async fn write_loop(socket: impl AsRef<Path>, counts: Arc<Counts>, start: Instant) {
+    let mut live = std::collections::VecDeque::new();
+    while !counts.is_stopped() {
         let Ok(channel) = control_socket(socket.as_ref()).await else {
             counts.failed.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         let mut control = ControlClient::new(channel);
-        while !counts.ended() {
-            let created = match kept.len() < KEPT_MAX {
-                true => create(&mut control).await.map(|id| kept.push_back(id)),
-                false => {
-                    let id = kept.pop_front().unwrap_or_default();
-                    remove(&mut control, id).await
-                }
+        while !counts.is_stopped() {
+            let created = if live.len() < LIVE_OBJECTS_MAX {
+                create(&mut control).await.map(|id| live.push_back(id))
+            } else {
+                let id = live.pop_front().unwrap_or_default();
+                remove(&mut control, id).await
             };
             match created {
-                Ok(()) => counts.acknowledged(begin),
+                Ok(()) => counts.acknowledged(start),
                 Err(_) => {
                     counts.failed.fetch_add(1, Ordering::Relaxed);
                     break;
@@ -178,9 +175,9 @@ async fn create(
         ..Default::default()
     };
     let mut request = tonic::Request::new(CreateConfigRequest { spec: Some(spec) });
-    request.set_timeout(WRITE_WITHIN);
-    let answer = control.create_config(request).await?.into_inner();
-    Ok(answer.config.unwrap_or_default().id)
+    request.set_timeout(WRITE_TIMEOUT);
+    let response = control.create_config(request).await?.into_inner();
+    Ok(response.config.unwrap_or_default().id)
 }
 
 async fn remove(
@@ -188,6 +185,6 @@ async fn remove(
     config_id: String,
 ) -> Result<(), tonic::Status> {
     let mut request = tonic::Request::new(RemoveConfigRequest { config_id });
-    request.set_timeout(WRITE_WITHIN);
+    request.set_timeout(WRITE_TIMEOUT);
     control.remove_config(request).await.map(drop)
 }

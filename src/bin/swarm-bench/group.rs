@@ -1,7 +1,6 @@
-//! A throw-away group of `swarmd` processes on this machine's loopback address.
+//! A temporary cluster of `swarmd` processes on loopback.
 //!
-//! All managers share one disk and one set of cores, so figures taken from it are for this machine, not for
-//! a cluster.
+//! The managers share one disk and the same CPUs, so results do not predict multi-host performance.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -15,21 +14,19 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{JoinTokens, ListClustersRequest};
 use swarm_manager::cli::connect::control_socket;
 
-/// How long the group may take to be complete, at the beginning and after each restart.
-const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
-/// How long a manager may take to tell its status.
-const STATUS_WITHIN: Duration = Duration::from_millis(500);
-/// Pause between two looks at the group.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Time allowed for all managers to join and catch up, at startup and after a restart.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is started.
+/// The configuration of a temporary cluster.
 #[derive(Clone)]
 pub struct Plan {
     pub managers: usize,
     pub swarmd: PathBuf,
     /// Parent of the state directories.
     pub dir: PathBuf,
-    /// Passed on to every manager.
+    /// Extra flags for every manager.
     pub flags: Vec<String>,
 }
 
@@ -40,7 +37,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Starts the managers and waits until one of them leads them all.
+    /// Starts the managers and waits until they have a leader and are caught up.
     pub async fn start(plan: &Plan) -> anyhow::Result<Group> {
         let dir = tempfile::tempdir_in(&plan.dir)
             .with_context(|| format!("cannot make a directory in {}", plan.dir.display()))?;
@@ -48,12 +45,12 @@ impl Group {
             members: vec![Member::start(plan, dir.path(), 0, None)?],
             _dir: dir,
         };
-        group.wait_complete().await?;
+        group.wait_healthy().await?;
         for number in 1..plan.managers {
             let member = group.start_joiner(plan, number).await?;
             group.members.push(member);
         }
-        group.wait_complete().await?;
+        group.wait_healthy().await?;
         Ok(group)
     }
 
@@ -64,9 +61,9 @@ impl Group {
         Member::start(plan, self._dir.path(), number, Some((first.addr(), &token)))
     }
 
-    /// Waits until one member leads all of them, and returns its position.
-    pub async fn wait_complete(&self) -> anyhow::Result<usize> {
-        let begin = Instant::now();
+    /// Waits until there is a leader and all members are caught up. Returns the leader's index.
+    pub async fn wait_healthy(&self) -> anyhow::Result<usize> {
+        let start = Instant::now();
         loop {
             for (position, member) in self.members.iter().enumerate() {
                 if member.leads_all(self.members.len()).await {
@@ -74,11 +71,11 @@ impl Group {
                 }
             }
             anyhow::ensure!(
-                begin.elapsed() < COMPLETE_WITHIN,
-                "the group of {} managers was not complete within {COMPLETE_WITHIN:?}",
+                start.elapsed() < STARTUP_TIMEOUT,
+                "{} managers did not become healthy within {STARTUP_TIMEOUT:?}",
                 self.members.len()
             );
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -94,7 +91,7 @@ pub struct Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Errors mean that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -136,7 +133,7 @@ impl Member {
         })
     }
 
-    /// Address for the nodes of the cluster.
+    /// Returns the remote API address.
     pub fn addr(&self) -> &str {
         self.command.get(3).map_or("", String::as_str)
     }
@@ -151,13 +148,13 @@ impl Member {
         Ok(())
     }
 
-    /// Starts it again after [`Member::kill`].
-    pub fn start_again(&mut self, swarmd: &Path) -> anyhow::Result<()> {
-        self.start_again_with(swarmd, &[])
+    /// Restarts the manager after [`Member::kill`].
+    pub fn restart(&mut self, swarmd: &Path) -> anyhow::Result<()> {
+        self.restart_with(swarmd, &[])
     }
 
-    /// The same with further flags, for this start only.
-    pub fn start_again_with(&mut self, swarmd: &Path, flags: &[&str]) -> anyhow::Result<()> {
+    /// Restarts the manager with extra flags for this start only.
+    pub fn restart_with(&mut self, swarmd: &Path, flags: &[&str]) -> anyhow::Result<()> {
         let flags = flags.iter().map(|flag| flag.to_string());
         let command: Vec<String> = self.command.iter().cloned().chain(flags).collect();
         self.process = spawn(swarmd, &command, &self.log)?;
@@ -165,11 +162,11 @@ impl Member {
     }
 
     pub async fn status(&self) -> anyhow::Result<StatusResponse> {
-        self.status_within(STATUS_WITHIN).await
+        self.status_with_timeout(STATUS_TIMEOUT).await
     }
 
-    /// The same for managers that are busy.
-    pub async fn status_within(&self, limit: Duration) -> anyhow::Result<StatusResponse> {
+    /// Fetches the status with a custom timeout.
+    pub async fn status_with_timeout(&self, limit: Duration) -> anyhow::Result<StatusResponse> {
         let channel = control_socket(&self.socket).await?;
         let mut request = tonic::Request::new(StatusRequest {});
         request.set_timeout(limit);
@@ -179,7 +176,7 @@ impl Member {
             .into_inner())
     }
 
-    /// Whether it leads a group of `count` members that it all reaches and that have its whole log.
+    /// Returns true if this member leads `count` members, all reachable and caught up.
     async fn leads_all(&self, count: usize) -> bool {
         self.status().await.is_ok_and(|status| {
             let last = status.last_index;
@@ -202,21 +199,21 @@ fn spawn(swarmd: &Path, command: &[String], log: &Path) -> anyhow::Result<Child>
         .with_context(|| format!("cannot start {}; see --swarmd", swarmd.display()))
 }
 
-/// The tokens with which nodes join the cluster of a manager. A new leader makes them a moment after it leads.
+/// Fetches the join tokens, waiting for a new leader to create them.
 pub async fn join_tokens(socket: &Path) -> anyhow::Result<JoinTokens> {
     let mut control = ControlClient::new(control_socket(socket).await?);
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
-        let answer = control.list_clusters(ListClustersRequest::default());
-        let cluster = answer.await?.into_inner().clusters.into_iter().next();
+        let response = control.list_clusters(ListClustersRequest::default());
+        let cluster = response.await?.into_inner().clusters.into_iter().next();
         let root_ca = cluster.and_then(|cluster| cluster.root_ca);
         if let Some(tokens) = root_ca.and_then(|root_ca| root_ca.join_tokens) {
             return Ok(tokens);
         }
         anyhow::ensure!(
-            begin.elapsed() < COMPLETE_WITHIN,
+            start.elapsed() < STARTUP_TIMEOUT,
             "the cluster has no join tokens"
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

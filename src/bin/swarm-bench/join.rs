@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
 use crate::group::{Group, Member, Plan};
-use crate::{Place, failover, percentile, plan};
+use crate::{ClusterArgs, failover, percentile, plan};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 use swarm_manager::cli::connect::control_socket;
@@ -40,12 +40,12 @@ pub struct JoinArgs {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
     mbit: u64,
     #[command(flatten)]
-    place: Place,
+    cluster_args: ClusterArgs,
 }
 
 /// Measures three joins: one killed halfway, one frozen halfway, and one that completes.
 pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
-    let plan = plan(1, args.place)?;
+    let plan = plan(1, args.cluster_args)?;
     let state_bytes = args.state_mb * 1_000_000;
     let group = Group::start(&plan).await?;
     eprintln!("writing {} MB of state", args.state_mb);
@@ -147,7 +147,7 @@ async fn measure(
                 took = Some(started.elapsed());
             }
             (None, None) => {
-                let members = leader.status_within(TAIL).await?.members;
+                let members = leader.status_with_timeout(TAIL).await?.members;
                 let votes = members
                     .iter()
                     .any(|member| member.addr == advertise && !member.learner);

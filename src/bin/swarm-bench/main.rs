@@ -1,6 +1,6 @@
-//! `swarm-bench`: how fast a disk and a running manager are.
+//! `swarm-bench`: benchmarks for disks and managers.
 //!
-//! Figures of a manager are printed beside the disk's own sync rate, measured in the same run.
+//! Manager results are printed with the disk's sync rate, measured in the same run.
 
 mod agents;
 mod elections;
@@ -29,13 +29,13 @@ use swarm_manager::cli::calibrate::{Calibration, sync_rate};
 use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
 use swarm_manager::cli::output::{Format, Row as _, print_completion, print_json, print_text};
 
-/// How long the disk is measured before a run.
+/// Duration of the disk measurement before each run.
 const CALIBRATION: Duration = Duration::from_secs(2);
 
-/// Most threads that only compute.
+/// Maximum number of CPU-bound threads.
 const BUSY_MAX: usize = 256;
 
-/// Most callers at once; each is a task with one call in flight on one connection.
+/// Maximum number of clients. Each has one call in flight on a shared connection.
 const CALLERS_MAX: usize = 4096;
 
 const EXAMPLES: &str = "\
@@ -44,16 +44,16 @@ Examples:
   swarm-bench writes --callers 64 --count 20000
   swarm-bench writes --managers 3 --callers 64
   swarm-bench failover --managers 3 --runs 20
-  swarm-bench elections --length 30m
+  swarm-bench elections --duration 30m
   swarm-bench recovery --objects 100000
   swarm-bench join --state-mb 150 --mbit 50
   swarm-bench agents 1000
   swarm-bench orchestrate";
 
 #[derive(Parser)]
-#[command(name = "swarm-bench", version, about = "Measures a disk or a running manager", after_help = EXAMPLES)]
+#[command(name = "swarm-bench", version, about = "Benchmark a disk or a manager", after_help = EXAMPLES)]
 struct Cli {
-    /// How to print the result
+    /// Output format
     #[arg(long, global = true, value_enum, default_value_t)]
     format: Format,
     #[command(subcommand)]
@@ -62,92 +62,91 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Appends of 4 KiB with a sync per second, on the file system of a directory
+    /// Measure synced 4 KiB appends per second in a directory
     Disk {
         #[arg(default_value = ".")]
         dir: PathBuf,
         /// How long to measure
         #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
-        length: Duration,
+        duration: Duration,
     },
-    /// Acknowledged writes per second through the control socket: configs are created and removed again
+    /// Measure acknowledged writes per second by creating temporary configs
     Writes {
         /// Control socket of the manager
         #[arg(short, long, env = "SWARM_SOCKET", default_value = DEFAULT_SOCKET)]
         socket: PathBuf,
-        /// Calls in flight at a time
+        /// Number of concurrent clients
         #[arg(long, default_value_t = 64)]
         callers: usize,
-        /// Writes altogether
+        /// Total number of writes
         #[arg(long, default_value_t = 10_000)]
         count: usize,
-        /// Payload of one write
+        /// Payload size of each write
         #[arg(long, default_value_t = 1024)]
         bytes: usize,
         /// Directory whose file system is measured for comparison: the manager's state directory
         #[arg(long, default_value = ".")]
         disk: PathBuf,
-        /// Start a throw-away group of so many managers under --disk and write through its leader, instead
-        /// of --socket
+        /// Start a temporary cluster of this many managers under --disk instead of using --socket
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=7))]
         managers: Option<u64>,
-        /// With --managers: write through a manager that does not lead
+        /// With --managers: write through a follower
         #[arg(long, requires = "managers")]
         follower: bool,
-        /// With --managers: the program to start [default: the one beside this program]
+        /// With --managers: path to swarmd [default: next to this program]
         #[arg(long, requires = "managers")]
         swarmd: Option<PathBuf>,
     },
-    /// Time without acknowledged writes after the leader of a throw-away group on this machine is killed
+    /// Measure write unavailability after killing the leader of a temporary cluster
     Failover {
-        /// Managers of the group
+        /// Number of managers
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=7))]
         managers: u64,
-        /// How often the leader is killed
+        /// Number of times to kill the leader
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
         runs: u64,
         #[command(flatten)]
-        place: Place,
+        cluster_args: ClusterArgs,
     },
-    /// Elections of a throw-away group on this machine while nothing fails and the machine is loaded
+    /// Count spurious elections in a temporary cluster under CPU and write load
     Elections {
-        /// Managers of the group
+        /// Number of managers
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
         managers: u64,
-        /// How long to watch
+        /// Duration of the run
         #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
-        length: Duration,
-        /// Threads that keep processors busy [default: one for each processor]
+        duration: Duration,
+        /// Number of CPU-bound threads [default: one per CPU]
         #[arg(long)]
         busy: Option<usize>,
-        /// Callers at each manager that write without pause
+        /// Number of clients writing through each manager
         #[arg(long, default_value_t = 8)]
         callers: usize,
         #[command(flatten)]
-        place: Place,
+        cluster_args: ClusterArgs,
     },
-    /// Time from the start of a group's last survivor with --force-new-cluster to its first acknowledged write
-    Recovery(recovery::Lost),
-    /// Write latency while a manager joins over a slow link, is killed or is frozen
+    /// Measure the time from --force-new-cluster to the first acknowledged write
+    Recovery(recovery::RecoveryArgs),
+    /// Measure write latency while a manager joins over a slow link, is killed or is frozen
     Join(join::JoinArgs),
-    /// Simulated nodes that join a running manager, to see how large a cluster it can lead
+    /// Join simulated nodes to a running manager
     Agents(agents::AgentsArgs),
-    /// How fast a throw-away manager makes services converge on simulated nodes
+    /// Measure how fast services converge on simulated nodes
     Orchestrate(orchestrate::OrchestrateArgs),
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
 }
 
-/// Where and how a throw-away group is started.
+/// Options for a temporary cluster.
 #[derive(clap::Args)]
-struct Place {
-    /// The program to start [default: the one beside this program]
+struct ClusterArgs {
+    /// Path to swarmd [default: next to this program]
     #[arg(long)]
     swarmd: Option<PathBuf>,
-    /// Where to keep the state directories meanwhile
+    /// Parent directory for the temporary state directories
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Further flags of the managers, after `--`
+    /// Extra swarmd flags, after `--`
     #[arg(last = true)]
     flags: Vec<String>,
 }
@@ -155,12 +154,12 @@ struct Place {
 #[tokio::main]
 async fn main() -> ExitCode {
     let cli = Cli::parse();
-    let ends_itself = matches!(cli.command, Command::Agents(_));
-    // Whatever was started ends, and what it has written is removed, when the run is dropped.
+    let handles_signals = matches!(cli.command, Command::Agents(_));
+    // Dropping the future kills its child processes and removes their directories.
     let result = tokio::select! {
         result = run(cli) => result,
-        told = told_to_stop(), if !ends_itself => {
-            told.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
+        signal_result = shutdown_signal(), if !handles_signals => {
+            signal_result.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
         }
     };
     match result {
@@ -172,8 +171,8 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Waits for a signal that asks the program to end.
-async fn told_to_stop() -> anyhow::Result<()> {
+/// Waits for SIGINT or SIGTERM.
+async fn shutdown_signal() -> anyhow::Result<()> {
     let mut terminated = signal(SignalKind::terminate()).context("cannot wait for signals")?;
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted.context("cannot wait for Ctrl-C"),
@@ -183,11 +182,11 @@ async fn told_to_stop() -> anyhow::Result<()> {
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
-        Command::Disk { dir, length } => {
-            let found = calibrate(&dir, length)?;
+        Command::Disk { dir, duration } => {
+            let calibration = calibrate(&dir, duration)?;
             match cli.format {
-                Format::Json => print_json(&calibration_json(&found))?,
-                Format::Table => print_text(&calibration_text(&found))?,
+                Format::Json => print_json(&calibration_json(&calibration))?,
+                Format::Table => print_text(&calibration_text(&calibration))?,
             }
         }
         Command::Writes {
@@ -205,46 +204,46 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
                 "--callers must be 1 to {CALLERS_MAX}"
             );
             anyhow::ensure!(count >= callers, "--count must be at least --callers");
-            let found = calibrate(&disk, CALIBRATION)?;
-            // A group lives until everything was measured.
+            let calibration = calibrate(&disk, CALIBRATION)?;
+            // Keep the cluster alive until the measurement ends.
             let (socket, _group) = match managers {
                 None => (socket, None),
                 Some(managers) => {
-                    let place = Place {
+                    let cluster_args = ClusterArgs {
                         swarmd,
                         dir: disk,
                         flags: Vec::new(),
                     };
-                    let plan = plan(managers, place)?;
+                    let plan = plan(managers, cluster_args)?;
                     let group = Group::start(&plan).await?;
-                    let leader = group.wait_complete().await?;
+                    let leader = group.wait_healthy().await?;
                     let through = (leader + usize::from(follower)) % group.members.len();
                     (group.members[through].socket.clone(), Some(group))
                 }
             };
             let channel = connect::control_socket(&socket).await?;
             let result = writes(ControlClient::new(channel), callers, count, bytes).await?;
-            print_writes(cli.format, &found, callers, managers, &result)?;
+            print_writes(cli.format, &calibration, callers, managers, &result)?;
         }
         Command::Failover {
             managers,
             runs,
-            place,
+            cluster_args,
         } => {
-            let found = calibrate(&place.dir, CALIBRATION)?;
-            let plan = plan(managers, place)?;
+            let calibration = calibrate(&cluster_args.dir, CALIBRATION)?;
+            let plan = plan(managers, cluster_args)?;
             let times = failover::measure(&plan, runs as usize, |run, time| {
                 eprintln!("run {} of {runs}: {time:.2?}", run + 1);
             })
             .await?;
-            print_failover(cli.format, &found, managers, times)?;
+            print_failover(cli.format, &calibration, managers, times)?;
         }
         Command::Elections {
             managers,
-            length,
+            duration,
             busy,
             callers,
-            place,
+            cluster_args,
         } => {
             anyhow::ensure!(
                 callers <= CALLERS_MAX,
@@ -252,34 +251,39 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             );
             let processors = std::thread::available_parallelism().map_or(1, usize::from);
             let load = elections::Load {
-                length,
+                duration,
                 busy: busy.unwrap_or(processors),
                 callers,
             };
             anyhow::ensure!(load.busy <= BUSY_MAX, "--busy must be at most {BUSY_MAX}");
-            let found = calibrate(&place.dir, CALIBRATION)?;
-            let plan = plan(managers, place)?;
-            let seen = elections::measure(&plan, &load, |after, elections| {
+            let calibration = calibrate(&cluster_args.dir, CALIBRATION)?;
+            let plan = plan(managers, cluster_args)?;
+            let result = elections::measure(&plan, &load, |after, elections| {
                 eprintln!("after {:.0}s: {elections} elections", after.as_secs_f64());
             })
             .await?;
-            print_elections(cli.format, &found, managers, &load, &seen)?;
+            print_elections(cli.format, &calibration, managers, &load, &result)?;
         }
-        Command::Recovery(lost) => recovery::run(cli.format, lost).await?,
+        Command::Recovery(args) => recovery::run(cli.format, args).await?,
         Command::Join(args) => join::run(cli.format, args).await?,
         Command::Agents(args) => agents::run(cli.format, args).await?,
         Command::Orchestrate(args) => {
             raise_open_files_limit();
-            let found = calibrate(&args.dir, CALIBRATION)?;
-            let place = Place {
+            let calibration = calibrate(&args.dir, CALIBRATION)?;
+            let cluster_args = ClusterArgs {
                 swarmd: args.swarmd.clone(),
                 dir: args.dir.clone(),
                 flags: args.flags.clone(),
             };
-            let plan = plan(1, place)?;
+            let plan = plan(1, cluster_args)?;
             let rows =
                 orchestrate::measure(&plan, &args, |row| eprintln!("{}", row.cells().join("  ")));
-            orchestrate::print(cli.format, &found, &calibration_text(&found), &rows.await?)?;
+            orchestrate::print(
+                cli.format,
+                &calibration,
+                &calibration_text(&calibration),
+                &rows.await?,
+            )?;
         }
         Command::Completion { shell } => {
             print_completion::<Cli>(shell, "swarm-bench")?;
@@ -288,49 +292,49 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A group of the `swarmd` that is given, or else lies beside this program.
-fn plan(managers: u64, place: Place) -> anyhow::Result<Plan> {
-    let swarmd = match place.swarmd {
+/// Builds the cluster configuration, defaulting to the `swarmd` next to this program.
+fn plan(managers: u64, cluster_args: ClusterArgs) -> anyhow::Result<Plan> {
+    let swarmd = match cluster_args.swarmd {
         Some(swarmd) => swarmd,
         None => std::env::current_exe()
-            .context("cannot tell where this program is; use --swarmd")?
+            .context("cannot locate this executable; use --swarmd")?
             .with_file_name("swarmd"),
     };
     Ok(Plan {
         managers: managers as usize,
         swarmd,
-        dir: place.dir,
-        flags: place.flags,
+        dir: cluster_args.dir,
+        flags: cluster_args.flags,
     })
 }
 
-fn calibrate(dir: &Path, length: Duration) -> anyhow::Result<Calibration> {
-    sync_rate(dir, length)
+fn calibrate(dir: &Path, duration: Duration) -> anyhow::Result<Calibration> {
+    sync_rate(dir, duration)
         .with_context(|| format!("cannot measure the disk under {}", dir.display()))
 }
 
-fn calibration_text(found: &Calibration) -> String {
+fn calibration_text(calibration: &Calibration) -> String {
     format!(
         "disk: F = {:.0} appends of 4 KiB with fdatasync per second (median {:?}, p99 {:?})\n",
-        found.syncs_per_second, found.median, found.p99
+        calibration.syncs_per_second, calibration.median, calibration.p99
     )
 }
 
-fn calibration_json(found: &Calibration) -> serde_json::Value {
+fn calibration_json(calibration: &Calibration) -> serde_json::Value {
     serde_json::json!({
-        "syncs_per_second": found.syncs_per_second,
-        "median_us": found.median.as_micros() as u64,
-        "p99_us": found.p99.as_micros() as u64,
+        "syncs_per_second": calibration.syncs_per_second,
+        "median_us": calibration.median.as_micros() as u64,
+        "p99_us": calibration.p99.as_micros() as u64,
     })
 }
 
-/// Times of all acknowledged writes, sorted, and of the whole run.
+/// Sorted write latencies and the total run time.
 struct Writes {
     times: Vec<Duration>,
     total: Duration,
 }
 
-/// A percentile of sorted times.
+/// Returns a percentile of sorted durations.
 fn percentile(times: &[Duration], percent: usize) -> Duration {
     let at = times.len() * percent / 100;
     times
@@ -347,10 +351,10 @@ async fn writes(
 ) -> anyhow::Result<Writes> {
     let run = new_id();
     let next = Arc::new(AtomicUsize::new(0));
-    let begin = Instant::now();
+    let start = Instant::now();
     let tasks: Vec<_> = (0..callers)
         .map(|_| {
-            tokio::spawn(create_some(
+            tokio::spawn(create_configs(
                 client.clone(),
                 run.clone(),
                 next.clone(),
@@ -362,18 +366,18 @@ async fn writes(
     let mut times = Vec::with_capacity(count);
     let mut ids = Vec::with_capacity(count);
     for task in tasks {
-        let (some_times, some_ids) = task.await??;
-        times.extend(some_times);
-        ids.extend(some_ids);
+        let (client_times, client_ids) = task.await??;
+        times.extend(client_times);
+        ids.extend(client_ids);
     }
-    let total = begin.elapsed();
+    let total = start.elapsed();
     remove(client, ids).await?;
     times.sort_unstable();
     Ok(Writes { times, total })
 }
 
-/// One caller: takes the next number until all are taken, one call at a time.
-async fn create_some(
+/// Creates configs one at a time until the shared counter reaches `count`.
+async fn create_configs(
     mut client: ControlClient<tonic::transport::Channel>,
     run: String,
     next: Arc<AtomicUsize>,
@@ -396,21 +400,21 @@ async fn create_some(
                 ..Default::default()
             }),
         };
-        let one = Instant::now();
+        let write_start = Instant::now();
         let created = client.create_config(request).await?.into_inner().config;
-        times.push(one.elapsed());
+        times.push(write_start.elapsed());
         ids.push(created.unwrap_or_default().id);
     }
 }
 
-/// Removes what the run created, many at a time.
+/// Removes the configs that the run created.
 async fn remove(
     client: ControlClient<tonic::transport::Channel>,
     ids: Vec<String>,
 ) -> anyhow::Result<()> {
-    const AT_ONCE: usize = 64;
-    for some in ids.chunks(AT_ONCE) {
-        let removals = some.iter().map(|id| {
+    const REMOVAL_CONCURRENCY: usize = 64;
+    for chunk in ids.chunks(REMOVAL_CONCURRENCY) {
+        let removals = chunk.iter().map(|id| {
             let mut client = client.clone();
             let request = RemoveConfigRequest {
                 config_id: id.clone(),
@@ -424,7 +428,7 @@ async fn remove(
 
 fn print_failover(
     format: Format,
-    found: &Calibration,
+    calibration: &Calibration,
     managers: u64,
     mut times: Vec<Duration>,
 ) -> anyhow::Result<()> {
@@ -432,7 +436,7 @@ fn print_failover(
     let [min, median, max] = [0, 50, 100].map(|percent| percentile(&times, percent));
     match format {
         Format::Json => print_json(&serde_json::json!({
-            "disk": calibration_json(found),
+            "disk": calibration_json(calibration),
             "managers": managers,
             "runs": times.len(),
             "min_ms": min.as_millis() as u64,
@@ -441,7 +445,7 @@ fn print_failover(
         }))?,
         Format::Table => print_text(&format!(
             "{}{managers} managers, leader killed {} times: next acknowledged write after min {min:.2?}, median {median:.2?}, max {max:.2?}\n",
-            calibration_text(found),
+            calibration_text(calibration),
             times.len(),
         ))?,
     }
@@ -450,34 +454,34 @@ fn print_failover(
 
 fn print_elections(
     format: Format,
-    found: &Calibration,
+    calibration: &Calibration,
     managers: u64,
     load: &elections::Load,
-    seen: &elections::Seen,
+    result: &elections::ElectionStats,
 ) -> anyhow::Result<()> {
-    let rate = seen.writes as f64 / seen.length.as_secs_f64();
+    let rate = result.writes as f64 / result.duration.as_secs_f64();
     match format {
         Format::Json => print_json(&serde_json::json!({
-            "disk": calibration_json(found),
+            "disk": calibration_json(calibration),
             "managers": managers,
             "busy_threads": load.busy,
             "callers_per_manager": load.callers,
-            "seconds": seen.length.as_secs(),
-            "elections": seen.elections,
-            "writes": seen.writes,
+            "seconds": result.duration.as_secs(),
+            "elections": result.elections,
+            "writes": result.writes,
             "writes_per_second": rate,
-            "failed_writes": seen.failed,
-            "silence_max_ms": seen.silence_max.as_millis() as u64,
+            "failed_writes": result.failed,
+            "silence_max_ms": result.silence_max.as_millis() as u64,
         }))?,
         Format::Table => print_text(&format!(
             "{}{managers} managers, {} busy threads, {} callers at each: {} elections in {:.0?}; {rate:.0} acknowledged writes/s, {} failed, longest silence {:.2?}\n",
-            calibration_text(found),
+            calibration_text(calibration),
             load.busy,
             load.callers,
-            seen.elections,
-            seen.length,
-            seen.failed,
-            seen.silence_max,
+            result.elections,
+            result.duration,
+            result.failed,
+            result.silence_max,
         ))?,
     }
     Ok(())
@@ -485,7 +489,7 @@ fn print_elections(
 
 fn print_writes(
     format: Format,
-    found: &Calibration,
+    calibration: &Calibration,
     callers: usize,
     managers: Option<u64>,
     result: &Writes,
@@ -494,11 +498,11 @@ fn print_writes(
         format!("{count} managers on one disk, ")
     });
     let rate = result.times.len() as f64 / result.total.as_secs_f64();
-    let ratio = rate / found.syncs_per_second;
+    let ratio = rate / calibration.syncs_per_second;
     let [p50, p90, p99] = [50, 90, 99].map(|percent| percentile(&result.times, percent));
     match format {
         Format::Json => print_json(&serde_json::json!({
-            "disk": calibration_json(found),
+            "disk": calibration_json(calibration),
             "managers": managers,
             "callers": callers,
             "writes": result.times.len(),
@@ -510,7 +514,7 @@ fn print_writes(
         }))?,
         Format::Table => print_text(&format!(
             "{}{group}{callers} callers: {rate:.0} acknowledged writes/s = {ratio:.2} F (p50 {p50:.1?}, p90 {p90:.1?}, p99 {p99:.1?})\n",
-            calibration_text(found)
+            calibration_text(calibration)
         ))?,
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! How soon the last survivor of a group takes writes again with `--force-new-cluster`.
+//! `swarm-bench recovery`: measures recovery time with `--force-new-cluster`.
 //!
-//! Fills a throw-away group with objects, kills all its managers at once, starts one of them alone as a new cluster,
-//! and writes until a write is acknowledged.
+//! Fills a temporary cluster, kills all managers, restarts one as a new cluster and retries a write
+//! until it succeeds.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -11,7 +11,8 @@ use anyhow::Context as _;
 
 use crate::group::{Group, Plan};
 use crate::{
-    CALIBRATION, Place, calibrate, calibration_json, calibration_text, create_some, failover, plan,
+    CALIBRATION, ClusterArgs, calibrate, calibration_json, calibration_text, create_configs,
+    failover, plan,
 };
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::ListConfigsRequest;
@@ -19,72 +20,70 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{Format, print_json, print_text};
 
-/// Callers that create the objects.
+/// Number of clients that create the objects.
 const CALLERS: usize = 64;
-/// How long the new cluster may take to accept a write before the run is given up.
-const RECOVERY_WITHIN: Duration = Duration::from_secs(120);
-/// Pause between two attempts: the resolution of the figure.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Largest answer taken when the objects are counted.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delay between write attempts; determines the resolution of the measurement.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum response size when listing the objects.
 const LIST_BYTES_MAX: usize = 1 << 30;
 
-/// The group that is lost.
 #[derive(clap::Args)]
-pub struct Lost {
-    /// Managers that it has
+pub struct RecoveryArgs {
+    /// Number of managers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
     managers: u64,
-    /// Objects that it holds
+    /// Number of objects
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
-    /// Payload of one object
+    /// Payload size of each object
     #[arg(long, default_value_t = 1024)]
     bytes: usize,
     #[command(flatten)]
-    place: Place,
+    cluster_args: ClusterArgs,
 }
 
-pub async fn run(format: Format, lost: Lost) -> anyhow::Result<()> {
-    let (managers, objects) = (lost.managers, lost.objects);
-    let found = calibrate(&lost.place.dir, CALIBRATION)?;
-    let plan = plan(managers, lost.place)?;
-    let took = measure(&plan, objects, lost.bytes).await?;
+pub async fn run(format: Format, args: RecoveryArgs) -> anyhow::Result<()> {
+    let (managers, objects) = (args.managers, args.objects);
+    let calibration = calibrate(&args.cluster_args.dir, CALIBRATION)?;
+    let plan = plan(managers, args.cluster_args)?;
+    let elapsed = measure(&plan, objects, args.bytes).await?;
     match format {
         Format::Json => print_json(&serde_json::json!({
-            "disk": calibration_json(&found),
+            "disk": calibration_json(&calibration),
             "managers": managers,
             "objects": objects,
-            "first_write_ms": took.as_millis() as u64,
+            "first_write_ms": elapsed.as_millis() as u64,
         }))?,
         Format::Table => print_text(&format!(
-            "{}{objects} objects, 1 survivor of {managers}: first acknowledged write {took:.2?} after its start\n",
-            calibration_text(&found),
+            "{}{objects} objects, 1 survivor of {managers}: first acknowledged write {elapsed:.2?} after its start\n",
+            calibration_text(&calibration),
         ))?,
     }
     Ok(())
 }
 
-/// The time from the start of the survivor's process to the first acknowledged write.
+/// Returns the time from starting the survivor to the first acknowledged write.
 async fn measure(plan: &Plan, objects: usize, bytes: usize) -> anyhow::Result<Duration> {
     let mut group = Group::start(plan).await?;
-    let leader = group.wait_complete().await?;
+    let leader = group.wait_healthy().await?;
     let control = ControlClient::new(control_socket(&group.members[leader].socket).await?);
     let (run, next) = (new_id(), Arc::new(AtomicUsize::new(0)));
     let callers = (0..CALLERS).map(|_| {
-        let create = create_some(control.clone(), run.clone(), next.clone(), objects, bytes);
+        let create = create_configs(control.clone(), run.clone(), next.clone(), objects, bytes);
         tokio::spawn(create)
     });
     for caller in callers.collect::<Vec<_>>() {
         caller.await??;
     }
-    group.wait_complete().await?;
+    group.wait_healthy().await?;
     for member in &mut group.members {
         member.kill()?;
     }
-    // One that did not lead, if there is one.
+    // Prefer a former follower.
     let survivor = (leader + 1) % group.members.len();
     let survivor = &mut group.members[survivor];
-    survivor.start_again_with(&plan.swarmd, &["--force-new-cluster"])?;
+    survivor.restart_with(&plan.swarmd, &["--force-new-cluster"])?;
     let started = Instant::now();
     loop {
         let wrote = async {
@@ -94,21 +93,24 @@ async fn measure(plan: &Plan, objects: usize, bytes: usize) -> anyhow::Result<Du
         match wrote.await {
             Ok(()) => break,
             Err(error) => anyhow::ensure!(
-                started.elapsed() < RECOVERY_WITHIN,
-                "no write for {RECOVERY_WITHIN:?} after the start: {error:#}"
+                started.elapsed() < RECOVERY_TIMEOUT,
+                "no write for {RECOVERY_TIMEOUT:?} after the start: {error:#}"
             ),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     let control = ControlClient::new(control_socket(&survivor.socket).await?);
     let mut control = control.max_decoding_message_size(LIST_BYTES_MAX);
-    let answer = control.list_configs(ListConfigsRequest::default()).await;
-    let found = answer.context("counting the objects")?.into_inner().configs;
+    let response = control.list_configs(ListConfigsRequest::default()).await;
+    let found = response
+        .context("counting the objects")?
+        .into_inner()
+        .configs;
     anyhow::ensure!(
         found.len() > objects,
         "{} of {objects} objects are left",
         found.len()
     );
-    Ok(took)
+    Ok(elapsed)
 }

@@ -15,22 +15,22 @@ use swarm_manager::storage::state_dir::StateDir;
     after_help = "Example:\n  swarm-db backup /var/lib/swarmd /var/backups/swarmd\n\nA running manager is backed up with `swarmctl backup create`."
 )]
 pub struct Arguments {
-    /// State directory of a stopped node; nothing in it is changed
+    /// State directory of a stopped node; not modified
     dir: PathBuf,
-    /// Directory of backups, created if it is missing
+    /// Parent directory for the backup; created if missing
     to: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseArgs,
     #[command(flatten)]
     unlock: Unlock,
-    /// Do without a raft log that cannot be read; writes that only it holds are lost
+    /// Skip an unreadable raft log. Writes that exist only in the log are lost
     #[arg(long)]
     without_log: bool,
 }
 
-/// Prints where the backup is.
+/// Writes the backup and prints its path.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // Files of a backup are their owner's only.
+    // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let dir = StateDir::open_shared(&arguments.dir)?;
     let keys = arguments.unlock.keys(&dir)?;
@@ -42,21 +42,23 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         without_log: arguments.without_log,
     };
     let progress = ByteProgress::start();
-    let done = back_up_stopped(&dir, &keys.ring, &plan, &mut |now| {
-        progress.show(now.step.name(), now.bytes_done, now.bytes_total);
+    let result = back_up_stopped(&dir, &keys.ring, &plan, &mut |update| {
+        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
         ControlFlow::Continue(())
     });
     progress.finish();
-    let done = done?;
-    if done.applied_entries > 0 {
+    let result = result?;
+    if result.applied_entries > 0 {
         eprintln!(
-            "{} entries of the log were added to the tables, {} of them of unknown outcome",
-            done.applied_entries, done.uncertain_entries
+            "applied {} log entries to the backup, {} of them not known to be committed",
+            result.applied_entries, result.uncertain_entries
         );
     }
-    if done.written.manifest.log_left_out {
-        eprintln!("the log is left out: writes that only it holds are not in this backup");
+    if result.written.manifest.log_left_out {
+        eprintln!(
+            "warning: raft log skipped; writes that exist only in the log are not in this backup"
+        );
     }
-    let _ = writeln!(io::stdout(), "{}", done.written.path.display());
+    let _ = writeln!(io::stdout(), "{}", result.written.path.display());
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! `swarm-db check`: recounts the indexes.
+//! `swarm-db check`: verifies the indexes against the objects.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -21,7 +21,7 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints; true if everything adds up.
+/// Prints the report. Returns true if the indexes are consistent.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let inspection = arguments.unlock.open(&arguments.dir)?;
     let report = inspection.check()?;
@@ -62,9 +62,9 @@ pub fn text(report: &Report) -> String {
     for fault in &report.faults {
         let _ = writeln!(text, "{fault}");
     }
-    let named = report.faults.len() as u64;
-    let _ = match (report.fault_count, report.fault_count - named) {
-        (0, _) => writeln!(text, "everything adds up"),
+    let listed = report.faults.len() as u64;
+    let _ = match (report.fault_count, report.fault_count - listed) {
+        (0, _) => writeln!(text, "indexes are consistent"),
         (faults, 0) => writeln!(text, "{faults} faults"),
         (faults, more) => writeln!(text, "{faults} faults, {more} of them not listed"),
     };

@@ -1,4 +1,4 @@
-//! `swarm-db diff`: which objects differ between two directories.
+//! `swarm-db diff`: compares the objects in two state directories.
 
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -15,16 +15,16 @@ use swarm_manager::cli::output::table;
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
 
-/// Both sides hold the same objects.
+/// Exit status when both directories hold the same objects.
 const SAME: u8 = 0;
-/// An object of either side cannot be read.
+/// Exit status when an object is unreadable.
 const UNREADABLE: u8 = 2;
-/// They differ.
+/// Exit status when the directories differ.
 const DIFFERENT: u8 = 3;
 
-const COLUMNS: [&str; 5] = ["WHAT", "TABLE", "ID", "NAME", "FIELDS"];
-/// Fields that a line of the table names.
-const FIELDS_NAMED_MAX: usize = 4;
+const COLUMNS: [&str; 5] = ["CHANGE", "TABLE", "ID", "NAME", "FIELDS"];
+/// Maximum number of changed fields listed per table row.
+const LISTED_FIELDS_MAX: usize = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,7 +32,7 @@ Examples:
   swarm-db diff A B --format json
   swarm-db diff A B --unlock-key-file a.key --second-unlock-key-file b.key
 
-Compares objects only, not the logs. What is secret shows as changed, not how.
+Compares objects only, not the logs. Changed secrets are listed with their values hidden.
 Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object cannot be read, 1 if a
 directory cannot be opened.";
 
@@ -41,13 +41,13 @@ directory cannot be opened.";
 pub struct Arguments {
     /// State directory of a stopped node
     first: PathBuf,
-    /// Another one
+    /// State directory to compare with
     second: PathBuf,
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
     unlock: Unlock,
-    /// File with the unlock key of the second node, if it has another one
+    /// File containing the second node's unlock key, if it differs
     #[arg(long, value_name = "FILE")]
     second_unlock_key_file: Option<PathBuf>,
     /// Print secrets, keys and tokens too
@@ -55,7 +55,7 @@ pub struct Arguments {
     show_secrets: bool,
 }
 
-/// A difference as it is printed.
+/// One output row.
 #[derive(Serialize)]
 struct Line {
     /// `added`, `removed`, `changed` or `unreadable`.
@@ -63,7 +63,7 @@ struct Line {
     table: &'static str,
     id: String,
     name: String,
-    /// Of a changed object.
+    /// The differing fields of a changed object.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     fields: Vec<Field>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Some(file) => keys::open_with_file(&arguments.second, file)?,
         None => keys::open(&arguments.second, &keys)?,
     };
-    // So it stays if the reader leaves before the end: without a difference there is little to print.
+    // If the pipe closes early, assume a difference: identical directories print very little.
     let mut code = DIFFERENT;
     print::to_stdout(|out| {
         let format = arguments.format.format;
@@ -102,22 +102,22 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-/// Calls `add` with every difference as it is printed.
-fn each(
+/// Calls `add` with the output row of each difference.
+fn for_each_difference(
     first: &Inspection,
     second: &Inspection,
     show_secrets: bool,
     mut add: impl FnMut(&Line) -> std::io::Result<()>,
 ) -> anyhow::Result<Vec<DiffSummary>> {
-    let mut failed: anyhow::Result<()> = Ok(());
+    let mut result: anyhow::Result<()> = Ok(());
     let summaries = diff(first, second, |table, difference| {
-        failed = printed(table, &difference, show_secrets).and_then(|line| Ok(add(&line)?));
-        match failed {
+        result = to_line(table, &difference, show_secrets).and_then(|line| Ok(add(&line)?));
+        match result {
             Ok(()) => ControlFlow::Continue(()),
             Err(_) => ControlFlow::Break(()),
         }
     })?;
-    failed?;
+    result?;
     Ok(summaries)
 }
 
@@ -128,7 +128,7 @@ fn print_table(
     arguments: &Arguments,
 ) -> anyhow::Result<Vec<DiffSummary>> {
     let mut list = List::new(&mut *out, Format::Table, &COLUMNS)?;
-    let summaries = each(first, second, arguments.show_secrets, |line| {
+    let summaries = for_each_difference(first, second, arguments.show_secrets, |line| {
         list.add(line, cells)
     })?;
     list.end()?;
@@ -158,7 +158,7 @@ fn print_document(
 ) -> anyhow::Result<Vec<DiffSummary>> {
     let mut document = Document::new(out, format, false)?;
     document.begin_list("differences")?;
-    let summaries = each(first, second, arguments.show_secrets, |line| {
+    let summaries = for_each_difference(first, second, arguments.show_secrets, |line| {
         document.item(line)
     })?;
     document.end()?;
@@ -171,9 +171,9 @@ fn cells(line: &Line) -> Vec<String> {
     let fields = match &line.reason {
         Some(reason) => reason.clone(),
         None => {
-            let named = line.fields.iter().take(FIELDS_NAMED_MAX);
-            let mut words: Vec<String> = named.map(|field| field.path.clone()).collect();
-            if let Some(more @ 1..) = line.fields.len().checked_sub(FIELDS_NAMED_MAX) {
+            let listed = line.fields.iter().take(LISTED_FIELDS_MAX);
+            let mut words: Vec<String> = listed.map(|field| field.path.clone()).collect();
+            if let Some(more @ 1..) = line.fields.len().checked_sub(LISTED_FIELDS_MAX) {
                 words.push(format!("and {more} more"));
             }
             words.join(", ")
@@ -188,8 +188,8 @@ fn cells(line: &Line) -> Vec<String> {
     ]
 }
 
-fn printed(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<Line> {
-    let of = |what, object: &AnyObject| {
+fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<Line> {
+    let make_line = |what, object: &AnyObject| {
         let found = line(object);
         Line {
             what,
@@ -201,11 +201,11 @@ fn printed(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
         }
     };
     Ok(match difference {
-        Difference::Added(object) => of("added", object),
-        Difference::Removed(object) => of("removed", object),
+        Difference::Added(object) => make_line("added", object),
+        Difference::Removed(object) => make_line("removed", object),
         Difference::Changed { old, new } => Line {
             fields: fields(old, new, show_secrets)?,
-            ..of("changed", new)
+            ..make_line("changed", new)
         },
         Difference::Unreadable { side, reason } => Line {
             what: "unreadable",
@@ -218,7 +218,7 @@ fn printed(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
     })
 }
 
-/// The fields that differ. They are compared in full and shown without their secrets.
+/// Returns the differing fields. Compares unredacted values but reports redacted ones.
 fn fields(old: &AnyObject, new: &AnyObject, show_secrets: bool) -> anyhow::Result<Vec<Field>> {
     let full = (object_json(old, true)?, object_json(new, true)?);
     let shown = (

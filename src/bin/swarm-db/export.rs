@@ -1,7 +1,7 @@
-//! `swarm-db export` and `swarm-db decrypt`: what a directory holds, in clear text and in the peer's formats.
+//! `swarm-db export` and `swarm-db decrypt`: plaintext dumps in SwarmKit's formats.
 //!
-//! Nothing is written over, nothing is written into the directory that is looked at, and what is not
-//! complete never has the name that was asked for.
+//! Output is staged under a temporary name and renamed once complete. It never overwrites a file or
+//! goes inside the source directory.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -19,10 +19,10 @@ use swarm_manager::raft::convert::entry_to_wire;
 use swarm_manager::storage::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
 
-/// Names in a decrypted directory.
+/// File names in the output of `decrypt`.
 const SNAPSHOT: &str = "snapshot.pb";
 const ENTRIES: &str = "entries.pb";
-/// Only the owner may read what is in clear text.
+/// Plaintext output is accessible to the owner only.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
@@ -33,17 +33,19 @@ const EXPORT_EXAMPLES: &str = "\
 Example:
   swarm-db export /var/lib/swarmd state.pb
 
-The file holds one message docker.swarmkit.v1.Snapshot, as managers send it to each other. It is CLEAR TEXT.
-Exit status: 0, 1 if anything cannot be read or written; then there is no file.";
+Writes one UNENCRYPTED docker.swarmkit.v1.Snapshot message.
+Exit status: 0 on success, 1 on a read or write error (no file is created).";
 
 const DECRYPT_EXAMPLES: &str = "\
 Example:
   swarm-db decrypt /var/lib/swarmd plain/
 
-Writes snapshot.pb, one message docker.swarmkit.v1.Snapshot with the state at the applied entry, and
-entries.pb, every entry of the log as a message raftpb.Entry, each behind its length as a varint. Both are
-CLEAR TEXT. Exit status: 0, 2 if entries of the log could not be read and are left out, 1 if anything else
-cannot be read or written; then there is no directory.";
+Writes two UNENCRYPTED files:
+  snapshot.pb  a docker.swarmkit.v1.Snapshot message with the state at the applied index
+  entries.pb   the raft log as varint-length-prefixed raftpb.Entry messages
+
+Exit status: 0 on success, 2 if unreadable log entries were omitted, 1 on any other error
+(no directory is created).";
 
 #[derive(clap::Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
@@ -71,84 +73,84 @@ pub struct Decrypt {
     unlock: Unlock,
 }
 
-/// What was written.
+/// A summary of the output.
 #[derive(Serialize)]
-struct Written {
+struct ExportSummary {
     path: String,
     bytes: u64,
-    /// The last entry whose effect the state holds.
+    /// The applied index of the snapshot.
     applied: u64,
     applied_term: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    log: Option<WrittenLog>,
+    log: Option<LogSummary>,
 }
 
 #[derive(Serialize)]
-struct WrittenLog {
+struct LogSummary {
     first: u64,
     last: u64,
     entries: u64,
-    /// Entries behind this one may be committed or not.
+    /// Entries after this index may or may not be committed.
     known_committed: u64,
-    left_out: u64,
+    omitted: u64,
 }
 
-/// Writes the state into a file.
+/// Writes a snapshot to a file.
 pub fn export(arguments: &Export) -> anyhow::Result<bool> {
-    refuse(&arguments.dir, &arguments.file)?;
+    validate_output_path(&arguments.dir, &arguments.file)?;
     let inspection = arguments.unlock.open(&arguments.dir)?;
     eprintln!("{WARNING}");
     let path = &arguments.file;
-    let failed = || format!("cannot write {}", path.display());
-    let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(failed)?;
+    let context = || format!("cannot write {}", path.display());
+    let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(context)?;
     let written = write_snapshot(&inspection, file.as_file_mut(), path)?;
-    file.persist_noclobber(path).with_context(failed)?;
-    sync_directory(parent_of(path)).with_context(failed)?;
+    file.persist_noclobber(path).with_context(context)?;
+    sync_directory(parent_of(path)).with_context(context)?;
     report(&written, arguments.format.format)?;
     Ok(true)
 }
 
-/// Writes state and log into a directory; false if entries are left out.
+/// Writes a snapshot and the log to a directory. Returns false if entries were omitted.
 pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<bool> {
-    refuse(&arguments.dir, &arguments.out)?;
+    validate_output_path(&arguments.dir, &arguments.out)?;
     let inspection = arguments.unlock.open(&arguments.dir)?;
     eprintln!("{WARNING}");
     let out = &arguments.out;
-    let failed = || format!("cannot write {}", out.display());
+    let context = || format!("cannot write {}", out.display());
     let parent = parent_of(out);
     // Removed if anything fails.
     let staged = tempfile::Builder::new()
         .prefix(".tmp-swarm-db-")
         .permissions(fs::Permissions::from_mode(DIR_MODE))
         .tempdir_in(parent)
-        .with_context(failed)?;
-    let mut file = create(&staged.path().join(SNAPSHOT)).with_context(failed)?;
+        .with_context(context)?;
+    let mut file = create(&staged.path().join(SNAPSHOT)).with_context(context)?;
     let mut written = write_snapshot(&inspection, &mut file, out)?;
-    let file = create(&staged.path().join(ENTRIES)).with_context(failed)?;
+    let file = create(&staged.path().join(ENTRIES)).with_context(context)?;
     let log = write_entries(&inspection, file, written.applied)?;
-    sync_directory(staged.path()).with_context(failed)?;
-    // An empty directory may have appeared in the meantime; anything else refuses the rename.
-    fs::rename(staged.path(), out).with_context(failed)?;
-    // It has gone from where it was.
+    sync_directory(staged.path()).with_context(context)?;
+    // If the target appeared meanwhile, this fails unless it is an empty directory.
+    fs::rename(staged.path(), out).with_context(context)?;
+    // The directory was renamed, so disable its cleanup.
     drop(staged.keep());
-    sync_directory(parent).with_context(failed)?;
-    let complete = log.left_out == 0;
+    sync_directory(parent).with_context(context)?;
+    let complete = log.omitted == 0;
     written.log = Some(log);
     report(&written, arguments.format.format)?;
     Ok(complete)
 }
 
-/// Refuses to write over anything, or into the directory that is looked at.
-fn refuse(dir: &Path, to: &Path) -> anyhow::Result<()> {
+/// Rejects an output path that exists or is inside the state directory.
+fn validate_output_path(dir: &Path, to: &Path) -> anyhow::Result<()> {
     if fs::symlink_metadata(to).is_ok() {
-        bail!("{} exists already; choose another name", to.display());
+        bail!("{} already exists; choose another name", to.display());
     }
     let parent = parent_of(to);
     let found = fs::canonicalize(parent)
-        .with_context(|| format!("there is no directory {}", parent.display()))?;
+        .with_context(|| format!("cannot open directory {}", parent.display()))?;
     if fs::canonicalize(dir).is_ok_and(|dir| found.starts_with(dir)) {
         bail!(
-            "{} lies in the state directory, which is not changed; choose another place",
+            "{} is inside the state directory; choose another location",
             to.display()
         );
     }
@@ -163,30 +165,28 @@ fn create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Writes the state and syncs the file.
+/// Writes the snapshot and syncs the file.
 fn write_snapshot(
     inspection: &Inspection,
     file: &mut File,
     path: &Path,
-) -> anyhow::Result<Written> {
-    let snapshot = inspection
-        .snapshot()
-        .context("the database cannot be read")?;
+) -> anyhow::Result<ExportSummary> {
+    let snapshot = inspection.snapshot().context("cannot read the database")?;
     let metadata = snapshot.metadata();
     let mut out = BufWriter::new(&mut *file);
-    let (mut failed, mut bytes) = (Ok(()), 0);
+    let (mut result, mut bytes) = (Ok(()), 0);
     snapshot
-        .write(|piece| {
-            bytes += piece.len() as u64;
-            failed = out.write_all(&piece);
-            failed.is_ok()
+        .write(|chunk| {
+            bytes += chunk.len() as u64;
+            result = out.write_all(&chunk);
+            result.is_ok()
         })
-        .context("the state cannot be read")?;
-    failed
+        .context("cannot read the snapshot")?;
+    result
         .and_then(|()| out.flush())
         .and_then(|()| out.get_ref().sync_all())
         .with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(Written {
+    Ok(ExportSummary {
         path: path.display().to_string(),
         bytes,
         applied: metadata.index(),
@@ -195,57 +195,59 @@ fn write_snapshot(
     })
 }
 
-/// Writes the entries of the log, each behind its length. One that cannot be read is named and left out.
-fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::Result<WrittenLog> {
-    let range = inspection.entry_range().context("the log cannot be read")?;
-    let mut log = WrittenLog {
+/// Writes length-prefixed log entries. Unreadable entries are reported and skipped.
+fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::Result<LogSummary> {
+    let range = inspection
+        .entry_range()
+        .context("cannot read the raft log")?;
+    let mut log = LogSummary {
         first: *range.start(),
         last: *range.end(),
         entries: 0,
         known_committed: inspection.commit_index()?.max(applied),
-        left_out: 0,
+        omitted: 0,
     };
     let mut out = BufWriter::new(file);
-    let mut failed: io::Result<()> = Ok(());
+    let mut result: io::Result<()> = Ok(());
     inspection.each_raw_entry(|entry| {
         match entry {
             Ok(entry) => {
                 log.entries += 1;
-                failed = out.write_all(&entry_to_wire(entry).encode_length_delimited_to_vec());
+                result = out.write_all(&entry_to_wire(entry).encode_length_delimited_to_vec());
             }
             Err(error) => {
-                log.left_out += 1;
-                eprintln!("left out: {error}");
+                log.omitted += 1;
+                eprintln!("skipped: {error}");
             }
         }
-        match failed {
+        match result {
             Ok(()) => ControlFlow::Continue(()),
             Err(_) => ControlFlow::Break(()),
         }
     })?;
-    failed
+    result
         .and_then(|()| out.flush())
         .and_then(|()| out.get_ref().sync_all())
         .context("cannot write the entries")?;
     if let Some(damage) = inspection.log_damage()? {
-        eprintln!("what follows is missing: {damage}");
-        log.left_out += 1;
+        eprintln!("later entries are missing: {damage}");
+        log.omitted += 1;
     }
     Ok(log)
 }
 
-fn report(written: &Written, format: Format) -> anyhow::Result<()> {
+fn report(written: &ExportSummary, format: Format) -> anyhow::Result<()> {
     print::to_stdout(|out| match format {
         Format::Table => {
             writeln!(
                 out,
-                "{}: the state at entry {} (term {}), {} bytes",
+                "{}: snapshot at index {} (term {}), {} bytes",
                 written.path, written.applied, written.applied_term, written.bytes
             )?;
             if let Some(log) = &written.log {
                 writeln!(
                     out,
-                    "and {} entries of the log, {} to {}, known to be committed up to {}",
+                    "{} log entries ({} to {}), committed at least to index {}",
                     log.entries, log.first, log.last, log.known_committed
                 )?;
             }

@@ -1,4 +1,4 @@
-//! `swarm-db inspect`: a summary, a verdict and the objects of every table.
+//! `swarm-db inspect`: prints a directory's status, raft state and objects.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -24,7 +24,7 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints; true if a manager would start on the directory.
+/// Prints the report. Returns true if a manager can start from the directory.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let keys = arguments.unlock.read()?;
     let inspection = crate::keys::open(&arguments.dir, &keys)?;
@@ -56,9 +56,9 @@ fn print_text(
     limit: usize,
 ) -> anyhow::Result<()> {
     let mut facts = vec![("State directory", report.state_dir.clone())];
-    facts.push(("Verdict", report.verdict.text.clone()));
+    facts.push(("Status", report.verdict.text.clone()));
     match &report.log {
-        Part::Read(log) => facts.extend(log_facts(log)),
+        Part::Read(log) => facts.extend(log_summary(log)),
         Part::Unreadable(reason) => facts.push(("Log", format!("unreadable: {reason}"))),
     }
     facts.extend(
@@ -67,7 +67,7 @@ fn print_text(
             .map(|epoch| ("Epoch", format!("{epoch:x}"))),
     );
     match &report.database {
-        Part::Read(db) => facts.extend(db_facts(db)),
+        Part::Read(db) => facts.extend(db_summary(db)),
         Part::Unreadable(reason) => facts.push(("Database", format!("unreadable: {reason}"))),
     }
     for (name, value) in facts {
@@ -89,13 +89,13 @@ fn print_text(
         write!(out, "\nMembers\n{}", table(&columns, rows))?;
     }
     if !report.checkpoints.is_empty() {
-        let rows = report.checkpoints.iter().map(|kept| {
+        let rows = report.checkpoints.iter().map(|checkpoint| {
             vec![
-                kept.label.index.to_string(),
-                kept.label.term.to_string(),
-                kept.created.clone(),
-                kept.label.objects.values().sum::<u64>().to_string(),
-                kept.path.clone(),
+                checkpoint.label.index.to_string(),
+                checkpoint.label.term.to_string(),
+                checkpoint.created.clone(),
+                checkpoint.label.objects.values().sum::<u64>().to_string(),
+                checkpoint.path.clone(),
             ]
         });
         let columns = ["CHECKPOINT", "TERM", "CREATED", "OBJECTS", "PATH"];
@@ -134,24 +134,24 @@ fn print_table(
     writeln!(out, "\n{}", kind.name())?;
     let mut list = List::new(out, Format::Table, &COLUMNS)?;
     let (mut listed, mut printed, mut unreadable) = (0, Ok(()), Unreadable::default());
-    let walked = inspection.each_object(kind, |object| {
+    let scan = inspection.each_object(kind, |object| {
         listed += 1;
         match object {
             Ok(object) => printed = list.add(&line(&object), cells),
             Err(error) => unreadable.add(error.to_string()),
         }
-        go_on(printed.is_ok() && listed < limit)
+        continue_if(printed.is_ok() && listed < limit)
     });
     printed?;
     list.end()?;
-    for reason in &unreadable.named {
+    for reason in &unreadable.errors {
         writeln!(out, "unreadable: {reason}")?;
     }
-    if unreadable.count > unreadable.named.len() {
-        writeln!(out, "unreadable: {} objects in all", unreadable.count)?;
+    if unreadable.count > unreadable.errors.len() {
+        writeln!(out, "unreadable: {} objects in total", unreadable.count)?;
     }
-    if let Err(error) = walked {
-        writeln!(out, "unreadable from here on: {error}")?;
+    if let Err(error) = scan {
+        writeln!(out, "scan aborted: {error}")?;
     }
     match count.saturating_sub(listed as u64) {
         0 => Ok(()),
@@ -159,33 +159,34 @@ fn print_table(
     }
 }
 
-/// Objects that cannot be read, of which the first ones are named.
+/// A count of unreadable objects, with the first few errors.
 #[derive(Default)]
 struct Unreadable {
     count: usize,
-    named: Vec<String>,
+    errors: Vec<String>,
 }
 
-/// Unreadable objects that are named with their reason, per table.
-const UNREADABLE_NAMED_MAX: usize = 100;
+/// Maximum number of read errors listed per table.
+const LISTED_ERRORS_MAX: usize = 100;
 
 impl Unreadable {
     fn add(&mut self, reason: String) {
         self.count += 1;
-        if self.named.len() < UNREADABLE_NAMED_MAX {
-            self.named.push(reason);
+        if self.errors.len() < LISTED_ERRORS_MAX {
+            self.errors.push(reason);
         }
     }
 }
 
-fn go_on(more: bool) -> ControlFlow<()> {
-    match more {
-        true => ControlFlow::Continue(()),
-        false => ControlFlow::Break(()),
+fn continue_if(more: bool) -> ControlFlow<()> {
+    if more {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
     }
 }
 
-fn log_facts(log: &LogReport) -> Vec<(&'static str, String)> {
+fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
     if let Some(member) = &log.member {
         facts.push((
@@ -207,7 +208,7 @@ fn log_facts(log: &LogReport) -> Vec<(&'static str, String)> {
     facts.push(("Term", format!("{}, {vote}", log.term)));
     facts.push(("Committed", format!("at least {}", log.commit)));
     let range = if log.last < log.first {
-        format!("no entries behind {}", log.last)
+        format!("empty (last index {})", log.last)
     } else {
         format!("entries {} to {}", log.first, log.last)
     };
@@ -216,7 +217,7 @@ fn log_facts(log: &LogReport) -> Vec<(&'static str, String)> {
     facts
 }
 
-fn db_facts(db: &DbReport) -> Vec<(&'static str, String)> {
+fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
     let removed: Vec<String> = db.removed.iter().map(|id| raft_id(*id)).collect();
     let mut facts = vec![
         (
@@ -237,12 +238,12 @@ fn db_facts(db: &DbReport) -> Vec<(&'static str, String)> {
     facts
 }
 
-/// Raft IDs are shown as the managers' logs show them.
+/// Formats a raft ID in hexadecimal, as manager logs do.
 fn raft_id(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// One document, written as it is read, so that a long listing needs no memory.
+/// Streams the report as one JSON or YAML document, in constant memory.
 fn print_document(
     out: &mut impl Write,
     format: Format,
@@ -258,24 +259,24 @@ fn print_document(
         document.begin_list("objects")?;
         let (mut listed, mut unreadable) = (0, Unreadable::default());
         let mut printed: io::Result<()> = Ok(());
-        let walked = inspection.each_object(kind, |object| {
+        let scan = inspection.each_object(kind, |object| {
             listed += 1;
             match object {
                 Ok(object) => printed = document.item(&line(&object)),
                 Err(error) => unreadable.add(error.to_string()),
             }
-            go_on(printed.is_ok() && listed < limit)
+            continue_if(printed.is_ok() && listed < limit)
         });
         printed?;
         document.end()?;
-        let count = match walked.and_then(|()| inspection.count(kind)) {
+        let count = match scan.and_then(|()| inspection.count(kind)) {
             Ok(count) => count,
             Err(error) => {
                 unreadable.add(error.to_string());
                 0
             }
         };
-        document.field("unreadable", &unreadable.named)?;
+        document.field("unreadable", &unreadable.errors)?;
         document.field("count", &count)?;
         document.end()?;
     }

@@ -1,4 +1,4 @@
-//! Opening a stopped node's directory: with the data keys of its key file, which is read and not touched.
+//! Read-only access to the data keys in a stopped node's key file.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
 
-/// The unlock key of a locked node, if it is given.
+/// Unlock key options.
 #[derive(clap::Args)]
 pub struct Unlock {
     #[command(flatten)]
@@ -27,40 +27,40 @@ pub struct NodeKeys {
 }
 
 impl Unlock {
-    /// Opens a stopped node's directory for looking at it.
+    /// Opens a stopped node's directory read-only.
     pub fn open(&self, dir: &Path) -> anyhow::Result<Inspection> {
         open(dir, &self.read()?)
     }
 
-    /// The keys that are given. To be read once, whatever they are to open: standard input ends.
+    /// Reads the unlock keys. Call only once, since they may come from standard input.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         self.given.read()
     }
 
-    /// The data keys of a stopped node.
+    /// Loads the data keys of a stopped node.
     pub fn keys(&self, dir: &StateDir) -> anyhow::Result<NodeKeys> {
         node_keys(dir, &self.read()?)
     }
 
-    /// The data keys in the content of a node key file, whose name is told to people.
+    /// Extracts the data keys from a node key file's contents. `name` and `valid` appear in errors.
     pub fn keys_in(&self, content: &[u8], name: &str, valid: &str) -> anyhow::Result<NodeKeys> {
         keys_in(content, name, valid, &self.read()?)
     }
 }
 
-/// Opens a directory with the keys in a file.
+/// Opens a directory using the unlock keys in `file`.
 pub fn open_with_file(dir: &Path, file: &Path) -> anyhow::Result<Inspection> {
     open(dir, &unlock::read(file)?)
 }
 
-/// Opens a directory with the one of these keys that fits.
+/// Opens a directory using whichever unlock key matches.
 pub fn open(dir: &Path, keys: &[UnlockKey]) -> anyhow::Result<Inspection> {
     let dir = StateDir::open_shared(dir)?;
     let ring = node_keys(&dir, keys)?.ring;
     Ok(Inspection::open(dir, &ring, &EngineOptions::default())?)
 }
 
-/// The data keys in the headers of the node key.
+/// Loads the data keys from the PEM headers of the node key.
 fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
     let content = std::fs::read(&path)
@@ -81,7 +81,7 @@ fn keys_in(
     keys: &[UnlockKey],
 ) -> anyhow::Result<NodeKeys> {
     let Some(text) = KeyText::parse(content) else {
-        bail!("{name} is not a node key; a sealed backup is restored before it is looked into");
+        bail!("{name} is not a node key; if this is a sealed backup, restore it first");
     };
     let kek = text.fitting(keys).with_context(|| {
         let hint = match keys {

@@ -1,4 +1,4 @@
-//! `swarm-db log`: the entries of the raft log, and what they would do or did.
+//! `swarm-db log`: lists raft log entries and their changes.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -12,9 +12,9 @@ use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
-const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "WHAT"];
-/// Changes that a line of the table names.
-const NAMED_MAX: usize = 3;
+const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "CHANGES"];
+/// Maximum number of changes listed per table row.
+const LISTED_CHANGES_MAX: usize = 3;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,8 +22,7 @@ Examples:
   swarm-db log /var/lib/swarmd --from 1200 --to 1300
   swarm-db log /var/lib/swarmd --from 1234 --limit 1 --objects --format yaml
 
-Entries that are not known to be committed may be committed all the same: the commit index is written
-lazily. Exit status: 0, 2 if an entry cannot be read, 1 if the log cannot be opened.";
+The commit index is persisted lazily, so entries marked unknown may be committed. Exit status: 0, 2 if an entry cannot be read, 1 if the log cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -36,10 +35,10 @@ pub struct Arguments {
     /// Last entry to print
     #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
     to: u64,
-    /// Entries printed at most; 0 prints all
+    /// Maximum number of entries to print; 0 prints all
     #[arg(long, default_value_t = 0)]
     limit: u64,
-    /// Print the objects themselves too, in JSON or YAML; secrets stay hidden
+    /// Include the objects in JSON or YAML output, with secrets hidden
     #[arg(long)]
     objects: bool,
     /// With --objects: print secrets, keys and tokens too
@@ -53,7 +52,7 @@ pub struct Arguments {
 
 /// An entry with its objects.
 #[derive(Serialize)]
-struct Full<'a> {
+struct EntryOutput<'a> {
     #[serde(flatten)]
     line: &'a EntryLine,
     /// One per action; null where none can be decoded.
@@ -61,60 +60,63 @@ struct Full<'a> {
     objects: Option<Vec<Value>>,
 }
 
-/// Prints; true if every entry could be read.
+/// Prints the entries. Returns true if all were readable.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let inspection = arguments.unlock.open(&arguments.dir)?;
-    let held = inspection.entry_range().context("the log cannot be read")?;
-    if arguments.from > 0 && arguments.from < *held.start() {
+    let range = inspection
+        .entry_range()
+        .context("cannot read the raft log")?;
+    if arguments.from > 0 && arguments.from < *range.start() {
         eprintln!(
-            "the log begins with entry {}: what lies before is in the database only",
-            held.start()
+            "the log starts at index {}; earlier entries have been compacted",
+            range.start()
         );
     }
     let (mut readable, mut printed) = (true, 0u64);
     print::to_stdout(|out| {
         let mut list = List::new(out, arguments.format.format, &COLUMNS)?;
-        let mut failed: anyhow::Result<()> = Ok(());
+        let mut result: anyhow::Result<()> = Ok(());
         inspection.each_entry(arguments.from..=arguments.to, |line| {
             readable &= line.unreadable.is_none();
-            failed = full(&line, arguments)
-                .and_then(|full| Ok(list.add(&full, |full| cells(full.line))?));
+            result = entry_output(&line, arguments).and_then(|entry_output| {
+                Ok(list.add(&entry_output, |entry_output| cells(entry_output.line))?)
+            });
             printed += 1;
-            match failed.is_ok() && printed != arguments.limit {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if result.is_ok() && printed != arguments.limit {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         })?;
-        failed?;
+        result?;
         Ok(list.end()?)
     })?;
-    // The engine ends a damaged log in front of the damage, which then looks like its end.
+    // raft-engine silently truncates a log at corruption, so check for that separately.
     if let Some(damage) = inspection.log_damage()? {
-        eprintln!("what follows is missing: {damage}");
+        eprintln!("later entries are missing: {damage}");
         readable = false;
     }
     Ok(readable)
 }
 
-fn full<'a>(line: &'a EntryLine, arguments: &Arguments) -> anyhow::Result<Full<'a>> {
-    let objects = match arguments.objects {
-        false => None,
-        true => {
-            let objects = line.actions.iter().map(|action| match &action.object {
-                Some(object) => object_json(object, arguments.show_secrets),
-                None => Ok(Value::Null),
-            });
-            Some(objects.collect::<anyhow::Result<_>>()?)
-        }
+fn entry_output<'a>(line: &'a EntryLine, arguments: &Arguments) -> anyhow::Result<EntryOutput<'a>> {
+    let objects = if arguments.objects {
+        let objects = line.actions.iter().map(|action| match &action.object {
+            Some(object) => object_json(object, arguments.show_secrets),
+            None => Ok(Value::Null),
+        });
+        Some(objects.collect::<anyhow::Result<_>>()?)
+    } else {
+        None
     };
-    Ok(Full { line, objects })
+    Ok(EntryOutput { line, objects })
 }
 
 fn cells(line: &EntryLine) -> Vec<String> {
     let committed = match (line.applied, line.committed) {
         (true, _) => "applied",
         (false, true) => "yes",
-        (false, false) => "not known",
+        (false, false) => "unknown",
     };
     vec![
         line.index.to_string(),
@@ -122,26 +124,26 @@ fn cells(line: &EntryLine) -> Vec<String> {
         line.kind.name().to_owned(),
         line.bytes.to_string(),
         committed.to_owned(),
-        what(line),
+        summarize(line),
     ]
 }
 
-/// What an entry does, in a few words.
-fn what(line: &EntryLine) -> String {
+/// Summarizes an entry's changes.
+fn summarize(line: &EntryLine) -> String {
     if let Some(reason) = &line.unreadable {
         return format!("unreadable: {reason}");
     }
     if let Some(change) = &line.change {
         return change_text(change);
     }
-    let named = line.actions.iter().take(NAMED_MAX);
-    let mut words: Vec<String> = named
+    let listed = line.actions.iter().take(LISTED_CHANGES_MAX);
+    let mut words: Vec<String> = listed
         .map(|action| format!("{} {} {}", action.action, action.table, action.id))
         .collect();
     if let Some(more) = line
         .actions
         .len()
-        .checked_sub(NAMED_MAX)
+        .checked_sub(LISTED_CHANGES_MAX)
         .filter(|more| *more > 0)
     {
         words.push(format!("and {more} more"));

@@ -1,6 +1,7 @@
-//! `swarm-db`: looks into the state directory of a stopped node, without the daemon.
+//! `swarm-db`: offline inspection, backup and recovery of a stopped node's state directory.
 //!
-//! Argument parsing and printing only. Nothing is changed in the directory that is looked at, except by `renew-certs`.
+//! This binary only parses arguments and prints; the logic is in `storage::inspect` and
+//! `storage::backup`. Only `renew-certs` modifies an existing state directory.
 
 mod backup;
 mod check;
@@ -44,16 +45,19 @@ Examples:
   swarm-db decrypt /var/lib/swarmd plain/
   swarm-db completion bash
 
-Exit status: 0 if a manager would start (check, verify: if nothing is wrong), 2 if it would refuse (check,
-verify: if something is wrong; ls, log, stats, decrypt: if a part cannot be read), 1 if the directory cannot
-be opened. diff: 0 if both are the same, 3 if they differ, 2 if a part cannot be read.
+Exit status:
+  0  success
+  1  the directory cannot be opened
+  2  corrupt or unreadable data (inspect: a manager would refuse to start)
+  3  the directories differ (diff)
 
-An unsealed backup, or a checkpoint below raft/checkpoints (also of a node that runs), may stand in the place
-of a state directory, but has no log. Verbs that look need a few KiB
-in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
+An unsealed backup or a checkpoint under raft/checkpoints (even of a running node) can be used
+in place of a state directory, but has no raft log.
+
+Read-only commands need a few KiB in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
 
 #[derive(Parser)]
-#[command(name = "swarm-db", version, about = "Looks into the state directory of a stopped node", after_help = EXAMPLES)]
+#[command(name = "swarm-db", version, about = "Inspect, back up and restore a stopped node's state", after_help = EXAMPLES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -61,33 +65,33 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// What the directory holds, and whether a manager would start on it
+    /// Summarize the directory and report whether a manager can start from it
     Inspect(inspect::Arguments),
-    /// Recounts all indexes from the objects and reports every difference
+    /// Check the indexes against the objects
     Check(check::Arguments),
-    /// Reads every file and compares it with its checksums and seals
+    /// Verify the checksums and authentication tags of every file
     Verify(verify::Arguments),
-    /// Lists the objects of one table
-    Ls(objects::Lister),
-    /// Prints one object in full; secrets stay hidden
+    /// List the objects in a table
+    Ls(objects::ListArgs),
+    /// Print one object, with secrets hidden
     Get(objects::Get),
-    /// Lists the entries of the raft log
+    /// List raft log entries
     Log(log::Arguments),
-    /// Backs up a stopped node
+    /// Back up a stopped node
     Backup(backup::Arguments),
-    /// Makes a state directory out of a backup
+    /// Restore a backup to a new state directory
     Restore(restore::Arguments),
-    /// Compares the survivors of a lost majority: which one to start from
+    /// Compare surviving managers after quorum loss and choose one to recover from
     Recover(recover::Arguments),
-    /// Gives a stopped manager another certificate, without any other manager
+    /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Arguments),
-    /// Shows where the space goes
+    /// Show disk usage
     Stats(stats::Arguments),
-    /// Shows which objects differ between two directories
+    /// Compare the objects in two directories
     Diff(diff::Arguments),
-    /// Writes the whole state into a file, in clear text, in the format that managers send each other
+    /// Export the state as an unencrypted SwarmKit snapshot
     Export(export::Export),
-    /// Writes the state and the entries of the log into a directory, in clear text
+    /// Export the state and the raft log, unencrypted
     Decrypt(export::Decrypt),
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
@@ -113,9 +117,12 @@ fn main() -> ExitCode {
             .map(|()| true)
             .map_err(anyhow::Error::from),
     };
-    exit_code(outcome.map(|whole| match whole {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::from(2),
+    exit_code(outcome.map(|ok| {
+        if ok {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(2)
+        }
     }))
 }
 

@@ -40,19 +40,19 @@ Exit status: 0 if every row asked for could be read, 2 if not, 1 if the director
 
 #[derive(clap::Args)]
 #[command(after_help = LIST_EXAMPLES)]
-pub struct Lister {
+pub struct ListArgs {
     #[command(flatten)]
     common: Common,
     /// Only the object with this ID
     #[arg(long, conflicts_with_all = ["name", "prefix", "index"])]
     id: Option<String>,
-    /// Only objects with this name, found through the index of names
+    /// Only objects with this name
     #[arg(long, conflicts_with_all = ["prefix", "index"])]
     name: Option<String>,
-    /// Only objects whose ID or name begins like this
+    /// Only objects whose ID or name has this prefix
     #[arg(long, conflicts_with = "index")]
     prefix: Option<String>,
-    /// Only objects that this index holds: name, custom, role, membership, kind, runtime, network, secret,
+    /// Only objects in this index: name, custom, role, membership, kind, runtime, network, secret,
     /// config, slot, nodeid, desiredstate, taskstate, volumeattachment, volumegroup or driver
     #[arg(long)]
     index: Option<String>,
@@ -75,24 +75,19 @@ pub struct Get {
 fn parse_table(name: &str) -> Result<Table, String> {
     Table::from_name(name).ok_or_else(|| {
         let names: Vec<_> = Table::ALL.iter().map(|table| table.name()).collect();
-        format!(
-            "there is no table {name}; the tables are {}",
-            names.join(", ")
-        )
+        format!("unknown table {name}; expected one of {}", names.join(", "))
     })
 }
 
 impl Common {
     fn open(&self) -> anyhow::Result<Inspection> {
         let inspection = self.unlock.open(&self.dir)?;
-        inspection
-            .database()
-            .context("the database cannot be read")?;
+        inspection.database().context("cannot read the database")?;
         Ok(inspection)
     }
 }
 
-/// The cells of an object in a list.
+/// Returns the table cells for an object.
 pub fn cells(line: &ObjectLine) -> Vec<String> {
     vec![
         line.id.clone(),
@@ -103,8 +98,8 @@ pub fn cells(line: &ObjectLine) -> Vec<String> {
     ]
 }
 
-impl Lister {
-    /// Calls `f` with every object that is asked for.
+impl ListArgs {
+    /// Calls `f` with each selected object.
     fn each(
         &self,
         inspection: &Inspection,
@@ -123,7 +118,7 @@ impl Lister {
         } else {
             let prefix = self.prefix.as_deref().unwrap_or_default();
             inspection.each_object(table, |object| match object {
-                Ok(object) if !begins(&object, prefix) => ControlFlow::Continue(()),
+                Ok(object) if !has_prefix(&object, prefix) => ControlFlow::Continue(()),
                 other => f(other),
             })?;
         }
@@ -131,13 +126,13 @@ impl Lister {
     }
 }
 
-fn begins(object: &AnyObject, prefix: &str) -> bool {
+fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
     let name = object.name().unwrap_or_default();
     object.id().starts_with(prefix) || name.starts_with(prefix)
 }
 
-/// Prints the list; true if every row could be read.
-pub fn list(arguments: &Lister) -> anyhow::Result<bool> {
+/// Prints the list. Returns true if all rows were readable.
+pub fn list(arguments: &ListArgs) -> anyhow::Result<bool> {
     if let Some(index) = &arguments.index {
         let index = index_of_name(index)?;
         check_lookup(arguments.common.table, index, arguments.value.as_deref())?;
@@ -147,7 +142,7 @@ pub fn list(arguments: &Lister) -> anyhow::Result<bool> {
     print::to_stdout(|out| {
         let mut list = List::new(out, arguments.common.format.format, &COLUMNS)?;
         let mut printed: io::Result<()> = Ok(());
-        let walked = arguments.each(&inspection, |object| {
+        let scan = arguments.each(&inspection, |object| {
             match object {
                 Ok(object) => printed = list.add(&line(&object), cells),
                 Err(error) => {
@@ -162,12 +157,12 @@ pub fn list(arguments: &Lister) -> anyhow::Result<bool> {
         });
         printed?;
         list.end()?;
-        walked
+        scan
     })?;
     Ok(unreadable == 0)
 }
 
-/// Prints one object in full. An ID goes before a name; a name that several objects have is an error.
+/// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
 pub fn get(arguments: &Get) -> anyhow::Result<bool> {
     let inspection = arguments.common.open()?;
     let object = find(&inspection, arguments.common.table, &arguments.object)?;
@@ -176,28 +171,28 @@ pub fn get(arguments: &Get) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn find(inspection: &Inspection, kind: Table, wanted: &str) -> anyhow::Result<AnyObject> {
-    if let Some(object) = inspection.object(kind, wanted)? {
+fn find(inspection: &Inspection, kind: Table, name_or_id: &str) -> anyhow::Result<AnyObject> {
+    if let Some(object) = inspection.object(kind, name_or_id)? {
         return Ok(object);
     }
-    let (mut found, mut names, mut broken) = (None, 0u64, None);
-    inspection.each_named(kind, wanted, |object| {
-        names += 1;
+    let (mut found, mut matches, mut read_error) = (None, 0u64, None);
+    inspection.each_named(kind, name_or_id, |object| {
+        matches += 1;
         match object {
             Ok(object) => found = Some(object),
-            Err(error) => broken = Some(error),
+            Err(error) => read_error = Some(error),
         }
         ControlFlow::Continue(())
     })?;
-    match (found, broken) {
-        (Some(object), None) if names == 1 => Ok(object),
-        (None, Some(error)) => bail!("{} {wanted} cannot be read: {error}", kind.name()),
+    match (found, read_error) {
+        (Some(object), None) if matches == 1 => Ok(object),
+        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", kind.name()),
         (Some(_), _) => bail!(
-            "{names} objects of table {} are called {wanted}; give an ID: swarm-db ls",
+            "{matches} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
             kind.name()
         ),
         (None, None) => bail!(
-            "table {} holds no {wanted}; swarm-db ls shows what it holds",
+            "{} {name_or_id} not found; list objects with `swarm-db ls`",
             kind.name()
         ),
     }

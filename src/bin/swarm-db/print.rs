@@ -1,4 +1,4 @@
-//! How the tool prints: tables for people, JSON and YAML for programs, written as they are read.
+//! Streaming table, JSON and YAML output.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, StdoutLock, Write};
@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use swarm_manager::cli::output::table;
 
-/// Lines of one table that are laid out together.
+/// Number of table rows aligned together.
 pub const PAGE_LINES: usize = 1000;
 
-/// How to print.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
     /// Aligned columns.
@@ -22,24 +22,24 @@ pub enum Format {
     Yaml,
 }
 
-/// The option that every verb has.
+/// The `--format` option.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct FormatArgument {
-    /// How to print
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 }
 
-/// Standard output; everything is written in large pieces.
+/// Buffered standard output.
 pub type Out = BufWriter<StdoutLock<'static>>;
 
-/// Prints with `print`. A reader that has seen enough is no failure.
+/// Runs `print` on buffered standard output, ignoring a broken pipe.
 pub fn to_stdout(print: impl FnOnce(&mut Out) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
     let printed = print(&mut out).and_then(|()| Ok(out.flush()?));
     match printed {
         Err(error) if is_broken_pipe(&error) => {
-            // What is left in the buffer has no reader; dropping the writer would try again.
+            // Discard the buffer; dropping the writer would try to flush it again.
             drop(out.into_parts());
             Ok(())
         }
@@ -56,7 +56,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Prints one value as a document of its own.
+/// Prints one value as a complete document.
 pub fn value<T: Serialize>(out: &mut impl Write, format: Format, value: &T) -> io::Result<()> {
     match format {
         Format::Yaml => out.write_all(yaml(value)?.as_bytes()),
@@ -71,21 +71,21 @@ fn yaml<T: Serialize>(value: &T) -> io::Result<String> {
     serde_saphyr::to_string(value).map_err(io::Error::other)
 }
 
-/// A document whose parts are written as they come, so that a long one needs no memory.
+/// A JSON or YAML document written incrementally, in constant memory.
 pub struct Document<W> {
     out: W,
     yaml: bool,
     open: Vec<Level>,
 }
 
-/// A list or a map that is being written.
+/// An open list or map.
 struct Level {
     is_list: bool,
     is_empty: bool,
 }
 
 impl<W: Write> Document<W> {
-    /// A document that is a list (or else a map), in JSON unless YAML is asked for.
+    /// Starts a document whose root is a list or a map. Any format but YAML produces JSON.
     pub fn new(out: W, format: Format, is_list: bool) -> io::Result<Document<W>> {
         let mut document = Document {
             out,
@@ -96,12 +96,12 @@ impl<W: Write> Document<W> {
         Ok(document)
     }
 
-    /// Begins a list in the present map.
+    /// Opens a list in the current map.
     pub fn begin_list(&mut self, key: &str) -> io::Result<()> {
         self.begin(Some(key), true)
     }
 
-    /// Begins a map in the present map.
+    /// Opens a map in the current map.
     pub fn begin_map(&mut self, key: &str) -> io::Result<()> {
         self.begin(Some(key), false)
     }
@@ -110,9 +110,10 @@ impl<W: Write> Document<W> {
         if let Some(key) = key {
             self.separate()?;
             let quoted = serde_json::to_string(key)?;
-            match self.yaml {
-                true => write!(self.out, "{}{key}:", self.indent())?,
-                false => write!(self.out, "{quoted}:")?,
+            if self.yaml {
+                write!(self.out, "{}{key}:", self.indent())?
+            } else {
+                write!(self.out, "{quoted}:")?
             }
         }
         if !self.yaml {
@@ -125,7 +126,7 @@ impl<W: Write> Document<W> {
         Ok(())
     }
 
-    /// Adds a value to the present map. Keys are plain words.
+    /// Adds a value to the current map. `key` must not need quoting in YAML.
     pub fn field<T: Serialize>(&mut self, key: &str, value: &T) -> io::Result<()> {
         self.separate()?;
         if self.yaml {
@@ -138,7 +139,7 @@ impl<W: Write> Document<W> {
         Ok(serde_json::to_writer(&mut self.out, value)?)
     }
 
-    /// Adds a value to the present list.
+    /// Adds a value to the current list.
     pub fn item<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
         self.separate()?;
         if self.yaml {
@@ -149,7 +150,7 @@ impl<W: Write> Document<W> {
         Ok(serde_json::to_writer(&mut self.out, value)?)
     }
 
-    /// Ends the present list or map; the last one ends the document.
+    /// Closes the current list or map. Closing the root ends the document.
     pub fn end(&mut self) -> io::Result<()> {
         let Some(level) = self.open.pop() else {
             return Ok(());
@@ -163,13 +164,14 @@ impl<W: Write> Document<W> {
             (false, true) => write!(self.out, "{}", &brackets[1..]),
             (false, false) => write!(self.out, "\n{}", &brackets[1..]),
         }?;
-        match is_root && !self.yaml {
-            true => writeln!(self.out),
-            false => Ok(()),
+        if is_root && !self.yaml {
+            writeln!(self.out)
+        } else {
+            Ok(())
         }
     }
 
-    /// Writes what stands between the last part and the next one.
+    /// Writes the separator before the next element.
     fn separate(&mut self) -> io::Result<()> {
         let is_root = self.open.len() == 1;
         let Some(level) = self.open.last_mut() else {
@@ -179,7 +181,7 @@ impl<W: Write> Document<W> {
         match (self.yaml, first) {
             (false, true) => writeln!(self.out),
             (false, false) => writeln!(self.out, ","),
-            // The title of a list or map stands alone in its line.
+            // End the line that holds the parent key.
             (true, true) if !is_root => writeln!(self.out),
             (true, _) => Ok(()),
         }
@@ -201,10 +203,10 @@ impl<W: Write> Document<W> {
     }
 }
 
-/// A list of lines in any format, laid out a page at a time.
+/// A list writer for any format. Tables are aligned one page at a time.
 pub struct List<'a, W: Write> {
     columns: &'a [&'a str],
-    to: Target<'a, W>,
+    target: Target<'a, W>,
 }
 
 enum Target<'a, W: Write> {
@@ -218,7 +220,7 @@ enum Target<'a, W: Write> {
 
 impl<'a, W: Write> List<'a, W> {
     pub fn new(out: &'a mut W, format: Format, columns: &'a [&'a str]) -> io::Result<List<'a, W>> {
-        let to = match format {
+        let target = match format {
             Format::Table => Target::Table {
                 out,
                 page: Vec::new(),
@@ -226,21 +228,22 @@ impl<'a, W: Write> List<'a, W> {
             },
             _ => Target::Document(Document::new(out, format, true)?),
         };
-        Ok(List { columns, to })
+        Ok(List { columns, target })
     }
 
-    /// Adds a line: its cells, or what a program gets.
+    /// Adds an item, using `cells` for tables and serializing it otherwise.
     pub fn add<T: Serialize>(
         &mut self,
         value: &T,
         cells: impl FnOnce(&T) -> Vec<String>,
     ) -> io::Result<()> {
-        match &mut self.to {
+        match &mut self.target {
             Target::Table { page, .. } => {
                 page.push(cells(value));
-                match page.len() == PAGE_LINES {
-                    true => self.print_page(),
-                    false => Ok(()),
+                if page.len() == PAGE_LINES {
+                    self.print_page()
+                } else {
+                    Ok(())
                 }
             }
             Target::Document(document) => document.item(value),
@@ -252,11 +255,11 @@ impl<'a, W: Write> List<'a, W> {
             out,
             page,
             is_first,
-        } = &mut self.to
+        } = &mut self.target
         else {
             return Ok(());
         };
-        // An empty list still has its titles.
+        // An empty list still prints its header.
         if page.is_empty() && !*is_first {
             return Ok(());
         }
@@ -266,7 +269,7 @@ impl<'a, W: Write> List<'a, W> {
     }
 
     pub fn end(mut self) -> io::Result<()> {
-        match &mut self.to {
+        match &mut self.target {
             Target::Table { .. } => self.print_page(),
             Target::Document(document) => document.end(),
         }
@@ -279,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    fn written(format: Format) -> String {
+    fn render(format: Format) -> String {
         let mut out = Vec::new();
         let mut document = Document::new(&mut out, format, false).unwrap();
         document
@@ -299,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_whole_when_written_in_parts() {
-        let found: Value = serde_json::from_str(&written(Format::Json)).unwrap();
+    fn streamed_documents_are_well_formed() {
+        let found: Value = serde_json::from_str(&render(Format::Json)).unwrap();
         assert_eq!(
             found,
             json!({
@@ -323,11 +326,11 @@ tables:
     - text
 last: []
 ";
-        assert_eq!(written(Format::Yaml), expected);
+        assert_eq!(render(Format::Yaml), expected);
     }
 
     #[test]
-    fn an_empty_list_is_a_list() {
+    fn empty_list_is_valid_in_every_format() {
         for (format, expected) in [
             (Format::Json, "[]\n"),
             (Format::Yaml, "[]\n"),
@@ -340,7 +343,7 @@ last: []
     }
 
     #[test]
-    fn a_reader_that_leaves_is_no_failure() {
+    fn broken_pipe_is_ignored() {
         let broken = || Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         assert!(to_stdout(|_| broken()).is_ok());
         let json = serde_json::Error::io(io::ErrorKind::BrokenPipe.into());

@@ -1,4 +1,4 @@
-//! `swarm-db recover`: which of several survivors a lost cluster is made anew from.
+//! `swarm-db recover`: chooses the manager to recover from after quorum loss.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ const COLUMNS: [&str; 6] = [
     "LAST ENTRY",
     "TERM",
     "COMMITTED",
-    "LOSES",
+    "LOST ENTRIES",
 ];
 
 const EXAMPLES: &str = "\
@@ -22,7 +22,7 @@ Examples:
   swarm-db recover --plan /mnt/a/swarmd /mnt/b/swarmd
   swarm-db recover --plan A B C --format json
 
-Nothing is changed. The recovery itself is done by the manager, on the directory that is named here:
+This command is read-only. To recover, start a manager on the recommended directory:
   swarmd --state-dir DIR --force-new-cluster (and its usual flags)
 
 Exit status: 0 if the directories could be compared, 1 if not.";
@@ -30,7 +30,7 @@ Exit status: 0 if the directories could be compared, 1 if not.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// State directories of all managers that are left, stopped; copies will do
+    /// State directories (or copies) of all surviving managers, which must be stopped
     #[arg(long, value_name = "DIR", num_args = 1.., required = true)]
     plan: Vec<PathBuf>,
     #[command(flatten)]
@@ -52,14 +52,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 }
 
 fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {
-    let rows = plan.survivors.iter().map(|one| {
+    let rows = plan.survivors.iter().map(|survivor| {
         vec![
-            one.state_dir.clone(),
-            one.node_id.clone(),
-            one.last.to_string(),
-            one.last_term.to_string(),
-            one.commit.to_string(),
-            one.loses.to_string(),
+            survivor.state_dir.clone(),
+            survivor.node_id.clone(),
+            survivor.last.to_string(),
+            survivor.last_term.to_string(),
+            survivor.commit.to_string(),
+            survivor.loses.to_string(),
         ]
     });
     writeln!(out, "{}", table(&COLUMNS, rows))?;
@@ -72,15 +72,16 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {
     if plan.has_quorum() {
         writeln!(
             out,
-            "{present} of {voters} managers are here, {needed} are needed: nothing has to be recovered. Start all \
-             of them with their usual flags, and nothing is lost."
+            "{present} of {voters} managers are available and quorum is {needed}: no \
+             recovery is needed. Start them all with their usual flags."
         )?;
         return Ok(());
     }
     let best = &plan.survivors[plan.start_from];
     writeln!(
         out,
-        "{present} of {voters} managers are here, {needed} are needed. If the others are lost for good, start from \
+        "{present} of {voters} managers are available and quorum is {needed}. If the others are \
+         permanently lost, start from \
          {dir}:\n  swarmd --state-dir {dir} --force-new-cluster (and its usual flags)",
         dir = best.state_dir
     )?;

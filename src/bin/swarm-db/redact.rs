@@ -1,16 +1,14 @@
-//! Objects as JSON, without their secrets.
-//!
-//! Hidden are the content of secrets and configs, keys, join tokens, registry credentials, and the values
-//! of environment variables.
+//! Redaction of secrets in JSON output: secret and config payloads, keys, join tokens, registry
+//! credentials and environment variable values.
 
 use serde_json::Value;
 
 use swarm_manager::cli::output::message_json;
 use swarm_manager::storage::{AnyObject, Table};
 
-/// In the place of what is hidden.
+/// The placeholder for redacted values.
 const HIDDEN: &str = "<hidden>";
-/// Fields that are hidden wherever they stand, by their JSON names.
+/// JSON fields that are redacted at any depth.
 const SECRET_FIELDS: [&str; 8] = [
     "caKey",
     "signingCaKey",
@@ -22,7 +20,7 @@ const SECRET_FIELDS: [&str; 8] = [
     "keys",
 ];
 
-/// An object in its canonical JSON form; without its secrets, unless they are asked for.
+/// Converts an object to canonical JSON, redacted unless `show_secrets` is set.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
     macro_rules! json {
         ($($kind:ident),*) => {
@@ -37,7 +35,7 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
         Node, Service, Task, Network, Cluster, Secret, Config, Resource, Extension, Volume
     )?;
     if !show_secrets {
-        hide(
+        redact(
             &mut json,
             matches!(object.table(), Table::Secret | Table::Config),
         );
@@ -45,26 +43,28 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
     Ok(json)
 }
 
-/// Hides what is secret in an object, however deep it stands.
-fn hide(value: &mut Value, has_content: bool) {
+/// Redacts a value recursively. `data` fields are redacted only if `has_payload` is set.
+fn redact(value: &mut Value, has_payload: bool) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
                 match name.as_str() {
                     secret if SECRET_FIELDS.contains(&secret) => *value = HIDDEN.into(),
-                    "data" if has_content => *value = HIDDEN.into(),
-                    "env" => hide_values(value),
-                    _ => hide(value, has_content),
+                    "data" if has_payload => *value = HIDDEN.into(),
+                    "env" => redact_env(value),
+                    _ => redact(value, has_payload),
                 }
             }
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| hide(value, has_content)),
+        Value::Array(values) => values
+            .iter_mut()
+            .for_each(|value| redact(value, has_payload)),
         _ => {}
     }
 }
 
-/// Environment variables keep their names.
-fn hide_values(value: &mut Value) {
+/// Redacts the values of environment variables, keeping their names.
+fn redact_env(value: &mut Value) {
     let Value::Array(variables) = value else {
         return;
     };
@@ -83,12 +83,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_hidden_and_the_rest_stays() {
+    fn only_secrets_are_redacted() {
         let mut service = json!({
             "spec": {"task": {"container": {"env": ["A=needle", "B"], "pullOptions": {"registryAuth": "needle"}}}},
             "data": "kept",
         });
-        hide(&mut service, false);
+        redact(&mut service, false);
         assert!(!service.to_string().contains("needle"));
         assert_eq!(service["data"], "kept");
         assert_eq!(
@@ -96,13 +96,13 @@ mod tests {
             json!(["A=<hidden>", "B"])
         );
         let mut cluster = json!({"rootCa": {"caKey": "needle", "caCert": "c", "joinTokens": {"worker": "needle"}}});
-        hide(&mut cluster, false);
+        redact(&mut cluster, false);
         assert_eq!(
             cluster,
             json!({"rootCa": {"caKey": HIDDEN, "caCert": "c", "joinTokens": HIDDEN}})
         );
         let mut secret = json!({"spec": {"data": "needle"}});
-        hide(&mut secret, true);
+        redact(&mut secret, true);
         assert_eq!(secret["spec"]["data"], HIDDEN);
     }
 }

@@ -1,4 +1,4 @@
-//! `swarm-db restore`: a backup becomes a state directory.
+//! `swarm-db restore`: creates a state directory from a backup.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -15,13 +15,18 @@ use swarm_manager::storage::backup::{self, Backup};
 const KEY_FILE: &str = "certificates/swarm-node.key";
 
 #[derive(clap::Args)]
-#[command(
-    after_help = "Example:\n  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd\n  swarmd --state-dir /var/lib/swarmd --force-new-cluster\n\nThe restored manager is a cluster of its own, with the objects, keys and tokens of the backup; workers find it\nat the address they know, other managers join it anew. Tasks that ran on the node itself are not restored."
-)]
+#[command(after_help = "\
+Example:
+  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
+  swarmd --state-dir /var/lib/swarmd --force-new-cluster
+
+The result is a single-manager cluster with the backup's objects, keys and tokens. Workers
+reconnect at the address they know; other managers must rejoin. The node's own tasks are not
+restored.")]
 pub struct Arguments {
-    /// The backup
+    /// Backup directory
     backup: PathBuf,
-    /// State directory to make: empty or missing
+    /// State directory to create; must be empty or absent
     dir: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseArgs,
@@ -29,7 +34,7 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints what was restored, and how to start it.
+/// Restores the backup and prints the command that starts the manager.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
@@ -67,7 +72,7 @@ fn report(backup: &Backup, dir: &str) -> String {
         let others = manifest.members.len() - 1;
         let _ = writeln!(
             text,
-            "the cluster had {others} other managers then: they are no part of the restored one, and join it anew"
+            "the cluster had {others} other managers; they must rejoin the restored cluster"
         );
     }
     if manifest.locked {

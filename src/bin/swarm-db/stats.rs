@@ -1,4 +1,4 @@
-//! `swarm-db stats`: where the space goes.
+//! `swarm-db stats`: disk usage by table, column family and file kind.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -21,11 +21,11 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints; true if every row could be read.
+/// Prints the statistics. Returns true if all rows were readable.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let inspection = arguments.unlock.open(&arguments.dir)?;
     if let Err(error) = inspection.database() {
-        eprintln!("the database cannot be read: {error}");
+        eprintln!("cannot read the database: {error}");
     }
     let stats = inspection.stats()?;
     print::to_stdout(|out| match arguments.format.format {
@@ -95,7 +95,7 @@ fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
     let reclaimable = &stats.reclaimable;
     writeln!(
         out,
-        "to be given back: {} bytes by merging table files, {} by purging the log, {} at the next start",
+        "reclaimable: {} bytes by compaction, {} by log purge, {} at the next start",
         reclaimable.table_file_bytes, reclaimable.log_file_bytes, reclaimable.leftover_bytes
     )?;
     match stats.unreadable_rows {

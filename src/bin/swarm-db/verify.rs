@@ -1,4 +1,4 @@
-//! `swarm-db verify`: every checksum and seal in every file.
+//! `swarm-db verify`: verifies every checksum and authentication tag.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -19,20 +19,20 @@ Examples:
   swarm-db verify /var/lib/swarmd
   swarm-db verify /var/lib/swarmd --index --format json
 
-Reads everything, so it takes as long as the disk does; on a terminal it shows how far it is.
-Exit status: 0 if nothing is wrong, 2 if something is, 1 if the directory cannot be opened.";
+Reads every file in full and shows progress on a terminal.
+Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
 
-/// What to do about damage.
-const ADVICE: &str = "what to do: keep a copy of the directory; a member of a group gets a fresh copy of everything with \
-     `swarmd --rejoin`; a manager that is alone restores a backup, or starts with `--accept-log-loss` if \
-     only the log is damaged";
+/// The remedy printed when corruption is report.
+const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if there are other \
+     managers; otherwise restore a backup, or start with `--accept-log-loss` if only the log is \
+     corrupt";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
     /// State directory of a stopped node
     dir: PathBuf,
-    /// Recount the indexes from the objects too, as `swarm-db check` does
+    /// Also check the indexes, as `swarm-db check` does
     #[arg(long)]
     index: bool,
     #[command(flatten)]
@@ -50,7 +50,7 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-/// Prints; true if nothing is wrong.
+/// Prints the report. Returns true if no corruption was report.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let keys = arguments.unlock.read()?;
     let inspection = match crate::keys::open(&arguments.dir, &keys) {
@@ -73,10 +73,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
             reason: causes(&error),
         });
     }
-    let index = match arguments.index {
-        true => Some(inspection.check()?),
-        false => None,
-    };
+    let index = if arguments.index { Some(inspection.check()?) } else { None };
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let clean = verification.is_clean() && index_is_clean;
     print::to_stdout(|out| match arguments.format.format {
@@ -99,7 +96,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     Ok(clean)
 }
 
-/// Shows how far it is, on a terminal only.
+/// A progress bar, shown only on a terminal.
 struct Bar(ProgressBar);
 
 impl Bar {
@@ -118,23 +115,23 @@ impl Bar {
     }
 }
 
-fn print_text(out: &mut impl Write, found: &Verification) -> anyhow::Result<()> {
-    let rows = found.parts.iter().map(|part| {
+fn print_text(out: &mut impl Write, report: &Verification) -> anyhow::Result<()> {
+    let rows = report.parts.iter().map(|part| {
         let (name, unit) = part.part.names();
-        let faults = found.faults.iter().filter(|fault| fault.part == part.part);
+        let faults = report.faults.iter().filter(|fault| fault.part == part.part);
         vec![
             name.to_owned(),
-            format!("{} {unit}", part.whole),
+            format!("{} {unit}", part.verified),
             part.bytes.to_string(),
             faults.count().to_string(),
         ]
     });
-    let columns = ["PART", "WHOLE", "BYTES", "FAULTS"];
+    let columns = ["PART", "VERIFIED", "BYTES", "FAULTS"];
     write!(out, "{}", table(&columns, rows))?;
-    for note in &found.notes {
+    for note in &report.notes {
         writeln!(out, "note: {note}")?;
     }
-    for fault in &found.faults {
+    for fault in &report.faults {
         match fault.offset {
             Some(offset) => {
                 writeln!(out, "{}, offset {offset}: {}", fault.file, fault.reason)?;
@@ -142,10 +139,10 @@ fn print_text(out: &mut impl Write, found: &Verification) -> anyhow::Result<()> 
             None => writeln!(out, "{}: {}", fault.file, fault.reason)?,
         }
     }
-    let named = found.faults.len() as u64;
-    match (found.fault_count, found.fault_count - named) {
-        (0, _) => writeln!(out, "everything is whole")?,
-        (1, 0) if found.faults[0].part == Part::NodeFiles => {
+    let listed = report.faults.len() as u64;
+    match (report.fault_count, report.fault_count - listed) {
+        (0, _) => writeln!(out, "no corruption found")?,
+        (1, 0) if report.faults[0].part == Part::NodeFiles => {
             writeln!(out, "1 fault; the raft data is intact")?
         }
         (faults, 0) => writeln!(out, "{faults} faults; {ADVICE}")?,

@@ -1,19 +1,18 @@
-//! Earlier states of the tables, kept beside the present one.
+//! Retained checkpoints of the database, the equivalent of SwarmKit's `KeepOldSnapshots`.
 //!
-//! The peer keeps some raft snapshots beside its newest one (`KeepOldSnapshots`). Here the database is the
-//! state, so what is kept are copies of it, made of second names for files that never change: they cost the
-//! space of what was replaced since.
+//! A checkpoint hard-links the immutable SST files, so it costs only the space of data that has
+//! been replaced since.
 //!
 //! ```text
-//! raft/checkpoints/<index>/      named after the last entry whose effect is in it
-//!   CHECKPOINT                   what it holds; written last
-//!   certificates                 link to those of the node: its key file opens the tables
-//!   raft/FORMAT  raft/db/        as in a state directory
+//! raft/checkpoints/<index>/  named after its applied index
+//!   CHECKPOINT               metadata; written last
+//!   certificates             symlink to the node's, whose key file decrypts the database
+//!   raft/FORMAT, raft/db/    as in a state directory
 //! ```
 //!
-//! Whatever reads a state directory reads a checkpoint, also while the manager runs; `swarm-db backup` makes a
-//! backup of it, which can be restored. A checkpoint gets its name only after it was opened and read. It never
-//! outlives the data key that it is sealed with, and it goes before the manager runs out of space.
+//! `swarm-db` can read or back up a checkpoint while the manager runs. A checkpoint gets its final
+//! name only after it has been opened successfully. Checkpoints are removed when their data key is
+//! rotated and when disk space runs low.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -31,34 +30,33 @@ use crate::storage::{backup, files, recovery};
 
 /// Name of the file that makes a directory a checkpoint.
 pub const CHECKPOINT_FILE: &str = "CHECKPOINT";
-/// Checkpoints kept at most, whatever the cluster asks for: each holds on to table files.
+/// Upper limit on retained checkpoints, regardless of the cluster setting.
 pub const KEPT_MAX: u64 = 100;
-/// Where the next one is made.
+/// The staging directory.
 const PARTIAL: &str = ".partial";
-/// Longest text of a `CHECKPOINT`.
+/// Maximum size of a `CHECKPOINT` file.
 const LABEL_BYTES_MAX: u64 = 64 << 10;
 
-/// What a checkpoint holds.
+/// A checkpoint's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
-    /// The last entry whose effect is in it, and its term.
+    /// The applied index.
     pub index: u64,
     pub term: u64,
-    /// When it was made, in seconds since 1970.
     pub created_unix_s: u64,
     /// Number of objects by table.
     pub objects: BTreeMap<String, u64>,
 }
 
-/// The checkpoints of one state directory. Only the manager that runs there changes them.
+/// The checkpoints of one state directory. Only its running manager modifies them.
 pub struct Checkpoints {
     root: PathBuf,
-    /// Indexes of those that are there, in order. Held while one is made or removed.
+    /// Sorted indexes of the existing checkpoints. Locked while one is created or removed.
     kept: Mutex<Vec<u64>>,
 }
 
 impl Checkpoints {
-    /// Those that an earlier run has left.
+    /// Loads the existing checkpoints and removes any partial one.
     pub fn open(dir: &StateDir) -> Result<Checkpoints, StateDirError> {
         let root = dir.raft_checkpoints();
         let partial = root.join(PARTIAL);
@@ -70,30 +68,31 @@ impl Checkpoints {
         })
     }
 
-    /// Index of the newest one, and how many there are.
+    /// Returns the newest checkpoint's index and the number of checkpoints.
     pub fn newest(&self) -> (Option<u64>, usize) {
         let kept = self.kept.lock();
         (kept.last().copied(), kept.len())
     }
 
-    /// Keeps the present state. Returns its index; there may be one of it already. Blocks on the disk.
+    /// Checkpoints the current state, unless that index already has one, and returns the index.
+    /// Blocks on disk I/O.
     pub fn take(&self, store: &Store) -> Result<u64, BackupError> {
         let mut kept = self.kept.lock();
         let partial = self.root.join(PARTIAL);
-        let made = self.fill(&partial, store).and_then(|index| {
+        let result = self.fill(&partial, store).and_then(|index| {
             if !kept.contains(&index) {
                 let path = self.path(index);
                 fs::rename(&partial, &path)
-                    .map_err(|error| StateDirError::io("put in place", &path, error))?;
+                    .map_err(|error| StateDirError::io("rename to", &path, error))?;
                 state_dir::sync_dir(&self.root)?;
                 kept.push(index);
                 kept.sort_unstable();
             }
             Ok(index)
         });
-        // What is left of it has no name and is removed by the next one at the latest.
+        // On failure, the next checkpoint removes it.
         let _ = files::remove_directory(&partial);
-        made
+        result
     }
 
     fn fill(&self, partial: &Path, store: &Store) -> Result<u64, BackupError> {
@@ -103,7 +102,7 @@ impl Checkpoints {
         state_dir::create_dir(&tables)?;
         let database = tables.join(recovery::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
-        let found = backup::look_into(&database, &store.data_keys())?;
+        let found = backup::read_checkpoint_info(&database, &store.data_keys())?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
         write(
@@ -112,7 +111,7 @@ impl Checkpoints {
         )?;
         write("raft/FORMAT", recovery::format_text().as_bytes())?;
         let link = partial.join("certificates");
-        // From `raft/checkpoints/<index>`; right also after the state directory was moved.
+        // A relative link stays valid if the state directory is moved.
         symlink("../../../certificates", &link)
             .map_err(|error| StateDirError::io("create", &link, error))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -127,15 +126,15 @@ impl Checkpoints {
         Ok(label.index)
     }
 
-    /// Removes the oldest ones, so that `count` are left. Blocks on the disk.
+    /// Removes all but the newest `count` checkpoints. Blocks on disk I/O.
     pub fn keep_newest(&self, count: usize) -> Result<(), StateDirError> {
         let mut kept = self.kept.lock();
         while kept.len() > count {
             let path = self.path(kept[0]);
             let partial = self.root.join(PARTIAL);
-            // A kill halfway leaves nothing that bears a name.
+            // Rename first, so that a crash cannot leave a half-deleted checkpoint.
             let removed = match fs::rename(&path, &partial) {
-                // Somebody has made room by hand.
+                // An operator removed it manually.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 renamed => renamed.and_then(|()| files::remove_directory(&partial)),
             };
@@ -150,13 +149,12 @@ impl Checkpoints {
     }
 }
 
-/// Whether this directory is a checkpoint. It has no log.
+/// Returns true if the directory is a checkpoint.
 pub fn is_checkpoint(dir: &Path) -> bool {
     dir.join(CHECKPOINT_FILE).exists()
 }
 
-/// The checkpoints of a state directory with what they hold, oldest first. One whose label cannot be read is
-/// left out.
+/// Lists checkpoints, oldest first, skipping those with unreadable metadata.
 pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, Label)>, StateDirError> {
     let root = dir.raft_checkpoints();
     let found = indexes(&root)?.into_iter().filter_map(|index| {
@@ -194,9 +192,8 @@ mod tests {
     use crate::storage::tests::support::{create, service};
     use crate::storage::testutil::{TestStore, ring};
 
-    /// A checkpoint is read like a state directory, with what was there when it was made and nothing else.
     #[tokio::test]
-    async fn a_deleted_object_is_still_in_the_checkpoint() {
+    async fn deleted_object_is_still_in_the_checkpoint() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let checkpoints = Checkpoints::open(&dir).unwrap();
@@ -228,7 +225,7 @@ mod tests {
 
         checkpoints.keep_newest(1).unwrap();
         assert_eq!(list(&dir).unwrap().len(), 1);
-        // What a kill left halfway is gone at the next start; what is whole stays.
+        // Reopening removes a partial checkpoint and keeps the complete one.
         fs::create_dir_all(dir.raft_checkpoints().join(PARTIAL).join("raft")).unwrap();
         let reopened = Checkpoints::open(&dir).unwrap();
         assert_eq!(reopened.newest(), (Some(third), 1));
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_was_removed_by_hand_is_in_nobodys_way() {
+    async fn manually_removed_checkpoint_is_ignored() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let checkpoints = Checkpoints::open(&dir).unwrap();
@@ -251,7 +248,7 @@ mod tests {
         assert!(list(&dir).unwrap().is_empty());
     }
 
-    /// IDs of the services in a checkpoint.
+    /// Returns the service IDs in a checkpoint.
     fn read(path: &Path) -> Vec<String> {
         let dir = StateDir::open_shared(path).unwrap();
         let engines = ReadOnlyEngines::open(&dir, &ring(), &EngineOptions::default()).unwrap();

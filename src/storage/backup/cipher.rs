@@ -1,13 +1,11 @@
-//! Sealing a backup with a passphrase.
+//! Passphrase encryption of backups.
 //!
-//! The key comes from the passphrase and a random salt of this backup by PBKDF2-HMAC-SHA-256.
-//! Every file is cut into pieces of 1 MiB; each is sealed with AES-256-GCM and bound to the name of its file,
-//! its number, and whether it is the last one. A piece that was changed, left out, moved within its file or
-//! into another one does not open. The list of files is sealed in the same way, together with what stands in
-//! clear beside it, so that no file can be exchanged or left out either.
+//! The key is derived with PBKDF2-HMAC-SHA-256 and a per-backup salt. Files are split into 1 MiB
+//! chunks, each sealed with AES-256-GCM and bound to its file name, index and last-chunk flag,
+//! which detects modification, reordering and truncation. The manifest is sealed the same way and
+//! bound to the plaintext label, so files cannot be swapped or dropped.
 //!
-//! Nonces are the file's number and the piece's number: each is used once under a key, which belongs to one
-//! backup.
+//! The nonce is the file number and chunk index. It is unique because each backup has its own key.
 
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -21,38 +19,38 @@ use zeroize::Zeroizing;
 
 use super::BackupError;
 
-/// Rounds of the key derivation.
+/// PBKDF2 iterations, and the minimum accepted from a backup.
 const ROUNDS: u32 = 600_000;
-/// Bounds of what is accepted from a backup: fewer would be weak, more would keep a restore busy for hours.
+/// Maximum accepted iterations, which bounds the time that a hostile backup can waste.
 const ROUNDS_MAX: u32 = 20_000_000;
 const SALT_BYTES: usize = 16;
 const KEY_BYTES: usize = 32;
-/// Bytes that tell a wrong passphrase from a damaged backup.
+/// Size of the check value that distinguishes a wrong passphrase from corruption.
 const CHECK_BYTES: usize = 8;
-/// Plain bytes of every piece but the last.
-pub const PIECE_BYTES: usize = 1 << 20;
-/// What sealing adds to a piece.
-pub const PIECE_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
-/// Shortest and longest passphrase, in bytes. Short ones are guessed however slow the derivation is.
+/// Plaintext size of every chunk but the last.
+pub const CHUNK_BYTES: usize = 1 << 20;
+/// Bytes that sealing adds to a chunk.
+pub const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
+/// Short passphrases can be guessed however slow the derivation is.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 const PASSPHRASE_BYTES_MAX: usize = 1024;
 const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
 
-/// What protects a sealed backup. Wiped when dropped, never printed.
+/// A backup passphrase. Zeroized on drop and never printed.
 #[derive(Clone)]
 pub struct Passphrase(Zeroizing<Vec<u8>>);
 
-/// Why a text is no passphrase.
+/// An invalid passphrase length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PassphraseError {
-    #[error("a passphrase has at least {PASSPHRASE_BYTES_MIN} bytes")]
+    #[error("passphrase must be at least {PASSPHRASE_BYTES_MIN} bytes")]
     Short,
-    #[error("a passphrase has at most {PASSPHRASE_BYTES_MAX} bytes")]
+    #[error("passphrase must be at most {PASSPHRASE_BYTES_MAX} bytes")]
     Long,
 }
 
 impl Passphrase {
-    /// The bytes, without the line end that a file usually has.
+    /// Validates a passphrase after stripping one trailing line ending.
     pub fn new(bytes: &[u8]) -> Result<Passphrase, PassphraseError> {
         let bytes = bytes.strip_suffix(b"\n").unwrap_or(bytes);
         let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
@@ -76,37 +74,37 @@ impl std::fmt::Debug for Passphrase {
     }
 }
 
-/// How a backup is sealed, as it stands in clear.
+/// The encryption parameters, stored in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealing {
     pub algorithm: String,
     pub rounds: u32,
     /// Hexadecimal.
     pub salt: String,
-    /// Derived beside the key: tells a wrong passphrase. Hexadecimal.
+    /// The passphrase check value, in hexadecimal.
     pub check: String,
 }
 
-/// Where a piece belongs.
+/// The position that a sealed chunk is bound to.
 #[derive(Debug, Clone, Copy)]
-pub struct Place<'a> {
-    /// 0 is the list of files, the others are counted from 1 in its order.
+pub struct ChunkPosition<'a> {
+    /// 0 for the manifest; files are numbered from 1 in manifest order.
     pub file: u32,
     pub name: &'a str,
-    pub piece: u64,
+    pub chunk: u64,
     pub is_last: bool,
 }
 
-/// Seals and opens the pieces of one backup.
+/// The cipher for one backup's chunks.
 pub struct Cipher(LessSafeKey);
 
 impl Cipher {
-    /// For a new backup.
+    /// Creates a cipher with a fresh salt.
     pub fn create(passphrase: &Passphrase) -> Result<(Cipher, Sealing), BackupError> {
         let mut salt = [0; SALT_BYTES];
         SystemRandom::new()
             .fill(&mut salt)
-            .map_err(|_| BackupError::Crypto("draw a salt"))?;
+            .map_err(|_| BackupError::Crypto("generate a salt"))?;
         let (cipher, check) = derive(passphrase, &salt, ROUNDS)?;
         let sealing = Sealing {
             algorithm: ALGORITHM.to_owned(),
@@ -117,61 +115,66 @@ impl Cipher {
         Ok((cipher, sealing))
     }
 
-    /// For a backup that is there.
+    /// Derives the cipher of an existing backup and checks the passphrase.
     pub fn open(
         backup: &Path,
         sealing: &Sealing,
         passphrase: &Passphrase,
     ) -> Result<Cipher, BackupError> {
-        let damaged = |reason| BackupError::damaged(backup, super::BACKUP_FILE, reason);
+        let corrupt = |reason| BackupError::corrupt(backup, super::BACKUP_FILE, reason);
         if sealing.algorithm != ALGORITHM || !(ROUNDS..=ROUNDS_MAX).contains(&sealing.rounds) {
-            return Err(damaged("it is sealed in an unknown way"));
+            return Err(corrupt("unsupported encryption parameters"));
         }
         let salt = HEXLOWER.decode(sealing.salt.as_bytes()).unwrap_or_default();
         if salt.len() != SALT_BYTES {
-            return Err(damaged("its salt is not one"));
+            return Err(corrupt("invalid salt"));
         }
         let (cipher, check) = derive(passphrase, &salt, sealing.rounds)?;
-        match HEXLOWER.encode(&check) == sealing.check {
-            true => Ok(cipher),
-            false => Err(BackupError::WrongPassphrase {
+        if HEXLOWER.encode(&check) == sealing.check {
+            Ok(cipher)
+        } else {
+            Err(BackupError::WrongPassphrase {
                 path: backup.to_owned(),
-            }),
+            })
         }
     }
 
-    /// Seals a piece where it lies; it grows by [`PIECE_OVERHEAD_BYTES`].
-    pub fn seal(&self, place: Place<'_>, piece: &mut Vec<u8>) -> Result<(), BackupError> {
+    /// Seals a chunk in place, appending [`CHUNK_OVERHEAD_BYTES`].
+    pub fn seal(
+        &self,
+        position: ChunkPosition<'_>,
+        chunk: &mut Vec<u8>,
+    ) -> Result<(), BackupError> {
         self.0
-            .seal_in_place_append_tag(nonce(place), Aad::from(context(place)), piece)
+            .seal_in_place_append_tag(nonce(position), Aad::from(context(position)), chunk)
             .map_err(|_| BackupError::Crypto("seal a backup"))
     }
 
-    /// Opens a piece where it lies. `None` if it was changed or belongs elsewhere.
-    pub fn unseal(&self, place: Place<'_>, piece: &mut Vec<u8>) -> Option<()> {
+    /// Opens a chunk in place. Returns `None` if it was modified or moved.
+    pub fn unseal(&self, position: ChunkPosition<'_>, chunk: &mut Vec<u8>) -> Option<()> {
         let plain = self
             .0
-            .open_in_place(nonce(place), Aad::from(context(place)), piece)
+            .open_in_place(nonce(position), Aad::from(context(position)), chunk)
             .ok()?
             .len();
-        piece.truncate(plain);
+        chunk.truncate(plain);
         Some(())
     }
 }
 
-fn nonce(place: Place<'_>) -> Nonce {
+fn nonce(position: ChunkPosition<'_>) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
-    bytes[..4].copy_from_slice(&place.file.to_be_bytes());
-    bytes[4..].copy_from_slice(&place.piece.to_be_bytes());
+    bytes[..4].copy_from_slice(&position.file.to_be_bytes());
+    bytes[4..].copy_from_slice(&position.chunk.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
-fn context(place: Place<'_>) -> Vec<u8> {
-    let last = [u8::from(place.is_last)];
-    [b"swarm-manager backup", &last[..], place.name.as_bytes()].concat()
+fn context(position: ChunkPosition<'_>) -> Vec<u8> {
+    let last = [u8::from(position.is_last)];
+    [b"swarm-manager backup", &last[..], position.name.as_bytes()].concat()
 }
 
-/// The key, and beside it what tells a wrong passphrase.
+/// Derives the key and the passphrase check value.
 fn derive(
     passphrase: &Passphrase,
     salt: &[u8],
@@ -212,41 +215,41 @@ fn expand(root: &hkdf::Prk, purpose: &[u8], into: &mut [u8]) -> Option<()> {
 mod tests {
     use super::*;
 
-    fn place(file: u32, name: &str, piece: u64, is_last: bool) -> Place<'_> {
-        Place {
+    fn position(file: u32, name: &str, chunk: u64, is_last: bool) -> ChunkPosition<'_> {
+        ChunkPosition {
             file,
             name,
-            piece,
+            chunk,
             is_last,
         }
     }
 
     #[test]
-    fn a_piece_opens_only_where_it_belongs() {
+    fn chunk_opens_only_at_its_position() {
         let passphrase = Passphrase::new(b"correct horse\n").unwrap();
         let (cipher, sealing) = Cipher::create(&passphrase).unwrap();
         let mut sealed = b"some bytes".to_vec();
-        let home = place(3, "a/b", 2, false);
-        cipher.seal(home, &mut sealed).unwrap();
-        assert_eq!(sealed.len(), 10 + PIECE_OVERHEAD_BYTES);
+        let original = position(3, "a/b", 2, false);
+        cipher.seal(original, &mut sealed).unwrap();
+        assert_eq!(sealed.len(), 10 + CHUNK_OVERHEAD_BYTES);
         let again = Cipher::open(Path::new("b"), &sealing, &passphrase).unwrap();
         let mut opened = sealed.clone();
-        again.unseal(home, &mut opened).unwrap();
+        again.unseal(original, &mut opened).unwrap();
         assert_eq!(opened, b"some bytes");
         for elsewhere in [
-            place(4, "a/b", 2, false),
-            place(3, "a/c", 2, false),
-            place(3, "a/b", 1, false),
-            place(3, "a/b", 2, true),
+            position(4, "a/b", 2, false),
+            position(3, "a/c", 2, false),
+            position(3, "a/b", 1, false),
+            position(3, "a/b", 2, true),
         ] {
             assert!(again.unseal(elsewhere, &mut sealed.clone()).is_none());
         }
         sealed[4] ^= 1;
-        assert!(again.unseal(home, &mut sealed).is_none());
+        assert!(again.unseal(original, &mut sealed).is_none());
     }
 
     #[test]
-    fn a_wrong_passphrase_and_a_weak_derivation_are_refused() {
+    fn wrong_passphrase_and_a_weak_derivation_are_rejected() {
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         let (_, sealing) = Cipher::create(&passphrase).unwrap();
         let wrong = Passphrase::new(b"battery staple").unwrap();

@@ -1,4 +1,4 @@
-//! Single files on their way into a backup and out of it: hashed, sealed and opened as they pass.
+//! Streaming copies of files into and out of a backup, with hashing and encryption.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -9,48 +9,47 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 
-use super::cipher::{Cipher, PIECE_BYTES, PIECE_OVERHEAD_BYTES, Place};
+use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::manifest::FileEntry;
-use super::{BackupError, Observer, Progress, tell};
+use super::{BackupError, Observer, Progress, notify};
 use crate::storage::state_dir::FILE_MODE;
 
-/// Free space that stays on the file system of a manager at work: what it keeps for itself before it refuses
-/// writes, the quarter more that it wants before it takes them again, and as much once more for the writes of
-/// the meantime.
+/// Free space to preserve on a running manager's disk: its threshold for resuming writes after a
+/// full disk, plus headroom for writes during the backup.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// What goes into a file of a backup.
+/// The source of a backup file.
 pub enum Content<'a> {
     Bytes(&'a [u8]),
-    /// A file that nobody will ever write to: a second name for it does as well as a copy.
-    Frozen(&'a Path),
+    /// An immutable file, which may be hard-linked instead of copied.
+    Immutable(&'a Path),
 }
 
-/// Counts bytes and tells how far the work is.
+/// A byte counter that reports progress.
 pub struct Meter<'a> {
     pub observe: Observer<'a>,
     pub progress: Progress,
 }
 
 impl Meter<'_> {
-    pub fn pass(&mut self, bytes: usize) -> Result<(), BackupError> {
+    pub fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
         self.progress.bytes_done += bytes as u64;
-        tell(self.observe, self.progress)
+        notify(self.observe, self.progress)
     }
 }
 
-/// Writes the files of one backup.
+/// A writer for the files of one backup.
 pub struct Writer<'a> {
     /// The directory that is being written.
     pub root: &'a Path,
     pub cipher: Option<&'a Cipher>,
-    /// State directory of a manager at work.
+    /// The state directory of the running manager, if any.
     pub at_work: Option<&'a Path>,
     pub files: Vec<FileEntry>,
 }
 
 impl Writer<'_> {
-    /// Writes one file, durably, and lists it.
+    /// Durably writes one file and adds it to the manifest.
     pub fn add(
         &mut self,
         path: &str,
@@ -60,15 +59,15 @@ impl Writer<'_> {
     ) -> Result<(), BackupError> {
         let target = self.root.join(path);
         let linked = match (&content, self.cipher) {
-            (Content::Frozen(source), None) => fs::hard_link(source, &target).is_ok(),
+            (Content::Immutable(source), None) => fs::hard_link(source, &target).is_ok(),
             _ => false,
         };
         let (bytes, sha256) = match content {
-            Content::Frozen(source) => {
+            Content::Immutable(source) => {
                 let file = File::open(source).map_err(BackupError::io("read", source))?;
-                self.pass(path, &target, file, linked, meter)?
+                self.copy(path, &target, file, linked, meter)?
             }
-            Content::Bytes(bytes) => self.pass(path, &target, bytes, false, meter)?,
+            Content::Bytes(bytes) => self.copy(path, &target, bytes, false, meter)?,
         };
         self.files.push(FileEntry {
             path: path.to_owned(),
@@ -79,56 +78,57 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Hashes what is read, and writes it unless it is there already. Returns length and hash.
-    fn pass(
+    /// Hashes `source` and copies it unless it is already linked. Returns its length and hash.
+    fn copy(
         &self,
         path: &str,
         target: &Path,
         mut source: impl Read,
-        is_there: bool,
+        is_linked: bool,
         meter: &mut Meter<'_>,
     ) -> Result<(u64, String), BackupError> {
-        let mut file = match is_there {
-            true => File::open(target).map_err(BackupError::io("read", target))?,
-            false => create(target, FILE_MODE)?,
+        let mut file = if is_linked {
+            File::open(target).map_err(BackupError::io("read", target))?
+        } else {
+            create(target, FILE_MODE)?
         };
         let mut hash = Context::new(&SHA256);
         let (mut bytes, mut number) = (0, 0);
-        let mut piece = read_piece(&mut source, target)?;
+        let mut chunk = read_chunk(&mut source, target)?;
         loop {
-            let next = match piece.len() {
-                PIECE_BYTES => read_piece(&mut source, target)?,
+            let next = match chunk.len() {
+                CHUNK_BYTES => read_chunk(&mut source, target)?,
                 _ => Vec::new(),
             };
-            hash.update(&piece);
-            bytes += piece.len() as u64;
-            meter.pass(piece.len())?;
-            if let (Some(cipher), false) = (self.cipher, is_there) {
-                let place = Place {
+            hash.update(&chunk);
+            bytes += chunk.len() as u64;
+            meter.advance(chunk.len())?;
+            if let (Some(cipher), false) = (self.cipher, is_linked) {
+                let position = ChunkPosition {
                     file: self.files.len() as u32 + 1,
                     name: path,
-                    piece: number,
+                    chunk: number,
                     is_last: next.is_empty(),
                 };
-                cipher.seal(place, &mut piece)?;
+                cipher.seal(position, &mut chunk)?;
             }
-            if !is_there {
-                self.require_space(piece.len() as u64)?;
-                file.write_all(&piece)
+            if !is_linked {
+                self.require_space(chunk.len() as u64)?;
+                file.write_all(&chunk)
                     .map_err(BackupError::io("write", target))?;
             }
             number += 1;
             if next.is_empty() {
                 break;
             }
-            piece = next;
+            chunk = next;
         }
         sync(&file).map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }
 
-    /// The manager must not run out of space because of its backup: its file system may be the one that is
-    /// written to, and it cannot remove what the backup still reads.
+    /// Protects the manager's free space. The backup may be on the same file system, and it pins
+    /// SST files that would otherwise be deleted.
     fn require_space(&self, bytes: u64) -> Result<(), BackupError> {
         match self.at_work {
             Some(state_dir) => require_reserve(state_dir, bytes),
@@ -137,16 +137,16 @@ impl Writer<'_> {
     }
 }
 
-/// Refuses if fewer than the reserve and `more` bytes are free beside a manager at work.
-pub fn require_reserve(state_dir: &Path, more: u64) -> Result<(), BackupError> {
-    let (free, needed) = (free_bytes(state_dir)?, RESERVE_BYTES.saturating_add(more));
-    match free < needed {
-        true => Err(no_space(state_dir, free, needed)),
-        false => Ok(()),
+/// Fails unless the reserve plus `extra` bytes are free in a manager's state directory.
+pub fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
+    let (free, needed) = (free_bytes(state_dir)?, RESERVE_BYTES.saturating_add(extra));
+    if free < needed {
+        Err(no_space(state_dir, free, needed))
+    } else {
+        Ok(())
     }
 }
 
-/// Not enough room in a directory.
 pub fn no_space(dir: &Path, free: u64, needed: u64) -> BackupError {
     BackupError::NoSpace {
         dir: dir.display().to_string(),
@@ -155,13 +155,13 @@ pub fn no_space(dir: &Path, free: u64, needed: u64) -> BackupError {
     }
 }
 
-/// Bytes that this user may still write beside a path.
+/// Returns the bytes available on the file system of `path`.
 pub fn free_bytes(path: &Path) -> Result<u64, BackupError> {
     crate::storage::files::free_bytes(path)
-        .map_err(BackupError::io("ask for the free space of", path))
+        .map_err(BackupError::io("query the free space of", path))
 }
 
-/// Creates a file that is not there yet.
+/// Creates a file that must not exist yet.
 pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
     let file = OpenOptions::new()
         .write(true)
@@ -169,94 +169,99 @@ pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
         .mode(mode)
         .open(path)
         .map_err(BackupError::io("create", path))?;
-    // The mode given at creation passes through the umask.
+    // The creation mode is subject to the umask.
     file.set_permissions(fs::Permissions::from_mode(mode))
         .map_err(BackupError::io("set the mode of", path))?;
     Ok(file)
 }
 
-/// Makes a file durable, and has it read from the disk the next time.
+/// Syncs a file and evicts it from the page cache, so that verification reads the disk.
 pub fn sync(file: &File) -> io::Result<()> {
     file.sync_all()?;
-    // Without effect on file systems that live in memory.
+    // Has no effect on tmpfs.
     let _ = fadvise(file, 0, None, Advice::DontNeed);
     Ok(())
 }
 
-/// Up to [`PIECE_BYTES`]; fewer at the end only.
-fn read_piece(source: &mut impl Read, of: &Path) -> Result<Vec<u8>, BackupError> {
-    read_up_to(source, PIECE_BYTES).map_err(BackupError::io("read", of))
+/// Reads one chunk, which is short only at the end of the file.
+fn read_chunk(source: &mut impl Read, path: &Path) -> Result<Vec<u8>, BackupError> {
+    read_up_to(source, CHUNK_BYTES).map_err(BackupError::io("read", path))
 }
 
 fn read_up_to(source: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
-    let mut piece = Vec::with_capacity(bytes);
-    source.take(bytes as u64).read_to_end(&mut piece)?;
-    Ok(piece)
+    let mut chunk = Vec::with_capacity(bytes);
+    source.take(bytes as u64).read_to_end(&mut chunk)?;
+    Ok(chunk)
 }
 
-/// Reads a file of a backup piece by piece, opened, and compares it with what the list says of it. `number`
-/// counts from 1. Nothing that `take` got may be used before this has returned without an error.
+/// Streams a decrypted file to `sink` and verifies it against the manifest. `number` starts at 1.
+/// The data must not be trusted until this returns `Ok`.
 pub fn read(
     backup: &Path,
     number: u32,
     entry: &FileEntry,
     cipher: Option<&Cipher>,
     meter: &mut Meter<'_>,
-    mut take: impl FnMut(&[u8]) -> Result<(), BackupError>,
+    mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let damaged = |reason: String| BackupError::damaged(backup, &entry.path, reason);
+    let corrupt = |reason: String| BackupError::corrupt(backup, &entry.path, reason);
     let path = backup.join(&entry.path);
     let mut file = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(damaged("it is missing".into()));
+            return Err(corrupt("file is missing".into()));
         }
         other => other.map_err(BackupError::io("read", &path))?,
     };
     let step = match cipher {
-        Some(_) => PIECE_BYTES + PIECE_OVERHEAD_BYTES,
-        None => PIECE_BYTES,
+        Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
+        None => CHUNK_BYTES,
     };
     let read = |file: &mut File| read_up_to(file, step).map_err(BackupError::io("read", &path));
     let mut hash = Context::new(&SHA256);
-    let (mut bytes, mut piece_number) = (0, 0);
-    let mut piece = read(&mut file)?;
+    let (mut bytes, mut chunk_index) = (0, 0);
+    let mut chunk = read(&mut file)?;
     loop {
-        let next = match piece.len() == step {
-            true => read(&mut file)?,
-            false => Vec::new(),
+        let next = if chunk.len() == step {
+            read(&mut file)?
+        } else {
+            Vec::new()
         };
         if let Some(cipher) = cipher {
-            let place = Place {
+            let position = ChunkPosition {
                 file: number,
                 name: &entry.path,
-                piece: piece_number,
+                chunk: chunk_index,
                 is_last: next.is_empty(),
             };
             cipher
-                .unseal(place, &mut piece)
-                .ok_or_else(|| damaged(format!("the seal of piece {piece_number} is broken")))?;
+                .unseal(position, &mut chunk)
+                .ok_or_else(|| corrupt(format!("authentication failed for chunk {chunk_index}")))?;
         }
-        hash.update(&piece);
-        bytes += piece.len() as u64;
+        hash.update(&chunk);
+        bytes += chunk.len() as u64;
         if bytes > entry.bytes {
-            return Err(damaged(format!("it is longer than {} bytes", entry.bytes)));
+            return Err(corrupt(format!(
+                "file is longer than {} bytes",
+                entry.bytes
+            )));
         }
-        take(&piece)?;
-        meter.pass(piece.len())?;
-        piece_number += 1;
+        sink(&chunk)?;
+        meter.advance(chunk.len())?;
+        chunk_index += 1;
         if next.is_empty() {
             break;
         }
-        piece = next;
+        chunk = next;
     }
     if bytes != entry.bytes {
-        return Err(damaged(format!(
-            "it has {bytes} bytes instead of {}",
+        return Err(corrupt(format!(
+            "file has {bytes} bytes instead of {}",
             entry.bytes
         )));
     }
-    match HEXLOWER.encode(hash.finish().as_ref()) == entry.sha256 {
-        true => Ok(()),
-        false => Err(damaged("its SHA-256 is not the listed one".into())),
+    if HEXLOWER.encode(hash.finish().as_ref()) == entry.sha256 {
+        Ok(())
+    } else {
+        Err(corrupt("SHA-256 mismatch".into()))
     }
 }

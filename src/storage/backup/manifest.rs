@@ -1,8 +1,8 @@
-//! `BACKUP`: what a backup holds, and how to tell that nothing of it was changed.
+//! The `BACKUP` file, which describes a backup and lists its checksums.
 //!
-//! Two lines that every release can read, then JSON. The second line is the SHA-256 of the JSON. Of a
-//! sealed backup the JSON holds in clear only whose it is, when it was written and how it is sealed; the
-//! list of files and everything else is sealed, and with it the clear part.
+//! It has a format line, a line with the SHA-256 of the rest, and a JSON document. In a sealed
+//! backup, only the [`Label`] and the encryption parameters are plaintext; the [`Manifest`] is
+//! encrypted and authenticates them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,52 +13,52 @@ use data_encoding::{BASE64, HEXLOWER};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::cipher::{Cipher, Passphrase, Place, Sealing};
+use super::cipher::{ChunkPosition, Cipher, Passphrase, Sealing};
 use super::{BACKUP_FILE, BackupError, BackupName};
 
-/// Layout of a backup that this program writes; raised with every change that an older release cannot read.
+/// The backup format version. Increment it for changes that older releases cannot read.
 pub const FORMAT_VERSION: u32 = 1;
 const FORMAT_TEXT: &str = "swarm-manager backup, format ";
 const DIGEST_TEXT: &str = "sha256 ";
-/// Largest `BACKUP`: a hundred thousand files are far from filling it.
+/// Maximum size of `BACKUP`, ample for 100,000 files.
 const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
 const PATH_BYTES_MAX: usize = 255;
-/// What a backup may hold; nothing else is ever restored.
+/// The only paths that a restore may write.
 const ROOTS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "state.json"];
 
-/// What may be known of a backup without its passphrase.
+/// Backup metadata that is readable without the passphrase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
     pub product_version: String,
-    /// Of the state machine, as its files say; empty if they do not.
+    /// The RocksDB version; empty if unknown.
     pub database_version: String,
     pub cluster_id: String,
     pub node_id: String,
     /// Seconds since 1970.
     pub created_unix_s: i64,
-    /// The last log entry whose effect is in it.
+    /// The applied index.
     pub applied: u64,
-    /// All files together.
+    /// Total size of all files.
     pub bytes: u64,
 }
 
-/// What a backup holds.
+/// The contents of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Of the member whose state this was; a restored one gets another.
+    /// The source member's raft ID. A restored member gets a new one.
     pub raft_id: u64,
     /// The ID of the recovery epoch. It is 0 in backups of version 0.1.
     #[serde(default)]
     pub epoch: u64,
     pub address: String,
     pub applied_term: u64,
-    /// Of the member's hard state, at least [`Manifest::applied_term`].
+    /// The hard state's term, at least [`Manifest::applied_term`].
     pub term: u64,
     pub members: Vec<ManifestMember>,
     /// Number of objects by table.
     pub objects: BTreeMap<String, u64>,
-    /// The node key is encrypted: the unlock key of that time is needed to use it.
+    /// True if the node key needs the unlock key from the time of the backup.
     pub locked: bool,
     /// The fingerprint of that unlock key, if the backup was made by a running manager.
     #[serde(default)]
@@ -66,7 +66,7 @@ pub struct Manifest {
     /// Whether the root CA key is encrypted with a passphrase.
     #[serde(default)]
     pub ca_key_encrypted: bool,
-    /// The log could not be read: what only it held is not in the backup.
+    /// True if the log was skipped, so unapplied entries are missing.
     pub log_left_out: bool,
     pub files: Vec<FileEntry>,
 }
@@ -80,7 +80,7 @@ pub struct ManifestMember {
     pub voter: bool,
 }
 
-/// A file of a backup, as it was before it was sealed.
+/// A backed-up file. The size and hash are those of the plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
     /// Relative to the backup, with `/`.
@@ -105,21 +105,21 @@ struct Document {
     sealed: Option<String>,
 }
 
-/// A `BACKUP` that was read, before its passphrase is asked for.
-pub struct Head {
+/// A parsed `BACKUP` file whose manifest may still be sealed.
+pub struct ManifestFile {
     pub label: Label,
     sealing: Option<Sealing>,
     manifest: Option<Manifest>,
     sealed: Option<String>,
 }
 
-/// The text of `BACKUP`.
+/// Encodes a `BACKUP` file.
 pub fn encode(
     label: &Label,
     manifest: &Manifest,
     seal: Option<(&Cipher, &Sealing)>,
 ) -> Result<Vec<u8>, BackupError> {
-    let failed = |_| BackupError::Crypto("write the list of files");
+    let failed = |_| BackupError::Crypto("encode the manifest");
     let document = match seal {
         None => Document {
             label: label.clone(),
@@ -129,7 +129,7 @@ pub fn encode(
         },
         Some((cipher, sealing)) => {
             let mut bytes = serde_json::to_vec(manifest).map_err(failed)?;
-            cipher.seal(place(&clear_part(label, sealing)?), &mut bytes)?;
+            cipher.seal(position(&associated_data(label, sealing)?), &mut bytes)?;
             Document {
                 label: label.clone(),
                 sealing: Some(sealing.clone()),
@@ -144,25 +144,23 @@ pub fn encode(
     Ok(format!("{FORMAT_TEXT}{FORMAT_VERSION}\n{DIGEST_TEXT}{sum}\n{body}").into_bytes())
 }
 
-/// What the sealed list is bound to.
-fn clear_part(label: &Label, sealing: &Sealing) -> Result<String, BackupError> {
-    serde_json::to_string(&(label, sealing))
-        .map_err(|_| BackupError::Crypto("write the list of files"))
+/// Returns the associated data of the sealed manifest.
+fn associated_data(label: &Label, sealing: &Sealing) -> Result<String, BackupError> {
+    serde_json::to_string(&(label, sealing)).map_err(|_| BackupError::Crypto("encode the manifest"))
 }
 
-fn place(clear: &str) -> Place<'_> {
-    Place {
+fn position(clear: &str) -> ChunkPosition<'_> {
+    ChunkPosition {
         file: 0,
         name: clear,
-        piece: 0,
+        chunk: 0,
         is_last: true,
     }
 }
 
-impl Head {
-    /// Reads `BACKUP` of a directory; refuses one that is no finished backup, is damaged, or was written by a
-    /// release that knows more.
-    pub fn read(backup: &Path) -> Result<Head, BackupError> {
+impl ManifestFile {
+    /// Reads a directory's `BACKUP` file. Rejects partial, corrupt and newer-format backups.
+    pub fn read(backup: &Path) -> Result<ManifestFile, BackupError> {
         let incomplete = |reason: &str| BackupError::Incomplete {
             path: backup.to_owned(),
             reason: reason.to_owned(),
@@ -182,19 +180,19 @@ impl Head {
                 return Err(incomplete("it has no file BACKUP"));
             }
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                return Err(BackupError::damaged(backup, BACKUP_FILE, "it is not text"));
+                return Err(BackupError::corrupt(backup, BACKUP_FILE, "invalid UTF-8"));
             }
             other => other.map_err(BackupError::io("read", &path))?,
         }
-        Head::parse(backup, &text)
+        ManifestFile::parse(backup, &text)
     }
 
-    fn parse(backup: &Path, text: &str) -> Result<Head, BackupError> {
-        let damaged = |reason: &str| BackupError::damaged(backup, BACKUP_FILE, reason);
+    fn parse(backup: &Path, text: &str) -> Result<ManifestFile, BackupError> {
+        let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
         let format = first.strip_prefix(FORMAT_TEXT).and_then(|n| n.parse().ok());
         match format {
-            None => return Err(damaged("it does not begin as one")),
+            None => return Err(corrupt("invalid format line")),
             Some(FORMAT_VERSION) => {}
             Some(found) => {
                 return Err(BackupError::OtherFormat {
@@ -208,11 +206,11 @@ impl Head {
         let (second, body) = rest.split_once('\n').unwrap_or((rest, ""));
         let sum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
         if second.strip_prefix(DIGEST_TEXT) != Some(&sum) {
-            return Err(damaged("its checksum is wrong"));
+            return Err(corrupt("checksum mismatch"));
         }
         let document: Document =
-            serde_json::from_str(body).map_err(|error| damaged(&error.to_string()))?;
-        Ok(Head {
+            serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))?;
+        Ok(ManifestFile {
             label: document.label,
             sealing: document.sealing,
             manifest: document.manifest,
@@ -225,18 +223,18 @@ impl Head {
         self.sealing.is_some()
     }
 
-    /// The manifest of a backup that is not sealed.
+    /// Returns the manifest if it is not sealed.
     pub fn plain_manifest(&self) -> Option<&Manifest> {
         self.manifest.as_ref()
     }
 
-    /// The manifest, and what opens the files if they are sealed.
+    /// Returns the label, the validated manifest and, for a sealed backup, the cipher.
     pub fn open(
         self,
         backup: &Path,
         passphrase: Option<&Passphrase>,
     ) -> Result<(Label, Manifest, Option<Cipher>), BackupError> {
-        let damaged = |reason: &str| BackupError::damaged(backup, BACKUP_FILE, reason);
+        let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
         let (manifest, cipher) = match (self.sealing, self.manifest, self.sealed) {
             (None, Some(manifest), None) => (manifest, None),
             (Some(sealing), None, Some(sealed)) => {
@@ -244,25 +242,25 @@ impl Head {
                     path: backup.to_owned(),
                 })?;
                 let cipher = Cipher::open(backup, &sealing, passphrase)?;
-                let clear = clear_part(&self.label, &sealing)?;
+                let clear = associated_data(&self.label, &sealing)?;
                 let mut bytes = BASE64
                     .decode(sealed.as_bytes())
-                    .map_err(|_| damaged("its list of files is not base64"))?;
+                    .map_err(|_| corrupt("manifest is not valid base64"))?;
                 cipher
-                    .unseal(place(&clear), &mut bytes)
-                    .ok_or_else(|| damaged("the seal of its list of files is broken"))?;
+                    .unseal(position(&clear), &mut bytes)
+                    .ok_or_else(|| corrupt("manifest authentication failed"))?;
                 let manifest =
-                    serde_json::from_slice(&bytes).map_err(|error| damaged(&error.to_string()))?;
+                    serde_json::from_slice(&bytes).map_err(|error| corrupt(&error.to_string()))?;
                 (manifest, Some(cipher))
             }
-            _ => return Err(damaged("it has no list of files")),
+            _ => return Err(corrupt("manifest is missing")),
         };
-        check_paths(&manifest).map_err(|reason| damaged(&reason))?;
+        check_paths(&manifest).map_err(|reason| corrupt(&reason))?;
         Ok((self.label, manifest, cipher))
     }
 }
 
-/// Which release wrote a `BACKUP` of another format, if that can be told.
+/// Extracts the release version from a `BACKUP` file of another format, if possible.
 fn writer_of(rest: &str) -> String {
     let body = rest.split_once('\n').map_or("", |(_, body)| body);
     let version = serde_json::from_str::<serde_json::Value>(body)
@@ -271,13 +269,16 @@ fn writer_of(rest: &str) -> String {
     version.map_or_else(String::new, |version| format!(" (release {version})"))
 }
 
-/// Files lie below the backup, at places that a state directory has, each once.
+/// Checks that all paths are unique, normalized and under [`ROOTS`].
 fn check_paths(manifest: &Manifest) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for file in &manifest.files {
-        let known = ROOTS.iter().any(|root| match root.ends_with('/') {
-            true => file.path.starts_with(root) && file.path.len() > root.len(),
-            false => file.path == *root,
+        let known = ROOTS.iter().any(|root| {
+            if root.ends_with('/') {
+                file.path.starts_with(root) && file.path.len() > root.len()
+            } else {
+                file.path == *root
+            }
         });
         let plain: Vec<&str> = Path::new(&file.path)
             .components()
@@ -291,7 +292,7 @@ fn check_paths(manifest: &Manifest) -> Result<(), String> {
             || file.path.len() > PATH_BYTES_MAX
             || !seen.insert(&file.path)
         {
-            return Err(format!("it lists a file {:?}", file.path));
+            return Err(format!("invalid path {:?}", file.path));
         }
     }
     Ok(())
@@ -335,12 +336,12 @@ mod tests {
         }
     }
 
-    fn parse(text: &[u8]) -> Result<Head, BackupError> {
-        Head::parse(Path::new("b"), std::str::from_utf8(text).unwrap())
+    fn parse(text: &[u8]) -> Result<ManifestFile, BackupError> {
+        ManifestFile::parse(Path::new("b"), std::str::from_utf8(text).unwrap())
     }
 
     #[test]
-    fn it_is_read_as_written_and_every_changed_byte_is_noticed() {
+    fn round_trips_and_detects_any_changed_byte() {
         let path = Path::new("b");
         let text = encode(&label(), &manifest("state.json"), None).unwrap();
         let (found, listed, cipher) = parse(&text).unwrap().open(path, None).unwrap();
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_with_both_versions() {
+    fn newer_format_is_rejected_with_both_versions() {
         let text = encode(&label(), &manifest("state.json"), None).unwrap();
         let text = String::from_utf8(text).unwrap();
         let text = text.replace("format 1\n", "format 2\n");
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_list_opens_only_with_its_passphrase_and_its_clear_part() {
+    fn sealed_manifest_needs_passphrase_and_authentic_label() {
         let path = Path::new("b");
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         let (cipher, sealing) = Cipher::create(&passphrase).unwrap();

@@ -1,22 +1,21 @@
-//! Backups of a manager's state: written while it runs or while it is stopped, verified, restored.
+//! Online and offline backups, their verification and restore.
 //!
 //! ```text
 //! backup-<node ID>-<time>/
-//!   BACKUP                     what it is, with the SHA-256 of every other file; written last
-//!   certificates/  state.json  who the node is, with the keys of its data
-//!   raft/FORMAT  raft/db/      the tables as they were at one log entry
+//!   BACKUP                     manifest with every file's SHA-256; written last
+//!   certificates/, state.json  the node's identity and data keys
+//!   raft/FORMAT, raft/db/      a checkpoint of the database
 //! ```
 //!
-//! A backup is laid out as a state directory without a log: what restores it starts as a group of its own
-//! and needs none. It may be sealed with a passphrase (`cipher`); then every file is.
+//! A backup is a state directory without a raft log; a restored manager starts as a new
+//! single-member group and needs none. With a passphrase, every file is encrypted.
 //!
-//! Guarantees: a directory with the name above is a whole backup that was read back after it was written;
-//! one that is being written ends in `.partial`, is never restored, and is removed by the next attempt. The
-//! manager goes on writing meanwhile and is never left without the space that it needs. A restore checks
-//! everything before it writes the first byte, and writes only into an empty directory.
+//! A backup is written under a `.partial` name and renamed only after it has been read back and
+//! verified. Partial backups are never restored, and the next attempt removes them. The manager
+//! keeps serving writes meanwhile, and the backup fails before it would exhaust the manager's disk.
+//! A restore verifies everything first and writes only to an empty directory.
 //!
-//! This room never asks for keys by itself and knows neither raft nor the key file's form: it is handed the
-//! data keys that open the tables.
+//! Callers supply the data keys; this module does not parse key files.
 
 pub mod checkpoints;
 mod cipher;
@@ -47,13 +46,13 @@ pub use name::{BackupName, PARTIAL_SUFFIX};
 pub use read::{Backup, Listed, Seen, list};
 pub use restore::{Restored, restore};
 pub use retention::{Claim, Pruned, prune, remove_partials};
-pub(super) use write::look_into;
+pub(super) use write::read_checkpoint_info;
 pub use write::{Facts, Plan, SmallFile, Written, prepare_directory, read_small_files, write};
 
 /// Name of the file that makes a directory a backup.
 pub const BACKUP_FILE: &str = "BACKUP";
 
-/// Why a backup was not written, or cannot be used.
+/// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot {attempt} {path}: {error}", path = path.display())]
@@ -63,8 +62,8 @@ pub enum BackupError {
         error: io::Error,
     },
     #[error(
-        "there is no room for a backup in {dir}: {free_mib} MiB are free and {needed_mib} MiB are needed; \
-         nothing was left behind, free some space or choose another directory"
+        "not enough space for a backup in {dir}: {free_mib} MiB are free and {needed_mib} \
+         MiB are needed; free some space or choose another directory"
     )]
     NoSpace {
         dir: String,
@@ -72,14 +71,16 @@ pub enum BackupError {
         needed_mib: u64,
     },
     #[error(
-        "{path} is not a complete backup ({reason}); choose another one, `swarmctl backup ls` lists them",
+        "{path} is not a complete backup ({reason}); choose another from `swarmctl backup ls`",
         path = path.display()
     )]
     Incomplete { path: PathBuf, reason: String },
     #[error(
-        "the backup {path} is damaged: {file}: {reason}; choose another one, `swarmctl backup ls` lists them",
+        "the backup {path} is corrupt: {file}: {reason}; choose another from `swarmctl \
+         backup ls`",
         path = path.display()
     )]
+    //@ Corrupt
     Damaged {
         path: PathBuf,
         file: String,
@@ -93,13 +94,13 @@ pub enum BackupError {
     OtherFormat {
         path: PathBuf,
         found: u32,
-        /// " (release 1.2.3)", as far as it is known.
+        /// " (release 1.2.3)", or empty if unknown.
         by: String,
         known: u32,
     },
     #[error(
-        "the tables in backup {path} were written by database engine {found}, this release has {known}; restore \
-         it with a release that has at least that",
+        "the backup {path} was written by RocksDB {found}, but this release has {known}; \
+         restore it with a newer release",
         path = path.display()
     )]
     OtherEngine {
@@ -114,13 +115,13 @@ pub enum BackupError {
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
     #[error(
-        "{path} {reason}; a backup is restored into a directory that is empty or does not exist",
+        "{path} {reason}; the restore target must be empty or absent",
         path = path.display()
     )]
     Target { path: PathBuf, reason: String },
     #[error("the backup directory {path} {reason}; choose another one", path = path.display())]
     Directory { path: PathBuf, reason: &'static str },
-    #[error("the backup was interrupted; nothing was left behind")]
+    #[error("the backup was interrupted; its files were removed")]
     Cancelled,
     #[error("the data keys of the backup cannot be used: {0}")]
     Keys(String),
@@ -146,7 +147,7 @@ impl BackupError {
         }
     }
 
-    fn damaged(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
+    fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
         BackupError::Damaged {
             path: backup.to_owned(),
             file: file.to_owned(),
@@ -154,7 +155,7 @@ impl BackupError {
         }
     }
 
-    /// Whether the disk that the backup was to go to is full.
+    /// Returns true if the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
         match self {
             BackupError::NoSpace { .. } => true,
@@ -164,14 +165,14 @@ impl BackupError {
     }
 }
 
-/// What is being done.
+/// A phase of a backup or restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The tables are copied at one moment.
+    /// Checkpointing the database.
     Checkpoint,
-    /// Files are written.
+    /// Writing files.
     Writing,
-    /// Files are read again and compared.
+    /// Reading files back and checking their hashes.
     Verifying,
 }
 
@@ -185,19 +186,19 @@ impl Step {
     }
 }
 
-/// How far it is.
+/// The progress of the current step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     pub step: Step,
     pub bytes_done: u64,
-    /// 0 while it is not known.
+    /// 0 if unknown.
     pub bytes_total: u64,
 }
 
-/// Is told of progress at least once per step and MiB, and may end the work.
+/// A callback invoked at least once per step and MiB. It can cancel the operation.
 pub type Observer<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
-fn tell(observe: Observer<'_>, progress: Progress) -> Result<(), BackupError> {
+fn notify(observe: Observer<'_>, progress: Progress) -> Result<(), BackupError> {
     match observe(progress) {
         ControlFlow::Continue(()) => Ok(()),
         ControlFlow::Break(()) => Err(BackupError::Cancelled),

@@ -1,4 +1,4 @@
-//! Names of backups: whose they are and when they were begun.
+//! Backup directory names, which encode the node ID and start time.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use time::{OffsetDateTime, PrimitiveDateTime};
 use super::BackupError;
 
 const PREFIX: &str = "backup-";
-/// End of the name while a backup is being written.
+/// The name suffix of a backup in progress.
 pub const PARTIAL_SUFFIX: &str = ".partial";
 /// UTC, to the millisecond; names sort by time.
 const STAMP: &[BorrowedFormatItem<'_>] =
@@ -21,29 +21,31 @@ const NODE_ID_BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupName {
     pub node_id: String,
-    /// When it was begun, to the millisecond.
+    /// The start time, to the millisecond.
+    //@ started_at
     pub begun: OffsetDateTime,
-    /// It was not finished.
+    /// True if the backup is unfinished.
     pub partial: bool,
 }
 
 impl BackupName {
-    /// The name of a backup that this node begins now.
+    /// Creates the name for a backup that starts at `now`.
     pub fn begin(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
         let name = BackupName {
             node_id: node_id.to_owned(),
             begun: now.replace_millisecond(now.millisecond()).unwrap_or(now),
             partial: false,
         };
-        match is_node_id(node_id) {
-            true => Ok(name),
-            false => Err(BackupError::Keys(format!(
-                "the node ID {node_id:?} does not fit into a file name"
-            ))),
+        if is_node_id(node_id) {
+            Ok(name)
+        } else {
+            Err(BackupError::Keys(format!(
+                "the node ID {node_id:?} is not valid in a file name"
+            )))
         }
     }
 
-    /// Reads a directory's name; `None` if it is none of ours.
+    /// Parses a directory name. Returns `None` if it is not a backup name.
     pub fn parse(name: &str) -> Option<BackupName> {
         let rest = name.strip_prefix(PREFIX)?;
         let (rest, partial) = match rest.strip_suffix(PARTIAL_SUFFIX) {
@@ -59,7 +61,7 @@ impl BackupName {
         })
     }
 
-    /// The same backup while it is being written.
+    /// Returns the name used while the backup is being written.
     pub fn partial(&self) -> BackupName {
         BackupName {
             partial: true,
@@ -86,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_are_written_and_others_are_not() {
+    fn names_round_trip_and_foreign_names_are_rejected() {
         let now = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_123_456_789).unwrap();
         let name = BackupName::begin("abc123", now).unwrap();
         assert_eq!(name.to_string(), "backup-abc123-20231114T221320-123");

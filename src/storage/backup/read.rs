@@ -1,4 +1,4 @@
-//! Looking at backups: which there are, what one holds, whether it is whole.
+//! Listing, opening and verifying backups.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -7,16 +7,16 @@ use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, Passphrase};
 use super::files::{self, Meter};
-use super::manifest::{FileEntry, Head, Label, Manifest};
+use super::manifest::{FileEntry, Label, Manifest, ManifestFile};
 use super::name::BackupName;
 use super::{BackupError, Observer, Progress, Step};
 
-/// Backups of a directory that are looked at; whoever keeps more does not use this list.
+/// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
 /// Largest file that is read into memory.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
-/// A backup whose list of files has been read. Its files are looked at by [`Backup::verify`].
+/// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
 pub struct Backup {
     path: PathBuf,
     label: Label,
@@ -33,11 +33,11 @@ impl Backup {
                 reason: "there is no such directory".to_owned(),
             });
         }
-        let (label, manifest, cipher) = Head::read(path)?.open(path, passphrase)?;
-        Ok(Backup::of_parts(path, label, manifest, cipher))
+        let (label, manifest, cipher) = ManifestFile::read(path)?.open(path, passphrase)?;
+        Ok(Backup::from_parts(path, label, manifest, cipher))
     }
 
-    pub(super) fn of_parts(
+    pub(super) fn from_parts(
         path: &Path,
         label: Label,
         manifest: Manifest,
@@ -63,7 +63,7 @@ impl Backup {
         &self.manifest
     }
 
-    /// Reads every file and compares it with the list.
+    /// Checks every file against the manifest.
     pub fn verify(&self, observe: Observer<'_>) -> Result<(), BackupError> {
         let mut meter = Meter {
             observe,
@@ -79,25 +79,29 @@ impl Backup {
         Ok(())
     }
 
-    /// Reads one file, by its place in the list; what `take` got is right only if there was no error.
+    /// Streams the file at this manifest index to `sink`. The data is valid only on success.
     pub(super) fn read(
         &self,
         number: usize,
         meter: &mut Meter<'_>,
-        take: impl FnMut(&[u8]) -> Result<(), BackupError>,
+        sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let Some(entry) = self.manifest.files.get(number) else {
             return Ok(());
         };
         let cipher = self.cipher.as_ref();
-        files::read(&self.path, number as u32 + 1, entry, cipher, meter, take)
+        files::read(&self.path, number as u32 + 1, entry, cipher, meter, sink)
     }
 
-    /// The content of a small file, such as the node key.
+    /// Reads a small file, such as the node key, into memory.
     pub fn small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {
-        let is_it = |entry: &FileEntry| entry.path == path && entry.bytes <= SMALL_BYTES_MAX;
-        let Some(number) = self.manifest.files.iter().position(is_it) else {
-            return Err(BackupError::damaged(&self.path, path, "it is not listed"));
+        let matches = |entry: &FileEntry| entry.path == path && entry.bytes <= SMALL_BYTES_MAX;
+        let Some(number) = self.manifest.files.iter().position(matches) else {
+            return Err(BackupError::corrupt(
+                &self.path,
+                path,
+                "not in the manifest",
+            ));
         };
         let mut content = Zeroizing::new(Vec::new());
         let mut meter = Meter {
@@ -108,33 +112,36 @@ impl Backup {
                 bytes_total: 0,
             },
         };
-        self.read(number, &mut meter, |piece| {
-            content.extend_from_slice(piece);
+        self.read(number, &mut meter, |chunk| {
+            content.extend_from_slice(chunk);
             Ok(())
         })?;
         Ok(content)
     }
 }
 
-/// A directory that bears the name of a backup.
+/// An entry in a backup listing.
 #[derive(Debug, Clone)]
+//@ ListedBackup
 pub struct Listed {
     pub path: PathBuf,
     pub name: BackupName,
+    //@ status
     pub seen: Seen,
 }
 
-/// What a look into it shows, without reading its files.
+/// A backup's status, judging by its name and `BACKUP` file.
 #[derive(Debug, Clone)]
+//@ BackupStatus
 pub enum Seen {
-    /// It is finished. The manifest is missing if it is sealed.
+    /// Finished. `manifest` is `None` for a sealed backup.
     Complete {
         label: Box<Label>,
         manifest: Option<Box<Manifest>>,
     },
-    /// It is being written, or was never finished.
+    /// In progress or interrupted.
     Partial,
-    /// It cannot be used, and why.
+    /// Corrupt or incompatible, with the reason.
     Unusable(String),
 }
 
@@ -144,7 +151,7 @@ impl Listed {
     }
 }
 
-/// The backups in a directory, oldest first. A missing directory has none; what bears another name is left out.
+/// Lists the backups in a directory, oldest first. Ignores other names and a missing directory.
 pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -169,9 +176,10 @@ pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
     Ok(names
         .into_iter()
         .map(|(name, path)| Listed {
-            seen: match name.partial {
-                true => Seen::Partial,
-                false => look(&path),
+            seen: if name.partial {
+                Seen::Partial
+            } else {
+                read_status(&path)
             },
             name,
             path,
@@ -179,8 +187,8 @@ pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
         .collect())
 }
 
-fn look(path: &Path) -> Seen {
-    match Head::read(path) {
+fn read_status(path: &Path) -> Seen {
+    match ManifestFile::read(path) {
         Ok(head) => Seen::Complete {
             manifest: head.plain_manifest().cloned().map(Box::new),
             label: Box::new(head.label),

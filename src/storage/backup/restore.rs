@@ -1,8 +1,7 @@
 //! Restoring a backup into an empty directory.
 //!
-//! Everything is built below `.restoring` in the target and moved to its place at the end. A node refuses to
-//! start in a directory that holds this name, so that a restore that was cut short is never taken for a
-//! state directory.
+//! The state is built in `.restoring` inside the target and then moved into place. A node refuses
+//! to start while that name exists, so an interrupted restore is never used.
 
 use std::fs;
 use std::io::{self, Write};
@@ -10,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::files::{Meter, create, free_bytes, no_space, sync};
-use super::write::running_engine;
+use super::write::linked_rocksdb_version;
 use super::{Backup, BackupError, Observer, Progress, Step};
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
@@ -19,25 +18,25 @@ use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
 use crate::storage::state_dir::{self, StateDir};
 use crate::storage::{files, recovery};
 
-/// Where the state directory is built.
+/// The staging directory.
 const STAGING: &str = ".restoring";
-/// What an empty directory may hold: a file system of its own brings it.
+/// Present in the root of an otherwise empty file system.
 const LOST_AND_FOUND: &str = "lost+found";
-/// What the directory needs beyond the files of the backup: an empty log and the engines' own files.
-const MORE_BYTES: u64 = 32 << 20;
-/// What a restored directory consists of.
+/// Space for an empty log and the engines' own files.
+const OVERHEAD_BYTES: u64 = 32 << 20;
+/// The top-level entries of a restored directory.
 const PARTS: [&str; 3] = ["certificates", "state.json", "raft"];
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Debug, Clone)]
 pub struct Restored {
     pub dir: PathBuf,
-    /// The last log entry whose effect is there.
+    /// The applied index.
     pub applied: u64,
 }
 
-/// Restores a backup into a missing or empty directory, after checking all of it. `ring` opens its tables.
-/// The node starts there as a cluster of its own only. After an error nothing is left behind.
+/// Verifies a backup and restores it to an absent or empty directory. `ring` must decrypt its
+/// database. The result starts only with `--force-new-cluster`. Cleans up on error.
 pub fn restore(
     backup: &Backup,
     target: &Path,
@@ -51,8 +50,8 @@ pub fn restore(
     state_dir::create_dir(target)?;
     let staging = target.join(STAGING);
     fs::create_dir(&staging).map_err(BackupError::io("create", &staging))?;
-    // Reading the backup takes long: somebody else may have put something there since the first look. From here on
-    // nobody does, neither another restore nor a node.
+    // Check again, since verification is slow. From here on, the staging directory keeps out other
+    // restores and nodes.
     let built = check_empty(target, &[LOST_AND_FOUND, STAGING])
         .and_then(|()| build(backup, &staging, ring, observe))
         .and_then(|applied| {
@@ -60,7 +59,7 @@ pub fn restore(
             Ok(applied)
         });
     if built.is_err() {
-        // The reason of the failure is what matters; a leftover is refused by name later.
+        // Report the original error. Any leftover is rejected by name later.
         let _ = files::remove_directory(&staging);
         if created {
             let _ = fs::remove_dir(target);
@@ -72,10 +71,10 @@ pub fn restore(
     })
 }
 
-/// An engine reads what older ones wrote.
+/// Rejects a backup from a newer major version of RocksDB.
 fn check_engine(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
     let found = &backup.label().database_version;
-    let known = running_engine(ring)?;
+    let known = linked_rocksdb_version(ring)?;
     let major = |version: &str| {
         version
             .split('.')
@@ -92,20 +91,21 @@ fn check_engine(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
     }
 }
 
-/// The target must be missing or empty.
+/// Checks that the target is absent or empty.
 fn check_target(target: &Path) -> Result<(), BackupError> {
     if target.join(STAGING).exists() {
         return Err(BackupError::Target {
             path: target.to_owned(),
             reason: format!(
-                "holds what an interrupted restore left ({STAGING}); remove that first, unless one is under way"
+                "contains {STAGING} from an interrupted restore; remove it unless a restore \
+                 is running"
             ),
         });
     }
     check_empty(target, &[LOST_AND_FOUND])
 }
 
-/// A directory may hold nothing but these names.
+/// Checks that a directory contains only the allowed names.
 fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
     let refused = |reason: String| BackupError::Target {
         path: target.to_owned(),
@@ -136,13 +136,13 @@ fn build(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<u64, BackupError> {
-    let (free, needed) = (free_bytes(staging)?, backup.label().bytes + MORE_BYTES);
+    let (free, needed) = (free_bytes(staging)?, backup.label().bytes + OVERHEAD_BYTES);
     if free < needed {
         return Err(no_space(files::parent_of(staging), free, needed));
     }
     state_dir::sync_dir(files::parent_of(staging))?;
     copy(backup, staging, observe)?;
-    // Makes and holds the lock of the directory that is being built.
+    // This creates `LOCK`, which is removed below.
     let dir = StateDir::open(staging)?;
     claim(backup, &dir, ring)?;
     drop(dir);
@@ -164,8 +164,8 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;
         let mut file = create(&path, entry.mode)?;
-        backup.read(number, &mut meter, |piece| {
-            file.write_all(piece)
+        backup.read(number, &mut meter, |chunk| {
+            file.write_all(chunk)
                 .map_err(BackupError::io("write", &path))
         })?;
         sync(&file).map_err(BackupError::io("sync", &path))?;
@@ -174,15 +174,15 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
     Ok(())
 }
 
-/// Gives the tables a log that begins behind them, and marks it.
+/// Creates a log that starts after the applied index and is marked as restored.
 fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let (label, manifest) = (backup.label(), backup.manifest());
-    let damaged = |reason: String| BackupError::damaged(backup.path(), "raft/db", reason);
+    let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
     let path = recovery::database_path(dir, recovery::FIRST_NUMBER);
     let at = {
-        let messages = tempfile::tempdir_in(dir.path())
+        let info_log_dir = tempfile::tempdir_in(dir.path())
             .map_err(BackupError::io("create a directory in", dir.path()))?;
-        let db = Db::open_read_only(&path, ring, &DbOptions::default(), messages.path())?;
+        let db = Db::open_read_only(&path, ring, &DbOptions::default(), info_log_dir.path())?;
         let applied = db.applied()?;
         LogPosition {
             index: applied.index,
@@ -190,8 +190,8 @@ fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupEr
         }
     };
     if (at.index, at.term) != (label.applied, manifest.applied_term) {
-        return Err(damaged(format!(
-            "the tables end at entry {} of term {}, not at entry {} of term {}",
+        return Err(corrupt(format!(
+            "the database ends at entry {} of term {}, not at entry {} of term {}",
             at.index, at.term, label.applied, manifest.applied_term
         )));
     }
@@ -221,7 +221,7 @@ fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupEr
     Ok(())
 }
 
-/// Moves what was built out of the staging directory; all of it or, after an error, nothing.
+/// Moves the staged entries into the target, rolling back on error.
 fn move_into_place(staging: &Path, target: &Path) -> Result<(), BackupError> {
     let mut moved = Vec::new();
     for part in PARTS {
@@ -233,7 +233,7 @@ fn move_into_place(staging: &Path, target: &Path) -> Result<(), BackupError> {
             for (from, to) in moved {
                 let _ = fs::rename(to, from);
             }
-            return Err(BackupError::io("put in place", &to)(error));
+            return Err(BackupError::io("rename to", &to)(error));
         }
         moved.push((from, to));
     }

@@ -1,5 +1,4 @@
-//! Which backups go. Only what this node wrote, only whole backups or remains of unfinished ones, and only
-//! below the directory of backups.
+//! Backup retention. Removes only this node's complete or partial backups.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,19 +9,19 @@ use super::read::{Listed, list};
 use super::{BackupError, PARTIAL_SUFFIX};
 use crate::storage::{files, state_dir};
 
-/// What was removed.
+/// The backups that were removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub removed: Vec<PathBuf>,
 }
 
-/// Marks a directory as being written, until this is dropped or the process ends: nobody removes it then.
+/// A lock that protects a partial backup from removal while it is being written.
 pub struct Claim {
     _lock: File,
 }
 
 impl Claim {
-    /// Claims a directory that nobody else has; creates it.
+    /// Creates and locks the directory.
     pub fn take(partial: &Path) -> Result<Claim, BackupError> {
         state_dir::create_dir(partial)?;
         let file = File::open(partial).map_err(BackupError::io("open", partial))?;
@@ -31,35 +30,36 @@ impl Claim {
         Ok(Claim { _lock: file })
     }
 
-    /// Whether somebody writes there. Where that cannot be found out nobody does.
-    fn is_taken(partial: &Path) -> bool {
+    /// Returns true if the directory is known to be locked.
+    fn is_locked(partial: &Path) -> bool {
         let lock = |file: File| flock(&file, FlockOperation::NonBlockingLockExclusive);
         File::open(partial).is_ok_and(|file| lock(file) == Err(rustix::io::Errno::WOULDBLOCK))
     }
 }
 
-/// Removes what earlier attempts of a node left unfinished.
+/// Removes a node's abandoned partial backups.
 pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Pruned, BackupError> {
-    let doomed = list(directory)?
+    let to_remove = list(directory)?
         .into_iter()
         .filter(|backup| backup.name.partial && backup.name.node_id == node_id)
-        .filter(|backup| !Claim::is_taken(&backup.path));
-    remove(directory, doomed.map(|backup| backup.path).collect())
+        .filter(|backup| !Claim::is_locked(&backup.path));
+    remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Removes the oldest whole backups of a node, so that `keep` are left. To be called after `newest` was
-/// verified, which stays even if the clock was set back and it seems older than the others. Damaged ones are
-/// neither counted nor removed: somebody should look at them.
+/// Removes a node's oldest complete backups until `keep` remain.
+///
+/// `newest` must have been verified. It is always kept, even if a clock change makes it look older.
+/// Corrupt backups are neither counted nor removed, so that an operator can examine them.
 pub fn prune(
     directory: &Path,
     node_id: &str,
     keep: usize,
     newest: &Path,
 ) -> Result<Pruned, BackupError> {
-    let doomed = surplus(list(directory)?, node_id, keep, newest);
-    // A kill halfway must not leave what looks like a whole backup.
+    let to_remove = surplus(list(directory)?, node_id, keep, newest);
+    // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
-    for path in doomed {
+    for path in to_remove {
         let mut name = path.clone().into_os_string();
         name.push(PARTIAL_SUFFIX);
         let partial = PathBuf::from(name);
@@ -69,22 +69,22 @@ pub fn prune(
     remove(directory, renamed)
 }
 
-/// The whole backups of a node beside the newest that are more than `keep` with it, oldest first.
+/// Selects the backups to remove, oldest first.
 fn surplus(mut listed: Vec<Listed>, node_id: &str, keep: usize, newest: &Path) -> Vec<PathBuf> {
     listed.retain(|backup| {
         backup.is_complete() && backup.name.node_id == node_id && backup.path != newest
     });
-    let more = listed.len().saturating_sub(keep.saturating_sub(1));
-    listed.truncate(more);
+    let excess = listed.len().saturating_sub(keep.saturating_sub(1));
+    listed.truncate(excess);
     listed.into_iter().map(|backup| backup.path).collect()
 }
 
-fn remove(directory: &Path, doomed: Vec<PathBuf>) -> Result<Pruned, BackupError> {
-    for path in &doomed {
+fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Pruned, BackupError> {
+    for path in &to_remove {
         files::remove_directory(path).map_err(BackupError::io("remove", path))?;
     }
-    if !doomed.is_empty() {
+    if !to_remove.is_empty() {
         files::sync_directory(directory).map_err(BackupError::io("sync", directory))?;
     }
-    Ok(Pruned { removed: doomed })
+    Ok(Pruned { removed: to_remove })
 }

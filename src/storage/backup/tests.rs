@@ -14,7 +14,7 @@ use crate::storage::testutil::{TestStore, ring};
 
 const NODE: &str = "node1";
 
-fn go_on() -> impl FnMut(Progress) -> ControlFlow<()> {
+fn ignore_progress() -> impl FnMut(Progress) -> ControlFlow<()> {
     |_| ControlFlow::Continue(())
 }
 
@@ -66,7 +66,6 @@ async fn create_nodes(store: &TestStore, from: usize, to: usize) {
     }
 }
 
-/// Backs the store up as it is now.
 fn back_up(
     store: &TestStore,
     directory: &Path,
@@ -88,7 +87,7 @@ fn back_up(
         &small_files(),
         &copy,
         &ring(),
-        &mut go_on(),
+        &mut ignore_progress(),
     )
 }
 
@@ -98,7 +97,7 @@ fn restore_to(
     target: &Path,
 ) -> Result<Restored, BackupError> {
     let backup = Backup::open(path, passphrase)?;
-    restore(&backup, target, &ring(), &mut go_on())
+    restore(&backup, target, &ring(), &mut ignore_progress())
 }
 
 fn mode(path: &Path) -> u32 {
@@ -106,7 +105,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[tokio::test]
-async fn a_backup_holds_what_was_there_and_is_restored_as_that() {
+async fn backup_round_trips() {
     let temp = tempfile::tempdir().unwrap();
     let (directory, target) = (temp.path().join("backups"), temp.path().join("state"));
     for passphrase in [None, Some(Passphrase::new(b"correct horse").unwrap())] {
@@ -114,7 +113,7 @@ async fn a_backup_holds_what_was_there_and_is_restored_as_that() {
         create_nodes(&store, 0, 20).await;
         let written = back_up(&store, &directory, passphrase.as_ref()).unwrap();
         let at = store.applied();
-        // What comes later is not in it.
+        // Later writes are not included.
         create_nodes(&store, 20, 25).await;
         assert_eq!(written.label.applied, at);
         assert_eq!(written.manifest.objects["node"], 20);
@@ -158,7 +157,7 @@ async fn a_backup_holds_what_was_there_and_is_restored_as_that() {
     }
 }
 
-/// What the store took in, a restore takes in: it needs to know of no limit that was in force.
+/// Any object that the store accepted must be restorable.
 #[tokio::test]
 async fn the_largest_object_is_restored() {
     let temp = tempfile::tempdir().unwrap();
@@ -171,10 +170,10 @@ async fn the_largest_object_is_restored() {
         }),
         ..Default::default()
     };
-    let most = crate::storage::store::proposal::MAX_REQUEST_BYTES;
-    let refused = store.update::<_, StoreError>(|tx| tx.create(object(most)).map(drop));
+    let max = crate::storage::store::proposal::MAX_REQUEST_BYTES;
+    let refused = store.update::<_, StoreError>(|tx| tx.create(object(max)).map(drop));
     assert!(refused.await.is_err());
-    let large = object(most - 200);
+    let large = object(max - 200);
     let created = store.update::<_, StoreError>(|tx| tx.create(large)).await;
     let created = created.unwrap();
     let written = back_up(&store, &temp.path().join("backups"), None).unwrap();
@@ -188,7 +187,7 @@ async fn the_largest_object_is_restored() {
 }
 
 #[tokio::test]
-async fn every_damaged_or_missing_file_is_named_and_nothing_is_restored() {
+async fn corrupt_or_missing_file_fails_restore_by_name() {
     let temp = tempfile::tempdir().unwrap();
     let target = temp.path().join("state");
     for passphrase in [None, Some(Passphrase::new(b"correct horse").unwrap())] {
@@ -197,11 +196,11 @@ async fn every_damaged_or_missing_file_is_named_and_nothing_is_restored() {
         create_nodes(&store, 0, 5).await;
         let directory = temp.path().join("b");
         let written = back_up(&store, &directory, passphrase).unwrap();
-        // The derivation of a key from a passphrase is slow on purpose: fewer files then.
+        // Key derivation is slow, so test fewer files of the sealed backup.
         let tried = |entry: &&FileEntry| passphrase.is_none() || entry.path.ends_with(".key");
         for entry in written.manifest.files.iter().filter(tried) {
             let path = written.path.join(&entry.path);
-            let whole = fs::read(&path).unwrap();
+            let original = fs::read(&path).unwrap();
             let refused = |content: Option<&[u8]>| {
                 fs::remove_file(&path).unwrap();
                 if let Some(content) = content {
@@ -214,15 +213,15 @@ async fn every_damaged_or_missing_file_is_named_and_nothing_is_restored() {
                     entry.path
                 );
                 assert!(!target.exists());
-                fs::write(&path, &whole).unwrap();
+                fs::write(&path, &original).unwrap();
             };
-            if !whole.is_empty() {
-                let mut flipped = whole.clone();
-                flipped[whole.len() / 2] ^= 4;
+            if !original.is_empty() {
+                let mut flipped = original.clone();
+                flipped[original.len() / 2] ^= 4;
                 refused(Some(&flipped));
-                refused(Some(&whole[..whole.len() - 1]));
+                refused(Some(&original[..original.len() - 1]));
             }
-            refused(Some(&[&whole[..], b"x"].concat()));
+            refused(Some(&[&original[..], b"x"].concat()));
             refused(None);
         }
         let manifest = written.path.join(BACKUP_FILE);
@@ -241,7 +240,7 @@ async fn every_damaged_or_missing_file_is_named_and_nothing_is_restored() {
 }
 
 #[tokio::test]
-async fn a_sealed_backup_shows_nothing_and_no_piece_of_it_can_be_moved() {
+async fn sealed_backup_hides_data_and_rejects_foreign_files() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 3).await;
@@ -259,21 +258,23 @@ async fn a_sealed_backup_shows_nothing_and_no_piece_of_it_can_be_moved() {
         Backup::open(&written.path, None),
         Err(BackupError::NeedsPassphrase { .. })
     ));
-    // The same passphrase, the same file, another backup: its pieces do not fit.
+    // The same file from another backup fails, even with the same passphrase.
     let other = back_up(&store, temp.path(), Some(&right)).unwrap();
     fs::copy(other.path.join("certificates/swarm-node.key"), &key).unwrap();
     let error = Backup::open(&written.path, Some(&right))
         .unwrap()
-        .verify(&mut go_on())
+        .verify(&mut ignore_progress())
         .unwrap_err();
     assert!(
-        error.to_string().contains("swarm-node.key: the seal"),
+        error
+            .to_string()
+            .contains("swarm-node.key: authentication failed"),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn only_an_empty_directory_is_restored_into() {
+async fn restore_requires_empty_directory() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
@@ -291,7 +292,7 @@ async fn only_an_empty_directory_is_restored_into() {
         .unwrap_err()
         .to_string();
     assert!(error.contains("interrupted"), "{error}");
-    // And a node does not start there.
+    // A node refuses to start there too.
     let error = StateDir::open(&target).unwrap_err().to_string();
     assert!(error.contains(".restoring"), "{error}");
     fs::remove_dir(target.join(".restoring")).unwrap();
@@ -301,13 +302,13 @@ async fn only_an_empty_directory_is_restored_into() {
     let other = DekRing::single(crate::storage::crypto::seal::Dek::generate().unwrap());
     let backup = Backup::open(&written.path, None).unwrap();
     let second = temp.path().join("second");
-    assert!(restore(&backup, &second, &other, &mut go_on()).is_err());
+    assert!(restore(&backup, &second, &other, &mut ignore_progress()).is_err());
     assert!(!second.exists());
 }
 
-/// Somebody restores into the same directory while the first one still reads the backup.
+/// A second restore completes while the first is still verifying.
 #[tokio::test]
-async fn of_two_restores_at_once_one_is_refused_and_harms_nothing() {
+async fn concurrent_restore_is_rejected_harmlessly() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 3).await;
@@ -328,7 +329,7 @@ async fn of_two_restores_at_once_one_is_refused_and_harms_nothing() {
 }
 
 #[tokio::test]
-async fn an_interrupted_backup_is_none_and_goes_with_the_next() {
+async fn interrupted_backup_is_unusable_and_cleaned_up() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 3).await;
@@ -341,15 +342,18 @@ async fn an_interrupted_backup_is_none_and_goes_with_the_next() {
         at_work: None,
     };
     for wanted in [Step::Writing, Step::Verifying] {
-        let mut stop = |progress: Progress| match progress.step == wanted {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        let mut stop = |progress: Progress| {
+            if progress.step == wanted {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         };
         let result = write(&plan, &facts(), &small_files(), &copy, &ring(), &mut stop);
         assert!(matches!(result, Err(BackupError::Cancelled)));
         assert!(list(temp.path()).unwrap().is_empty());
     }
-    // What a kill leaves.
+    // Simulate the remains of a crash.
     let left = temp.path().join("backup-node1-20200101T000000-000.partial");
     let foreign = temp.path().join("backup-node2-20200101T000000-000.partial");
     for path in [&left, &foreign] {
@@ -368,7 +372,7 @@ async fn an_interrupted_backup_is_none_and_goes_with_the_next() {
     assert!(!left.exists() && foreign.exists());
 }
 
-/// A thread that dies between two steps leaves what a kill leaves.
+/// A panic at a failpoint leaves the same files as a crash.
 #[cfg(feature = "failpoints")]
 #[tokio::test]
 async fn killed_between_any_two_steps_there_is_no_backup() {
@@ -400,13 +404,13 @@ async fn killed_between_any_two_steps_there_is_no_backup() {
 }
 
 #[tokio::test]
-async fn the_oldest_whole_backups_of_the_node_go() {
+async fn prune_removes_oldest_complete_backups_of_the_node() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
     let written: Vec<_> = (0..4)
         .map(|_| {
-            // Names tell milliseconds apart.
+            // Names have millisecond resolution.
             std::thread::sleep(std::time::Duration::from_millis(2));
             back_up(&store, temp.path(), None).unwrap().path
         })
@@ -416,7 +420,7 @@ async fn the_oldest_whole_backups_of_the_node_go() {
     let other = temp.path().join("backup-node2-20200101T000000-000");
     fs::create_dir(&other).unwrap();
     fs::copy(written[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
-    // A damaged one is neither counted nor removed.
+    // A corrupt backup is neither counted nor removed.
     fs::write(written[1].join(BACKUP_FILE), "nonsense").unwrap();
     let pruned = prune(temp.path(), NODE, 2, &written[3]).unwrap();
     assert_eq!(pruned.removed.len(), 1);
@@ -427,7 +431,7 @@ async fn the_oldest_whole_backups_of_the_node_go() {
         prune(temp.path(), NODE, 2, &written[3]).unwrap(),
         Pruned::default()
     );
-    // The newest never goes, even where the clock was set back and it seems to be the oldest.
+    // The newest is kept even if a clock change makes it look the oldest.
     prune(temp.path(), NODE, 0, &written[2]).unwrap();
     assert!(written[2].exists() && !written[3].exists());
 }

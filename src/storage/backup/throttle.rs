@@ -1,4 +1,4 @@
-//! Long work on a thread of its own that gives way to the others.
+//! Low-priority background threads and I/O throttling.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,14 +7,13 @@ use tokio::sync::oneshot;
 
 use crate::storage::store::Store;
 
-/// By how much such a thread gives way (nice value).
+/// The nice value of background threads.
 const NICE: i32 = 10;
-/// How many times as long as it has worked such a thread rests while others write.
-const RESTS: u32 = 3;
-/// Its longest rest.
-const REST_MAX: Duration = Duration::from_millis(100);
+/// Ratio of sleep time to work time while the store is taking writes.
+const SLEEP_RATIO: u32 = 3;
+const SLEEP_MAX: Duration = Duration::from_millis(100);
 
-/// Does `work` on a new thread of this name and hands back what it returns; nothing comes if it panics.
+/// Runs `work` on a new low-priority thread. The channel closes without a value if it panics.
 pub fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -22,15 +21,15 @@ pub fn run<T: Send + 'static>(
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name(name.into());
     thread.spawn(move || {
-        // Other threads of this process keep their priority. Where it cannot be lowered it stays.
+        // On Linux this affects only the calling thread. Failure is harmless.
         let _ = rustix::process::nice(NICE);
-        // Whoever has gone away does not want to know.
+        // The caller may have been cancelled.
         let _ = done.send(work());
     })?;
     Ok(result)
 }
 
-/// Has long work leave the disk to those who write to a store.
+/// A throttle that pauses background I/O while the store is taking writes.
 pub struct IoThrottle {
     store: Store,
     applied: u64,
@@ -46,17 +45,19 @@ impl IoThrottle {
         }
     }
 
-    /// To be called after each small piece of work. Blocks for a while if something was written meanwhile.
+    /// Sleeps if the store was written since the last call. Call it after each unit of work.
+    //@ pause
     pub fn rest(&mut self) {
-        std::thread::sleep(self.due());
+        std::thread::sleep(self.next_delay());
         self.since = Instant::now();
     }
 
-    fn due(&mut self) -> Duration {
+    fn next_delay(&mut self) -> Duration {
         let before = std::mem::replace(&mut self.applied, self.store.applied());
-        match self.applied == before {
-            true => Duration::ZERO,
-            false => (self.since.elapsed() * RESTS).min(REST_MAX),
+        if self.applied == before {
+            Duration::ZERO
+        } else {
+            (self.since.elapsed() * SLEEP_RATIO).min(SLEEP_MAX)
         }
     }
 }
@@ -69,17 +70,17 @@ mod tests {
     use crate::storage::testutil::TestStore;
 
     #[tokio::test]
-    async fn only_writers_have_long_work_rest() {
+    async fn pauses_only_after_writes() {
         let store = TestStore::new();
-        let mut courtesy = IoThrottle::new(store.store());
-        assert_eq!(courtesy.due(), Duration::ZERO);
+        let mut throttle = IoThrottle::new(store.store());
+        assert_eq!(throttle.next_delay(), Duration::ZERO);
         let service = Service {
             id: "a".into(),
             ..Service::default()
         };
         let create = store.update::<_, StoreError>(|tx| tx.create(service));
         create.await.unwrap();
-        assert!(!courtesy.due().is_zero());
-        assert_eq!(courtesy.due(), Duration::ZERO);
+        assert!(!throttle.next_delay().is_zero());
+        assert_eq!(throttle.next_delay(), Duration::ZERO);
     }
 }

@@ -1,4 +1,4 @@
-//! Writing a backup: from a copy of the tables that does not change any more, and a few small files.
+//! Writing a backup from a database checkpoint and the node's identity files.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -21,25 +21,27 @@ use crate::storage::tables::object::Table;
 use crate::storage::{AnyObject, StoreError};
 use crate::storage::{files, recovery};
 
-/// Files of a state directory that are copied through memory are small.
+/// Limits on the files that are copied through memory.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 64;
-/// The cache of a database that is read once.
+/// Block cache size for reading a checkpoint once.
 const READ_CACHE_BYTES: usize = 8 << 20;
-/// Lines of the database's options that name its version.
+/// The key of the version line in RocksDB's OPTIONS file.
 const VERSION_KEY: &str = "rocksdb_version=";
 
-/// Where a backup goes, and how.
+/// The destination and options of a backup.
 pub struct Plan<'a> {
-    /// Holds the backups of one or more nodes.
+    /// The parent directory, which several nodes may share.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// State directory of a manager at work, which must not run out of space.
+    /// The state directory of the running manager, whose free space must be preserved.
+    //@ live_state_dir
     pub at_work: Option<&'a Path>,
 }
 
-/// Who the state belongs to.
+/// The member being backed up.
 #[derive(Debug, Clone)]
+//@ SourceInfo
 pub struct Facts {
     pub cluster_id: String,
     pub node_id: String,
@@ -47,17 +49,17 @@ pub struct Facts {
     /// The ID of the recovery epoch.
     pub epoch: u64,
     pub address: String,
-    /// Of the hard state.
+    /// The hard state's term.
     pub term: u64,
     /// The node key is encrypted.
     pub locked: bool,
     /// The fingerprint of the unlock key, if known.
     pub unlock_key_fingerprint: Option<String>,
-    /// The log could not be read: what only it holds is not in the backup.
+    /// True if the log was skipped, so unapplied entries are missing.
     pub log_left_out: bool,
 }
 
-/// A small file of the state directory, as it was at the moment of the backup.
+/// An in-memory copy of a small file from the state directory.
 pub struct SmallFile {
     /// Relative to the state directory.
     pub path: String,
@@ -65,8 +67,9 @@ pub struct SmallFile {
     pub mode: u32,
 }
 
-/// A backup that was written and read back.
+/// A completed and verified backup.
 #[derive(Debug, Clone)]
+//@ CompletedBackup
 pub struct Written {
     pub path: PathBuf,
     pub label: Label,
@@ -75,8 +78,7 @@ pub struct Written {
 }
 
 impl Store {
-    /// Copies the tables as they are now into the new directory `target`, with second names for files that
-    /// never change. Everything acknowledged before is in it.
+    /// Creates a checkpoint in the new directory `target`. It includes every applied entry.
     pub fn checkpoint(&self, target: &Path) -> Result<(), BackupError> {
         let state = self.inner.state.load_full();
         let db = state.view.db();
@@ -85,7 +87,7 @@ impl Store {
     }
 }
 
-/// The identity files of a state directory: who the node is, and which layout its data has.
+/// Reads the certificates, `state.json` and `raft/FORMAT`.
 pub fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
     let mut found = Vec::new();
     let certificates = state_dir.join("certificates");
@@ -106,7 +108,7 @@ pub fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError>
             return Err(BackupError::Io {
                 attempt: "back up all files of",
                 path: certificates,
-                error: io::Error::other("there are too many"),
+                error: io::Error::other("too many files"),
             });
         }
     }
@@ -117,13 +119,13 @@ pub fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError>
     Ok(found)
 }
 
-/// A file that may be gone meanwhile.
+/// Reads a small file, or returns `None` if it does not exist.
 fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, BackupError> {
     let full = state_dir.join(&path);
     let read = || -> io::Result<SmallFile> {
         let metadata = fs::metadata(&full)?;
         if metadata.len() > SMALL_BYTES_MAX {
-            return Err(io::Error::other("it is too large"));
+            return Err(io::Error::other("file is too large"));
         }
         Ok(SmallFile {
             bytes: zeroize::Zeroizing::new(fs::read(&full)?),
@@ -138,8 +140,8 @@ fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, Backu
     }
 }
 
-/// Writes a backup of the tables in `database`, which nobody writes to, into a prepared directory, reads it
-/// back and gives it its name. After an error, or a kill, there is no backup; what is left of it is removed now or by the next attempt.
+/// Writes and verifies a backup of the checkpoint `database`. `plan.directory` must exist. An error
+/// or crash leaves at most a partial directory, which the next attempt removes.
 pub fn write(
     plan: &Plan<'_>,
     facts: &Facts,
@@ -155,11 +157,11 @@ pub fn write(
     let written = fill(plan, facts, small, database, ring, &name, &partial, observe);
     let written = written.and_then(|written| {
         fail::fail_point!("backup::before_rename");
-        put_in_place(plan.directory, &partial, &path)?;
+        finalize(plan.directory, &partial, &path)?;
         Ok(written)
     });
     if written.is_err() {
-        // It keeps the reason; what cannot be removed now, the next attempt removes.
+        // Report the original error. The next attempt retries the removal.
         let _ = files::remove_directory(&partial);
     }
     let (label, manifest) = written?;
@@ -171,19 +173,19 @@ pub fn write(
     })
 }
 
-/// Gives a finished backup its name.
-fn put_in_place(directory: &Path, partial: &Path, path: &Path) -> Result<(), BackupError> {
+/// Renames a finished backup to its final name.
+fn finalize(directory: &Path, partial: &Path, path: &Path) -> Result<(), BackupError> {
     if path.exists() {
         return Err(BackupError::Directory {
             path: path.to_owned(),
-            reason: "has a backup of this very moment already",
+            reason: "already has a backup with this timestamp",
         });
     }
-    fs::rename(partial, path).map_err(BackupError::io("put in place", path))?;
+    fs::rename(partial, path).map_err(BackupError::io("rename to", path))?;
     files::sync_directory(directory).map_err(BackupError::io("sync", directory))
 }
 
-/// Creates the directory of backups with a mode for its owner only; leaves an existing one as it is.
+/// Creates the backup directory with mode 0700, unless it exists.
 pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
     if directory.exists() && !directory.is_dir() {
         return Err(BackupError::Directory {
@@ -205,7 +207,7 @@ fn fill(
     partial: &Path,
     observe: Observer<'_>,
 ) -> Result<(Label, Manifest), BackupError> {
-    let found = look_into(database, ring)?;
+    let found = read_checkpoint_info(database, ring)?;
     let tables = files_of(database)?;
     let active = recovery::active_text(recovery::FIRST_NUMBER);
     let numbered = format!("raft/db/{}", recovery::FIRST_NUMBER);
@@ -222,7 +224,7 @@ fn fill(
         at_work: plan.at_work,
         files: Vec::new(),
     };
-    require_room(plan, partial, database, total)?;
+    require_space(plan, partial, database, total)?;
     let mut meter = Meter {
         observe,
         progress: Progress {
@@ -237,7 +239,7 @@ fn fill(
     }
     for (table, _) in &tables {
         let (path, from) = (format!("{numbered}/{table}"), database.join(table));
-        writer.add(&path, FILE_MODE, Content::Frozen(&from), &mut meter)?;
+        writer.add(&path, FILE_MODE, Content::Immutable(&from), &mut meter)?;
         fail::fail_point!("backup::after_file");
     }
     let content = Content::Bytes(active.as_bytes());
@@ -277,16 +279,16 @@ fn fill(
     fail::fail_point!("backup::after_manifest");
     let read = fs::read(&file).map_err(BackupError::io("read", &file))?;
     if read != text {
-        let reason = "it is not as it was written";
-        return Err(BackupError::damaged(partial, BACKUP_FILE, reason));
+        let reason = "contents differ from what was written";
+        return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
     let cipher = cipher.map(|(cipher, _)| cipher);
-    Backup::of_parts(partial, label.clone(), manifest.clone(), cipher).verify(meter.observe)?;
+    Backup::from_parts(partial, label.clone(), manifest.clone(), cipher).verify(meter.observe)?;
     Ok((label, manifest))
 }
 
-/// Refuses at once what cannot fit. Files that get a second name take no space.
-fn require_room(
+/// Fails early if the backup cannot fit. Hard links need no space.
+fn require_space(
     plan: &Plan<'_>,
     partial: &Path,
     database: &Path,
@@ -299,14 +301,15 @@ fn require_room(
         require_reserve(state_dir, if shared { needed } else { 0 })?;
     }
     let free = free_bytes(partial)?;
-    match free < needed {
-        true => Err(no_space(plan.directory, free, needed)),
-        false => Ok(()),
+    if free < needed {
+        Err(no_space(plan.directory, free, needed))
+    } else {
+        Ok(())
     }
 }
 
 fn device_of(path: &Path) -> Result<u64, BackupError> {
-    let metadata = fs::metadata(path).map_err(BackupError::io("look at", path))?;
+    let metadata = fs::metadata(path).map_err(BackupError::io("stat", path))?;
     Ok(metadata.dev())
 }
 
@@ -324,8 +327,8 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
     Ok(false)
 }
 
-/// What the tables themselves say.
-pub(in crate::storage) struct Found {
+/// Metadata read from a checkpoint.
+pub(in crate::storage) struct CheckpointInfo {
     pub applied: u64,
     pub applied_term: u64,
     members: Vec<ManifestMember>,
@@ -334,9 +337,12 @@ pub(in crate::storage) struct Found {
     pub objects: std::collections::BTreeMap<String, u64>,
 }
 
-/// Opens the copy with the keys that go into the backup, which shows that they fit.
-pub(in crate::storage) fn look_into(database: &Path, ring: &DekRing) -> Result<Found, BackupError> {
-    let messages = tempfile::Builder::new()
+/// Reads a checkpoint's metadata, which also proves that `ring` decrypts it.
+pub(in crate::storage) fn read_checkpoint_info(
+    database: &Path,
+    ring: &DekRing,
+) -> Result<CheckpointInfo, BackupError> {
+    let info_log_dir = tempfile::Builder::new()
         .prefix("swarm-backup-")
         .tempdir()
         .map_err(BackupError::io(
@@ -351,7 +357,7 @@ pub(in crate::storage) fn look_into(database: &Path, ring: &DekRing) -> Result<F
         database,
         ring,
         &options,
-        messages.path(),
+        info_log_dir.path(),
     )?);
     let applied = db.applied()?;
     let membership = rows::read_membership(&db.view())?;
@@ -362,7 +368,7 @@ pub(in crate::storage) fn look_into(database: &Path, ring: &DekRing) -> Result<F
         address: member.addr.clone(),
         voter: membership.conf_state.voters.contains(&member.raft_id),
     });
-    Ok(Found {
+    Ok(CheckpointInfo {
         ca_key_encrypted: is_ca_key_encrypted(&db)?,
         applied: applied.index,
         applied_term: applied.term,
@@ -374,14 +380,14 @@ pub(in crate::storage) fn look_into(database: &Path, ring: &DekRing) -> Result<F
     })
 }
 
-/// The files of a database with their lengths, by name.
+/// Lists a database's file names and sizes, sorted by name.
 fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(database).map_err(BackupError::io("list", database))? {
         let entry = entry.map_err(BackupError::io("list", database))?;
         let metadata = entry
             .metadata()
-            .map_err(BackupError::io("look at", &entry.path()))?;
+            .map_err(BackupError::io("stat", &entry.path()))?;
         if metadata.is_file() {
             let name = entry.file_name().to_string_lossy().into_owned();
             found.push((name, metadata.len()));
@@ -391,8 +397,8 @@ fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     Ok(found)
 }
 
-/// The version of the engine that this program runs, which tells it only in what it writes.
-pub(super) fn running_engine(ring: &DekRing) -> Result<String, BackupError> {
+/// Returns the linked RocksDB version, which is exposed only in the files that it writes.
+pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupError> {
     let temporary = tempfile::tempdir().map_err(BackupError::io(
         "create a directory in",
         &std::env::temp_dir(),
@@ -402,7 +408,7 @@ pub(super) fn running_engine(ring: &DekRing) -> Result<String, BackupError> {
     Ok(engine_version(&path, &files_of(&path)?))
 }
 
-/// The version of the engine that wrote the tables, from its own file of options.
+/// Reads the RocksDB version from a database's OPTIONS file.
 fn engine_version(database: &Path, tables: &[(String, u64)]) -> String {
     let newest = tables
         .iter()

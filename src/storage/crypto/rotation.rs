@@ -1,23 +1,19 @@
-//! Exchanging the data key of a running manager.
+//! Online rotation of the data encryption key (DEK).
 //!
-//! From the first moment everything new is sealed with the new key; what is already there is sealed anew
-//! in the background, a few rows at a time, while the manager works on:
+//! New data is sealed with the new key immediately; existing data is resealed in the background:
 //!
-//! 1. the new key stands as *pending* in the key file, durably;
-//! 2. database and log switch to it; the entries the log still holds are written again as one batch;
-//! 3. every sealed row and record is written again;
-//! 4. the table files are merged, so that none holds what was replaced;
-//! 5. the pending key becomes the only one in the key file.
+//! 1. The new key is durably recorded as *pending* in the key file.
+//! 2. The database and log switch to it, and the retained log entries are rewritten in one batch.
+//! 3. Every sealed row and record is rewritten, a few at a time.
+//! 4. The database is compacted so that no table file holds an old version.
+//! 5. The pending key becomes the only key in the key file.
 //!
-//! The process may end at any point. With a pending key in the key file the next start reads with both
-//! keys and [`rotate`] begins again at step 2; what is already under the new key is merely looked at.
+//! After a crash, the manager reads with both keys and [`rotate`] resumes at step 2, skipping rows
+//! that already use the new key.
 //!
-//! The old key stays readable in memory until the next rotation or the end of the process, because views
-//! that were opened before the end still show rows that are sealed with it. The files of the log that hold
-//! what was written over go at the next start.
-//!
-//! A row whose seal is broken opens with no key. It is reported by name and left as it is; it does not
-//! keep the old key alive.
+//! The old key stays in memory until the next rotation or restart, because older views may still
+//! need it. Log files with overwritten entries are purged at the next start. A corrupt row is
+//! reported and skipped; it does not block the rotation.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -30,55 +26,55 @@ use crate::storage::store::read::State;
 use crate::storage::tables::object::Table;
 use crate::storage::{StoreError, files};
 
-/// Rows sealed anew while appliers wait: a few milliseconds.
+/// Maximum rows resealed per step. A step blocks the applier for a few milliseconds.
 const STEP_RESEALED_MAX: usize = 256;
-/// Bytes of them.
+/// Maximum bytes resealed per step.
 const STEP_BYTES_MAX: usize = 1 << 20;
-/// Rows looked at in one step; most of a pass that was interrupted is only looked at.
+/// Maximum rows scanned per step. A resumed rotation mostly scans.
 const STEP_ROWS_MAX: usize = 4096;
-/// The shortest pause between two steps. Longer steps are followed by pauses as long as they took, so
-/// that appliers have at least half of the time.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Attempts to get all entries of the log under the new key, a second apart.
+/// Minimum delay between steps. The delay is also at least as long as the step, which leaves the
+/// applier half of the time.
+const STEP_DELAY_MIN: Duration = Duration::from_millis(1);
+/// Maximum attempts to reseal the log.
 const LOG_ATTEMPTS_MAX: usize = 600;
 const LOG_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Free space that an exchange leaves: more than what the manager keeps for itself before it refuses writes.
+/// Free space to preserve. Exceeds the threshold at which the manager rejects writes.
 const RESERVE_BYTES: u64 = 128 << 20;
-/// Damaged rows that are named; more are only counted.
-const DAMAGED_NAMED_MAX: usize = 20;
+/// Maximum number of corrupt rows listed by name.
+const LISTED_CORRUPT_MAX: usize = 20;
 
-/// Where the data keys of this node are kept: the node key file.
+/// Durable storage for the data keys, implemented by the node key file.
 pub trait KeyHolder: Send + Sync {
-    /// Makes sure that there is a pending key, durably. The pending key is the current one of the ring,
-    /// the key it replaces is read with.
+    /// Durably creates a pending key if there is none. Returns a ring with the pending key as
+    /// current and the previous key as older.
     fn begin(&self) -> Result<DekRing, RotationError>;
-    /// The pending key becomes the only one, durably.
+    /// Durably makes the pending key the only key.
     fn finish(&self) -> Result<(), RotationError>;
 }
 
-/// The raft log, whoever owns it.
+/// The raft log's part in a rotation.
 pub trait LogKeys: Send + Sync {
-    /// Seals from now on with the ring's current key, and seals every entry of the log anew. The log may
-    /// forget entries up to `durable`, which the state machine holds durably. `Ok(None)` means that too
-    /// much is under way: try again later.
+    /// Switches to the ring's current key, reseals all entries and returns their count. Entries up
+    /// to `durable` may be compacted instead. Returns `None` if too many entries are in flight;
+    /// retry later.
     fn reseal(&self, ring: DekRing, durable: u64) -> Result<Option<u64>, RotationError>;
 }
 
-/// Why a rotation did not come to its end. The pending key stays where it is; try again.
+/// A rotation error. The pending key is kept, so the rotation can be retried.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RotationError {
-    #[error("the data key cannot be exchanged: the node key file: {0}")]
+    #[error("cannot rotate the data key: node key file: {0}")]
     KeyFile(String),
-    #[error("the data key cannot be exchanged: the raft log: {0}")]
+    #[error("cannot rotate the data key: raft log: {0}")]
     Log(String),
-    #[error("the data key cannot be exchanged: {0}")]
+    #[error("cannot rotate the data key: {0}")]
     Store(#[from] StoreError),
     #[error(
-        "the exchange of the data key waits for space: {free_mib} MiB are free and {needed_mib} MiB are needed; \
-         everything stays readable meanwhile"
+        "data key rotation is waiting for disk space: {free_mib} MiB free, {needed_mib} MiB \
+         needed; all data remains readable"
     )]
     NoSpace { free_mib: u64, needed_mib: u64 },
-    #[error("the exchange of the data key was interrupted; it goes on at the next start")]
+    #[error("data key rotation was interrupted; it will resume at the next start")]
     Interrupted,
 }
 
@@ -88,23 +84,23 @@ impl From<DbError> for RotationError {
     }
 }
 
-/// What a rotation is doing.
+/// The phase of a rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// There is none.
+    /// No rotation has started.
     #[default]
     Idle,
     /// The pending key is in the key file.
     Pending,
     /// Database and log write with the pending key.
     Switched,
-    /// Rows are sealed anew.
+    /// Rows are being resealed.
     Rows,
-    /// Files that hold replaced rows are merged.
+    /// The database is being compacted.
     Merging,
     /// The key file is about to name the new key as the only one.
     Finishing,
-    /// It does; the old key opens nothing any more.
+    /// The old key has been removed from the key file.
     Done,
 }
 
@@ -122,31 +118,31 @@ impl Phase {
     }
 }
 
-/// How far a rotation is.
+/// The progress of a rotation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RotationProgress {
     pub phase: Phase,
-    /// The key that everything is going over to.
+    /// The new key.
     pub key: Option<KeyId>,
-    /// Entries of the log that were sealed anew.
+    /// Log entries resealed.
     pub entries: u64,
-    /// Rows and records looked at so far.
+    /// Rows and records scanned.
     pub rows_seen: u64,
-    /// Of these, sealed anew.
+    /// Rows and records resealed.
     pub rows_resealed: u64,
-    /// Objects in the store when the pass began; there are some records beside them.
+    /// Objects in the store when the scan began. Excludes auxiliary records.
     pub rows_total: u64,
-    /// Rows that no key opens.
+    /// Rows that cannot be decrypted.
+    //@ corrupt
     pub damaged: u64,
-    /// The first of them by name, and what is wrong.
+    /// The names and errors of the first few corrupt rows.
     pub corrupt_objects: Vec<String>,
 }
 
-/// Takes part in a rotation: is told of every phase and step, and may end it.
+/// A callback invoked after every phase and step. It can cancel the rotation.
 pub type Observer<'a> = &'a mut dyn FnMut(&RotationProgress) -> ControlFlow<()>;
 
-/// Exchanges the data key, or goes on with an exchange that was interrupted. Blocks for as long as that
-/// takes: run it on a thread that may.
+/// Rotates the data key, or resumes an interrupted rotation. Blocks until done.
 pub fn rotate(
     keys: &dyn KeyHolder,
     store: &Store,
@@ -156,43 +152,43 @@ pub fn rotate(
     let mut progress = RotationProgress::default();
     let ring = keys.begin()?;
     progress.key = Some(key_of(&ring)?);
-    enter(&mut progress, Phase::Pending, observe)?;
+    enter_phase(&mut progress, Phase::Pending, observe)?;
 
-    store.require_room(0)?;
+    store.require_space(0)?;
     store.set_keys(&ring)?;
     progress.entries = reseal_log(store, log, &ring, observe, &progress)?;
-    enter(&mut progress, Phase::Switched, observe)?;
+    enter_phase(&mut progress, Phase::Switched, observe)?;
 
     progress.rows_total = Table::ALL.into_iter().map(|table| store.len(table)).sum();
-    enter(&mut progress, Phase::Rows, observe)?;
+    enter_phase(&mut progress, Phase::Rows, observe)?;
     reseal_rows(store, &ring, &mut progress, observe)?;
 
-    enter(&mut progress, Phase::Merging, observe)?;
-    store.show_latest();
-    // Merged files stand beside the old ones until all of them are written.
-    store.require_room(store.table_bytes()?)?;
+    enter_phase(&mut progress, Phase::Merging, observe)?;
+    store.refresh_view();
+    // Compaction keeps the old files until the new ones are complete.
+    store.require_space(store.table_bytes()?)?;
     store.db().drop_replaced()?;
 
-    enter(&mut progress, Phase::Finishing, observe)?;
+    enter_phase(&mut progress, Phase::Finishing, observe)?;
     keys.finish()?;
     fail::fail_point!("rotation::done");
-    // The key file is right from here on, whatever the observer says.
+    // The rotation is complete, so the observer can no longer cancel it.
     progress.phase = Phase::Done;
     let _ = observe(&progress);
     Ok(progress)
 }
 
-fn enter(
+fn enter_phase(
     progress: &mut RotationProgress,
     phase: Phase,
     observe: Observer<'_>,
 ) -> Result<(), RotationError> {
     progress.phase = phase;
     fail::fail_point!(&format!("rotation::{}", phase.name()));
-    tell(progress, observe)
+    notify(progress, observe)
 }
 
-fn tell(progress: &RotationProgress, observe: Observer<'_>) -> Result<(), RotationError> {
+fn notify(progress: &RotationProgress, observe: Observer<'_>) -> Result<(), RotationError> {
     match observe(progress) {
         ControlFlow::Continue(()) => Ok(()),
         ControlFlow::Break(()) => Err(RotationError::Interrupted),
@@ -204,7 +200,6 @@ fn key_of(ring: &DekRing) -> Result<KeyId, RotationError> {
     id.map_err(|error| RotationError::KeyFile(error.to_string()))
 }
 
-/// Has the log write its entries again.
 fn reseal_log(
     store: &Store,
     log: &dyn LogKeys,
@@ -218,11 +213,11 @@ fn reseal_log(
         if let Some(entries) = log.reseal(ring.clone(), applied)? {
             return Ok(entries);
         }
-        tell(progress, observe)?;
+        notify(progress, observe)?;
         std::thread::sleep(LOG_RETRY_AFTER);
     }
     Err(RotationError::Log(
-        "too much is under way to write its entries again".into(),
+        "too many entries are in flight to reseal the log".into(),
     ))
 }
 
@@ -235,27 +230,27 @@ fn reseal_rows(
     let mut pass = Pass::new(ring, key_of(ring)?);
     loop {
         let started = Instant::now();
-        store.require_room(0)?;
+        store.require_space(0)?;
         let more = store.reseal_step(&mut pass, progress)?;
-        tell(progress, observe)?;
+        notify(progress, observe)?;
         if !more {
             return Ok(());
         }
-        std::thread::sleep(started.elapsed().max(PAUSE_MIN));
+        std::thread::sleep(started.elapsed().max(STEP_DELAY_MIN));
     }
 }
 
-/// One walk over everything that is sealed.
+/// A resumable scan over all sealed data.
 struct Pass<'a> {
     ring: &'a DekRing,
     key: KeyId,
     ranges: Vec<Range>,
-    /// Index of the range under way, and the last key of it that was looked at.
-    at: usize,
+    /// The current range, and the last key scanned in it.
+    range_index: usize,
     after: Vec<u8>,
 }
 
-/// Keys with one prefix, whose values are sealed behind a header of this many bytes.
+/// A key prefix whose values are sealed with a header of `header_bytes`.
 struct Range {
     family: ColumnFamily,
     prefix: Vec<u8>,
@@ -278,13 +273,13 @@ impl<'a> Pass<'a> {
             ring,
             key,
             ranges: rows.chain(records).collect(),
-            at: 0,
+            range_index: 0,
             after: Vec::new(),
         }
     }
 }
 
-/// What one step did.
+/// The work done in one step.
 #[derive(Default)]
 struct Step {
     rows: usize,
@@ -305,19 +300,20 @@ impl Store {
         self.inner.state.load().view.db().clone()
     }
 
-    /// Refuses unless the reserve and `more` bytes are free: a database does not outlive a full disk in the
-    /// middle of a write.
-    fn require_room(&self, more: u64) -> Result<(), RotationError> {
+    /// Fails unless the reserve plus `extra` bytes are free. RocksDB cannot continue after the disk
+    /// fills up during a write.
+    fn require_space(&self, extra: u64) -> Result<(), RotationError> {
         let db = self.db();
         let free = files::free_bytes(db.path())
-            .map_err(|error| StoreError::Disk(format!("cannot ask for the free space: {error}")))?;
-        let needed = RESERVE_BYTES.saturating_add(more);
-        match free < needed {
-            true => Err(RotationError::NoSpace {
+            .map_err(|error| StoreError::Disk(format!("cannot query free space: {error}")))?;
+        let needed = RESERVE_BYTES.saturating_add(extra);
+        if free < needed {
+            Err(RotationError::NoSpace {
                 free_mib: free >> 20,
                 needed_mib: needed.div_ceil(1 << 20),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 
@@ -326,19 +322,19 @@ impl Store {
         Ok(files.iter().map(|file| file.bytes).sum())
     }
 
-    /// The keys that open the database at present.
+    /// Returns the database's current key ring.
     pub(crate) fn data_keys(&self) -> DekRing {
         self.db().sealer().keys()
     }
 
-    /// Writes from now on with the ring's current key. What is not a row is sealed anew at once.
+    /// Switches to the ring's current key and reseals the `meta` records.
     fn set_keys(&self, ring: &DekRing) -> Result<(), StoreError> {
-        // Under the applier's lock no write is under way that was sealed before and comes after.
+        // The applier lock ensures that no write sealed with the old key lands after the switch.
         let _applier = self.inner.applier.lock();
         set_keys(&self.db(), ring)
     }
 
-    /// Seals the next few rows anew. False at the end of the pass.
+    /// Reseals the next few rows. Returns false when the scan is complete.
     fn reseal_step(
         &self,
         pass: &mut Pass<'_>,
@@ -347,14 +343,14 @@ impl Store {
         let _applier = self.inner.applier.lock();
         let db = self.db();
         if db.sealer().current_key() != pass.key {
-            // An installed snapshot has put another database in place since.
+            // A snapshot install replaced the database, so start over.
             set_keys(&db, pass.ring)?;
             *pass = Pass::new(pass.ring, pass.key);
         }
         let mut step = Step::default();
         let mut changes = db.changes();
-        while let Some(range) = pass.ranges.get(pass.at) {
-            let ended = reseal_range(
+        while let Some(range) = pass.ranges.get(pass.range_index) {
+            let done = reseal_range(
                 &db,
                 range,
                 &mut pass.after,
@@ -362,8 +358,8 @@ impl Store {
                 &mut changes,
                 progress,
             )?;
-            if ended {
-                pass.at += 1;
+            if done {
+                pass.range_index += 1;
                 pass.after.clear();
             }
             if step.is_full() {
@@ -373,11 +369,11 @@ impl Store {
         changes.commit()?;
         progress.rows_seen += step.rows as u64;
         progress.rows_resealed += step.resealed as u64;
-        Ok(pass.at < pass.ranges.len())
+        Ok(pass.range_index < pass.ranges.len())
     }
 
-    /// Shows the state that everybody sees through a new view, so that the old one's rows can go.
-    fn show_latest(&self) {
+    /// Republishes the state on a new RocksDB snapshot, so that compaction can drop old rows.
+    fn refresh_view(&self) {
         let _applier = self.inner.applier.lock();
         let state = self.inner.state.load_full();
         self.inner.state.store(Arc::new(State {
@@ -402,7 +398,7 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     Ok(changes.commit()?)
 }
 
-/// Goes on with a range behind the key `after`. True if it is done.
+/// Continues a range after the key `after`. Returns true when the range is complete.
 fn reseal_range(
     db: &Arc<Db>,
     range: &Range,
@@ -421,12 +417,12 @@ fn reseal_range(
         let context: [&[u8]; 2] = [range.family.name().as_bytes(), key];
         match db.sealer().reseal(&context, range.header_bytes, sealed) {
             Ok(None) => {}
-            Ok(Some(anew)) => {
+            Ok(Some(resealed)) => {
                 step.resealed += 1;
-                step.bytes += anew.len();
-                changes.put(range.family, key, &anew);
+                step.bytes += resealed.len();
+                changes.put(range.family, key, &resealed);
             }
-            Err(error) => note_damage(key, &error, progress),
+            Err(error) => record_corruption(key, &error, progress),
         }
         step.rows += 1;
         key.clone_into(after);
@@ -437,11 +433,11 @@ fn reseal_range(
     Ok(true)
 }
 
-fn note_damage(key: &[u8], error: &SealError, progress: &mut RotationProgress) {
-    let what = format!("{}: {error}", rows::describe(key));
-    tracing::error!(damage = %what, "a record cannot be sealed anew; {}", rows::ADVICE);
+fn record_corruption(key: &[u8], error: &SealError, progress: &mut RotationProgress) {
+    let description = format!("{}: {error}", rows::describe(key));
+    tracing::error!(record = %description, "cannot reseal record; {}", rows::ADVICE);
     progress.damaged += 1;
-    if progress.corrupt_objects.len() < DAMAGED_NAMED_MAX {
-        progress.corrupt_objects.push(what);
+    if progress.corrupt_objects.len() < LISTED_CORRUPT_MAX {
+        progress.corrupt_objects.push(description);
     }
 }

@@ -1,23 +1,21 @@
-//! Encryption at rest: seals single values (rows, log entries, local records) with AES-256-GCM.
+//! Encryption at rest: AES-256-GCM sealing of rows, log entries and local records.
 //!
-//! A [`DekRing`] holds this node's data-encryption keys: the current one, with which everything new is
-//! written, and older ones, with which what a rotation has not reached yet is still read. A [`Sealer`]
-//! turns them into the keys of one place and purpose (salt and label: the rows of this database, the
-//! entries of this log), so that a value copied elsewhere does not open there.
+//! A [`DekRing`] holds the node's data encryption keys (DEKs): the current one, and older ones that
+//! a rotation still needs. A [`Sealer`] derives keys from them for one salt and label, so a value
+//! copied to another database or log does not open there.
 //!
-//! Every sealed value names its key and carries what it needs to be opened; it opens only under the same
-//! associated data (family and row key, or group, index and term), so that swapping two values or
-//! changing one bit anywhere, header included, is detected.
+//! The associated data binds each value to its location (column family and key, or group, index and
+//! term) and covers the header, so swapped or modified values are detected.
 //!
 //! ```text
 //! format 1 | key ID 4 | generation 4 | caller's header n | nonce 12 | ciphertext | tag 16
 //! ```
 //!
-//! Random 96-bit nonces limit how often one key may be used. Each sealer therefore draws a random
-//! *generation* when it is made and after every 2^31 values, and seals under a key derived for that
-//! generation: no counter has to survive a restart. Bodies above 1 KiB are compressed first.
+//! Random 96-bit nonces limit how often a key may be used. Each sealer therefore derives its key
+//! for a random *generation*, chosen at creation and after every 2^31 values, so no counter has to
+//! be persisted. Bodies over 1 KiB are compressed before encryption.
 //!
-//! This room never writes a key anywhere and never logs one; keys are wiped when dropped.
+//! This module never stores or logs keys, and zeroizes them on drop.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,16 +29,16 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
 use zeroize::Zeroizing;
 
-/// Bytes of a data-encryption key (spec 02 section 15: the peer's `raft-dek` has the same size).
+/// Size of a DEK, the same as SwarmKit's `raft-dek`.
 pub const DEK_BYTES: usize = 32;
 /// Bytes of the random, public salt of one database or log.
 pub const SALT_BYTES: usize = 16;
-/// Bytes of a keyed hash in an index key (settled S3: HMAC-SHA-256 cut to 16 bytes).
+/// Size of the truncated HMAC-SHA-256 in an index key.
 pub const INDEX_HASH_BYTES: usize = 16;
 /// Bytes that sealing adds to an uncompressed value, without the caller's header.
 pub const SEAL_OVERHEAD_BYTES: usize = FIXED_HEADER_BYTES + NONCE_LEN + MAX_TAG_LEN;
 
-/// Body stored as it is.
+/// Body is uncompressed.
 const FORMAT_PLAIN: u8 = 1;
 /// Body is an LZ4 block with its plain length, little endian, in the first 4 bytes.
 const FORMAT_LZ4: u8 = 2;
@@ -48,17 +46,15 @@ const FORMAT_LZ4: u8 = 2;
 const FIXED_HEADER_BYTES: usize = 1 + 4 + 4;
 /// Shorter bodies are not worth compressing.
 const COMPRESS_ABOVE_BYTES: usize = 1024;
-/// Largest body sealed or opened, 64 MiB: far above any log entry, and a bound on what a damaged or
-/// hostile length can make us allocate.
+/// Maximum body size. Far above any log entry; bounds allocation for a corrupt length.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Values sealed under one derived key before the next is derived: 2^31 random nonces collide with a
-/// probability below 2^-34.
+/// Values sealed per derived key. 2^31 random nonces collide with a probability below 2^-34.
 const SEALS_PER_GENERATION_MAX: u64 = 1 << 31;
-/// Derived keys kept ready per sealer; one generation is in use per run of the program, so old values
-/// rarely name more than these. Beyond it the cache starts anew.
+/// Capacity of the derived key cache, which is cleared when full. There is usually one generation
+/// per process start.
 const DERIVED_KEYS_MAX: usize = 1024;
 
-/// Why a value could not be sealed or opened. The caller adds which value it was.
+/// A sealing or opening error. The caller adds which value it concerns.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The record names a data key that this node's key file does not hold.
@@ -66,24 +62,25 @@ pub enum SealError {
         "sealed with data key {key_id}, which the node's key file does not hold (it holds {known})"
     )]
     UnknownKey { key_id: KeyId, known: String },
-    /// Changed on disk, or moved from another place.
-    #[error("its seal is broken: the bytes were changed or belong to another record")]
+    /// The value was modified or moved from another location.
+    #[error("authentication failed: the data was modified or belongs to another record")]
+    //@ Authentication
     Broken,
     /// Not a sealed value of a known format.
     #[error("not a sealed record: {0}")]
     Format(String),
     /// Larger than 64 MiB.
-    #[error("{bytes} bytes are too many for one sealed record (at most {max})")]
+    #[error("sealed record is too large: {bytes} bytes, limit {max}")]
     TooLarge { bytes: usize, max: usize },
     /// The system's random source or the cipher failed.
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
     /// Not a usable key.
-    #[error("a data key has {0} bytes; it must have 32")]
+    #[error("invalid data key length {0}: expected 32 bytes")]
     KeyLength(usize),
 }
 
-/// Names a data key in records and messages; derived from the key, reveals nothing of it.
+/// A public identifier derived from a data key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct KeyId(pub [u8; 4]);
 
@@ -104,14 +101,14 @@ impl fmt::Debug for KeyId {
 pub struct Dek(Zeroizing<[u8; DEK_BYTES]>);
 
 impl Dek {
-    /// A new random key.
+    /// Generates a random key.
     pub fn generate() -> Result<Dek, SealError> {
         let mut bytes = Zeroizing::new([0; DEK_BYTES]);
-        fill_random(&mut bytes[..], "draw a data key")?;
+        fill_random(&mut bytes[..], "generate a data key")?;
         Ok(Dek(bytes))
     }
 
-    /// The key with these bytes; exactly [`DEK_BYTES`] of them.
+    /// Creates a key from exactly [`DEK_BYTES`] bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Dek, SealError> {
         let bytes: [u8; DEK_BYTES] = bytes
             .try_into()
@@ -119,18 +116,18 @@ impl Dek {
         Ok(Dek(Zeroizing::new(bytes)))
     }
 
-    /// The secret bytes, for the node key file.
+    /// Returns the secret bytes, for the node key file.
     pub fn expose(&self) -> &[u8; DEK_BYTES] {
         &self.0
     }
 
-    /// The name of this key.
+    /// Derives the key's public ID.
     pub fn id(&self) -> Result<KeyId, SealError> {
         let derived = self.derive::<4>(&[], &[b"swarm-manager key id"])?;
         Ok(KeyId(*derived))
     }
 
-    /// HKDF-SHA-256 of the key: `N` bytes for this salt and purpose.
+    /// Derives `N` bytes with HKDF-SHA-256.
     fn derive<const N: usize>(
         &self,
         salt: &[u8],
@@ -169,12 +166,12 @@ pub struct DekRing {
 }
 
 impl DekRing {
-    /// `current` seals everything new; `older` (at most the few a rotation leaves) still open.
+    /// Creates a ring that seals with `current` and also opens with `older`.
     pub fn new(current: Dek, older: Vec<Dek>) -> DekRing {
         DekRing { current, older }
     }
 
-    /// The only key there is.
+    /// Creates a ring with one key.
     pub fn single(current: Dek) -> DekRing {
         DekRing::new(current, Vec::new())
     }
@@ -183,7 +180,7 @@ impl DekRing {
         &self.current
     }
 
-    /// The keys that are only read with.
+    /// Returns the keys used only for reading.
     pub fn older(&self) -> &[Dek] {
         &self.older
     }
@@ -192,8 +189,8 @@ impl DekRing {
         std::iter::once(&self.current).chain(&self.older)
     }
 
-    /// The IDs of all keys, as text for messages.
-    fn names(&self) -> String {
+    /// Formats all key IDs for error messages.
+    fn format_ids(&self) -> String {
         let ids: Vec<String> = self
             .all()
             .filter_map(|dek| dek.id().ok())
@@ -203,36 +200,34 @@ impl DekRing {
     }
 }
 
-/// A random, public salt for a new database or log.
+/// Generates a public salt for a new database or log.
 pub fn new_salt() -> Result<[u8; SALT_BYTES], SealError> {
     let mut salt = [0; SALT_BYTES];
-    fill_random(&mut salt, "draw a salt")?;
+    fill_random(&mut salt, "generate a salt")?;
     Ok(salt)
 }
 
-/// Random nonces, drawn in advance: one call of the system for many records.
-struct Nonces {
-    bytes: Box<[u8; NONCE_LEN * NONCES_DRAWN]>,
+/// A buffer of random nonces that amortizes the system call.
+struct NoncePool {
+    bytes: Box<[u8; NONCE_LEN * NONCE_BATCH]>,
     used: usize,
 }
 
-/// Nonces drawn at once.
-const NONCES_DRAWN: usize = 128;
+const NONCE_BATCH: usize = 128;
 
-impl Default for Nonces {
-    fn default() -> Nonces {
-        Nonces {
-            bytes: Box::new([0; NONCE_LEN * NONCES_DRAWN]),
-            used: NONCES_DRAWN,
+impl Default for NoncePool {
+    fn default() -> NoncePool {
+        NoncePool {
+            bytes: Box::new([0; NONCE_LEN * NONCE_BATCH]),
+            used: NONCE_BATCH,
         }
     }
 }
 
-impl Nonces {
-    /// A nonce that was not returned before.
+impl NoncePool {
     fn next(&mut self) -> Result<[u8; NONCE_LEN], SealError> {
-        if self.used >= NONCES_DRAWN {
-            fill_random(&mut self.bytes[..], "draw nonces")?;
+        if self.used >= NONCE_BATCH {
+            fill_random(&mut self.bytes[..], "generate nonces")?;
             self.used = 0;
         }
         let mut nonce = [0; NONCE_LEN];
@@ -248,26 +243,26 @@ fn fill_random(target: &mut [u8], attempt: &'static str) -> Result<(), SealError
         .map_err(|_| SealError::Crypto(attempt))
 }
 
-/// Names one derived key: the data key and the generation.
-type Derived = ([u8; 4], [u8; 4]);
+/// A derived key's ID: the data key ID and the generation.
+type DerivedKeyId = ([u8; 4], [u8; 4]);
 
 /// The key that new values are sealed with.
-struct Writing {
-    name: Derived,
+struct ActiveKey {
+    name: DerivedKeyId,
     key: Arc<[LessSafeKey]>,
     /// Values sealed with it so far.
     seals: AtomicU64,
 }
 
-/// Seals and opens the values of one place and purpose. Cheap to share; all methods take `&self`.
+/// A thread-safe cipher for the values of one database or log.
 pub struct Sealer {
     salt: Vec<u8>,
     label: String,
     ring: ArcSwap<DekRing>,
-    writing: ArcSwap<Writing>,
-    derived: RwLock<HashMap<Derived, Arc<[LessSafeKey]>>>,
+    active: ArcSwap<ActiveKey>,
+    derived: RwLock<HashMap<DerivedKeyId, Arc<[LessSafeKey]>>>,
     seals_per_generation_max: u64,
-    nonces: Mutex<Nonces>,
+    nonces: Mutex<NoncePool>,
 }
 
 /// An opened value.
@@ -278,7 +273,7 @@ pub struct Opened<'a> {
     pub body: Vec<u8>,
 }
 
-/// What a sealed value says about itself in clear. **Not authenticated** until the value is opened.
+/// The plaintext header of a sealed value. **Not authenticated** until the value is opened.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Peek<'a> {
     pub key_id: KeyId,
@@ -286,7 +281,7 @@ pub struct Peek<'a> {
 }
 
 impl Sealer {
-    /// A sealer for the values of one database or log (`salt`) and one purpose (`label`, such as `rows`).
+    /// Creates a sealer for one database or log (`salt`) and purpose (`label`, such as `rows`).
     pub fn new(ring: DekRing, salt: &[u8], label: &str) -> Result<Sealer, SealError> {
         Sealer::with_limit(ring, salt, label, SEALS_PER_GENERATION_MAX)
     }
@@ -297,35 +292,33 @@ impl Sealer {
         label: &str,
         seals_per_generation_max: u64,
     ) -> Result<Sealer, SealError> {
-        let writing = new_generation(&ring.current, salt, label)?;
+        let active = new_generation(&ring.current, salt, label)?;
         Ok(Sealer {
             salt: salt.to_vec(),
             label: label.to_owned(),
             ring: ArcSwap::from_pointee(ring),
-            writing: ArcSwap::from_pointee(writing),
+            active: ArcSwap::from_pointee(active),
             derived: RwLock::new(HashMap::new()),
             seals_per_generation_max,
             nonces: Mutex::default(),
         })
     }
 
-    /// Replaces the data keys: what is sealed from now on is sealed with the new current one.
+    /// Replaces the key ring. New values are sealed with its current key.
     pub fn set_keys(&self, ring: DekRing) -> Result<(), SealError> {
-        let writing = new_generation(&ring.current, &self.salt, &self.label)?;
+        let active = new_generation(&ring.current, &self.salt, &self.label)?;
         self.ring.store(Arc::new(ring));
-        self.writing.store(Arc::new(writing));
+        self.active.store(Arc::new(active));
         self.derived.write().clear();
         Ok(())
     }
 
-    /// The data keys in use at present. Whatever is made to take the place of what this sealer seals has
-    /// to start with them.
+    /// Returns the current key ring. A replacement database must be created with it.
     pub fn keys(&self) -> DekRing {
         DekRing::clone(&self.ring.load())
     }
 
-    /// The value sealed anew with the current data key, under the same context and with the same header;
-    /// `None` if it already is.
+    /// Reseals a value with the current data key. Returns `None` if it already uses that key.
     pub fn reseal(
         &self,
         context: &[&[u8]],
@@ -339,13 +332,13 @@ impl Sealer {
         self.seal(context, opened.header, &opened.body).map(Some)
     }
 
-    /// The ID of the data key that new values are sealed with.
+    /// Returns the ID of the data key that seals new values.
     pub fn current_key(&self) -> KeyId {
-        KeyId(self.writing.load().name.0)
+        KeyId(self.active.load().name.0)
     }
 
-    /// Seals `body`. `context` says which value this is and must be repeated to open it; `header` is
-    /// stored in clear, but authenticated, in front of the body.
+    /// Seals `body`. The same `context` is required to open it. `header` is stored unencrypted but
+    /// authenticated.
     pub fn seal(
         &self,
         context: &[&[u8]],
@@ -358,7 +351,7 @@ impl Sealer {
                 max: BODY_BYTES_MAX,
             });
         }
-        let writing = self.writing_key()?;
+        let active = self.active_key()?;
         let compressed = compress(body);
         let (format, stored) = match &compressed {
             Some(block) => (FORMAT_LZ4, block.as_slice()),
@@ -367,14 +360,14 @@ impl Sealer {
         let nonce = self.nonces.lock().next()?;
         let mut sealed = Vec::with_capacity(SEAL_OVERHEAD_BYTES + header.len() + stored.len());
         sealed.push(format);
-        sealed.extend_from_slice(&writing.name.0);
-        sealed.extend_from_slice(&writing.name.1);
+        sealed.extend_from_slice(&active.name.0);
+        sealed.extend_from_slice(&active.name.1);
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
         sealed.extend_from_slice(&nonce);
         let body_start = sealed.len();
         sealed.extend_from_slice(stored);
-        let tag = writing.key[0]
+        let tag = active.key[0]
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(aad),
@@ -394,7 +387,7 @@ impl Sealer {
     ) -> Result<Opened<'a>, SealError> {
         let parts = Parts::split(header_bytes, sealed)?;
         let aad = associated_data(context, parts.head);
-        let keys = self.reading_keys(parts.name)?;
+        let keys = self.candidate_keys(parts.name)?;
         for key in keys.iter() {
             let mut text = parts.text.to_vec();
             let nonce = Nonce::assume_unique_for_key(parts.nonce);
@@ -414,7 +407,7 @@ impl Sealer {
         Err(SealError::Broken)
     }
 
-    /// Reads the clear part of a sealed value, unauthenticated.
+    /// Reads the header of a sealed value without authenticating it.
     pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<Peek<'_>, SealError> {
         let parts = Parts::split(header_bytes, sealed)?;
         Ok(Peek {
@@ -423,25 +416,25 @@ impl Sealer {
         })
     }
 
-    /// The key to seal with now; moves to a new generation when the old one is used up.
-    fn writing_key(&self) -> Result<Arc<Writing>, SealError> {
-        let writing = self.writing.load_full();
-        if writing.seals.fetch_add(1, Ordering::Relaxed) < self.seals_per_generation_max {
-            return Ok(writing);
+    /// Returns the key for the next seal, starting a new generation at the usage limit.
+    fn active_key(&self) -> Result<Arc<ActiveKey>, SealError> {
+        let active = self.active.load_full();
+        if active.seals.fetch_add(1, Ordering::Relaxed) < self.seals_per_generation_max {
+            return Ok(active);
         }
-        // Several threads may get here at once; each installs a fresh generation, the last one stays.
+        // Racing threads each install a new generation, which is harmless.
         let ring = self.ring.load();
         let next = Arc::new(new_generation(&ring.current, &self.salt, &self.label)?);
         next.seals.store(1, Ordering::Relaxed);
-        self.writing.store(next.clone());
+        self.active.store(next.clone());
         Ok(next)
     }
 
-    /// The keys that a record may have been sealed with: one, unless two data keys share an ID.
-    fn reading_keys(&self, name: Derived) -> Result<Arc<[LessSafeKey]>, SealError> {
-        let writing = self.writing.load();
-        if writing.name == name {
-            return Ok(writing.key.clone());
+    /// Returns the candidate keys for a record. There are several only if data key IDs collide.
+    fn candidate_keys(&self, name: DerivedKeyId) -> Result<Arc<[LessSafeKey]>, SealError> {
+        let active = self.active.load();
+        if active.name == name {
+            return Ok(active.key.clone());
         }
         if let Some(keys) = self.derived.read().get(&name) {
             return Ok(keys.clone());
@@ -456,7 +449,7 @@ impl Sealer {
         if keys.is_empty() {
             return Err(SealError::UnknownKey {
                 key_id: KeyId(name.0),
-                known: ring.names(),
+                known: ring.format_ids(),
             });
         }
         let keys: Arc<[LessSafeKey]> = Arc::from(keys);
@@ -478,8 +471,8 @@ impl fmt::Debug for Sealer {
 /// The parts of a sealed value.
 struct Parts<'a> {
     format: u8,
-    name: Derived,
-    /// Everything in front of the nonce.
+    name: DerivedKeyId,
+    /// All bytes before the nonce.
     head: &'a [u8],
     header: &'a [u8],
     nonce: [u8; NONCE_LEN],
@@ -489,17 +482,17 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn split(header_bytes: usize, sealed: &'a [u8]) -> Result<Parts<'a>, SealError> {
-        let least = SEAL_OVERHEAD_BYTES.saturating_add(header_bytes);
-        if sealed.len() < least {
+        let min_len = SEAL_OVERHEAD_BYTES.saturating_add(header_bytes);
+        if sealed.len() < min_len {
             return Err(SealError::Format(format!(
-                "{} bytes, at least {least} expected",
+                "{} bytes, at least {min_len} expected",
                 sealed.len()
             )));
         }
         let format = sealed[0];
         if format != FORMAT_PLAIN && format != FORMAT_LZ4 {
             return Err(SealError::Format(format!(
-                "unknown format {format}; it is damaged or a newer release wrote it"
+                "unknown format {format}: corrupt or written by a newer release"
             )));
         }
         let (head, rest) = sealed.split_at(FIXED_HEADER_BYTES + header_bytes);
@@ -519,10 +512,10 @@ impl<'a> Parts<'a> {
     }
 }
 
-fn new_generation(dek: &Dek, salt: &[u8], label: &str) -> Result<Writing, SealError> {
+fn new_generation(dek: &Dek, salt: &[u8], label: &str) -> Result<ActiveKey, SealError> {
     let mut generation = [0; 4];
-    fill_random(&mut generation, "draw a key generation")?;
-    Ok(Writing {
+    fill_random(&mut generation, "choose a key generation")?;
+    Ok(ActiveKey {
         name: (dek.id()?.0, generation),
         key: Arc::from([derive_key(dek, salt, label, generation)?]),
         seals: AtomicU64::new(0),
@@ -544,7 +537,7 @@ fn derive_key(
     Ok(LessSafeKey::new(key))
 }
 
-/// All parts, each behind its length, so that no two lists of parts give the same bytes.
+/// Concatenates the context parts with length prefixes, which makes the encoding unambiguous.
 fn associated_data(context: &[&[u8]], head: &[u8]) -> Vec<u8> {
     let bytes: usize = context.iter().map(|part| part.len() + 4).sum();
     let mut aad = Vec::with_capacity(bytes + head.len());
@@ -556,7 +549,7 @@ fn associated_data(context: &[&[u8]], head: &[u8]) -> Vec<u8> {
     aad
 }
 
-/// The body as an LZ4 block, if it is long enough and gets smaller.
+/// Compresses the body with LZ4 if it is long enough and shrinks.
 fn compress(body: &[u8]) -> Option<Vec<u8>> {
     if body.len() <= COMPRESS_ABOVE_BYTES {
         return None;
@@ -566,40 +559,39 @@ fn compress(body: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn decompress(block: &[u8]) -> Result<Vec<u8>, SealError> {
-    let damaged = |reason: String| SealError::Format(format!("compressed body: {reason}"));
+    let corrupt = |reason: String| SealError::Format(format!("compressed body: {reason}"));
     let (plain_bytes, block) =
-        lz4_flex::block::uncompressed_size(block).map_err(|error| damaged(error.to_string()))?;
+        lz4_flex::block::uncompressed_size(block).map_err(|error| corrupt(error.to_string()))?;
     if plain_bytes > BODY_BYTES_MAX {
         return Err(SealError::TooLarge {
             bytes: plain_bytes,
             max: BODY_BYTES_MAX,
         });
     }
-    lz4_flex::block::decompress(block, plain_bytes).map_err(|error| damaged(error.to_string()))
+    lz4_flex::block::decompress(block, plain_bytes).map_err(|error| corrupt(error.to_string()))
 }
 
-/// Hashes what a person wrote before it becomes part of an index key: equal inputs give equal hashes in
-/// one database, and nothing can be read back or compared with another database.
+/// A keyed hash for user-supplied strings in index keys. It supports exact lookups without
+/// revealing the strings or allowing comparison between databases.
 pub struct IndexHasher(hmac::Key);
 
 impl IndexHasher {
     /// Bytes of the secret key, which is kept sealed in the database.
     pub const KEY_BYTES: usize = 32;
 
-    /// A new random key.
+    /// Generates a random key.
     pub fn generate_key() -> Result<Zeroizing<[u8; IndexHasher::KEY_BYTES]>, SealError> {
         let mut key = Zeroizing::new([0; IndexHasher::KEY_BYTES]);
-        fill_random(&mut key[..], "draw an index key")?;
+        fill_random(&mut key[..], "generate an index key")?;
         Ok(key)
     }
 
-    /// The hasher with this key.
     pub fn new(key: &[u8; IndexHasher::KEY_BYTES]) -> IndexHasher {
         IndexHasher(hmac::Key::new(hmac::HMAC_SHA256, key))
     }
 
-    /// The hash of `value` within one index; `context` is that index's table and index number, so that
-    /// equal values of different indexes do not show.
+    /// Hashes `value`. `context` is the table and index number, so that equal values in different
+    /// indexes cannot be correlated.
     pub fn hash(&self, context: &[u8], value: &[u8]) -> [u8; INDEX_HASH_BYTES] {
         let mut mac = hmac::Context::with_key(&self.0);
         mac.update(&(context.len() as u32).to_be_bytes());
@@ -629,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_and_hides_its_body() {
+    fn seal_round_trips_and_hides_plaintext() {
         let sealer = sealer(&Dek::generate().unwrap());
         for bytes in [0, 1, 1024, 1025, 100_000] {
             let body = b"secret text ".repeat(bytes / 12 + 1)[..bytes].to_vec();
@@ -649,7 +641,6 @@ mod tests {
         }
     }
 
-    /// Every single flipped bit, in header, nonce, text and tag.
     #[test]
     fn every_flipped_bit_is_detected() {
         let sealer = sealer(&Dek::generate().unwrap());
@@ -665,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_opens_only_in_its_own_place() {
+    fn value_is_bound_to_context_salt_and_label() {
         let dek = Dek::generate().unwrap();
         let rows = sealer(&dek);
         let sealed = rows.seal(&[b"obj", b"ab"], b"", b"body").unwrap();
@@ -691,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_keeps_old_values_readable_until_the_old_key_goes() {
+    fn old_values_open_until_old_key_is_removed() {
         let (old, new) = (Dek::generate().unwrap(), Dek::generate().unwrap());
         let sealer = sealer(&old);
         let before = sealer.seal(&[b"k"], b"", b"old").unwrap();
@@ -716,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_up_key_is_replaced_by_the_next_generation() {
+    fn generation_changes_at_usage_limit() {
         let dek = Dek::generate().unwrap();
         let sealer = Sealer::with_limit(DekRing::single(dek.clone()), b"salt", "rows", 10).unwrap();
         let sealed: Vec<Vec<u8>> = (0..25_u8)
@@ -725,7 +716,7 @@ mod tests {
         let generations: std::collections::HashSet<&[u8]> =
             sealed.iter().map(|value| &value[5..9]).collect();
         assert_eq!(generations.len(), 3);
-        // Another run of the program, with a generation of its own, reads all of them.
+        // A sealer with a different generation, as after a restart, opens all of them.
         let other = self::sealer(&dek);
         for (n, value) in (0..25_u8).zip(&sealed) {
             assert_eq!(other.open(&[&[n]], 0, value).unwrap().body, [n]);

@@ -1,5 +1,4 @@
-//! What can go wrong with the database, always with what was attempted, on which database, and what to do
-//! next.
+//! Database errors.
 
 use std::path::Path;
 
@@ -9,7 +8,7 @@ use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 use crate::storage::state_dir::StateDirError;
 
-/// Why the database could not do what was asked.
+/// A database error, with the operation, path and remedy.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
     #[error("cannot {attempt} the database {path}: {reason}; {advice}")]
@@ -17,9 +16,9 @@ pub enum DbError {
         attempt: String,
         path: String,
         reason: String,
-        /// What to do next.
+        /// The remedy.
         advice: &'static str,
-        /// The file system is full: reads go on, and writes will once there is space.
+        /// The disk is full. Reads still work, and writes resume once there is space.
         full: bool,
     },
     #[error("cannot read the record {record} of the database {path}: {error}")]
@@ -45,7 +44,7 @@ pub enum DbError {
 }
 
 impl DbError {
-    /// True if nothing but missing disk space is in the way.
+    /// Returns true if the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
         matches!(self, DbError::Engine { full: true, .. })
     }
@@ -57,19 +56,19 @@ impl From<StateDirError> for DbError {
     }
 }
 
-pub(super) const ADVICE_DAMAGED: &str = "its files are damaged: look at what is left with `swarm-db inspect`, then restore \
-     a backup with `swarm-db restore` or let this member join its group again";
+pub(super) const ADVICE_CORRUPT: &str = "its files are corrupt: examine them with `swarm-db inspect`, then restore a backup with \
+     `swarm-db restore` or rejoin the cluster";
 const ADVICE_FULL: &str = "free space on the file system";
 const ADVICE_IO: &str = "check the disk and the file permissions";
 const ADVICE_RETRY: &str = "try again";
 
-/// Adds what was attempted, on what, and what to do next.
+/// Wraps a RocksDB error with the operation, path and remedy.
 pub(super) fn engine_error(attempt: &str, path: &Path, error: rocksdb::Error) -> DbError {
     let full = error.as_ref().contains("No space left");
     let advice = match error.kind() {
         _ if full => ADVICE_FULL,
         ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotSupported => {
-            ADVICE_DAMAGED
+            ADVICE_CORRUPT
         }
         ErrorKind::IOError => ADVICE_IO,
         _ => ADVICE_RETRY,

@@ -1,23 +1,21 @@
-//! The key codec: how rows and index entries are named, in memory and on disk.
+//! Order-preserving encoding of row and index keys.
 //!
-//! Every key starts with its table's number. A row key is `table id`; an index key is
-//! `table index value id`. Both sort, byte by byte, as what they stand for: texts inside a key are
-//! escaped (`00` becomes `00 FF`, the end is `00 01`), numbers are big-endian and of fixed width. So a
-//! scan of the rows of a table, of an ID prefix, of one value of an index or of a prefix of a value is
-//! a scan of one range, and its order is the order the selectors promise.
+//! A row key is `table id`; an index key is `table index value id`. Strings are escaped (`00`
+//! becomes `00 FF`, terminated by `00 01`) and numbers are fixed-width big-endian, so byte order
+//! equals logical order and every selector is a single range scan.
 //!
-//! An index key has two forms. The *plain* form is used in memory: by the overlays of transactions and
-//! by the ordered map that serves prefix look-ups. The *disk* form (`disk`) replaces what a
-//! person wrote by a keyed hash, so that no name, custom value or kind can be read in the files; it
-//! serves exact look-ups only. IDs and numbers are equal in both.
+//! Index keys have two forms. The *plain* form is used in memory, by transaction overlays and for
+//! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
+//! cannot be read from the files; it supports only exact lookups.
 //!
 //! ```text
-//! row                T id
-//! name of a resource T I hash16(name)                  -> id        (plain: T I esc(name))
-//! text, custom       T I hash16(value) id                           (plain: T I esc(value) id)
-//! number             T I u32be id
-//! reference          T I (01 id25 | 02 hash16) id                   (plain: T I esc(reference) id)
-//! service and slot   T I esc(service id) u64be(slot) id
+//!                   disk form                      plain form, if different
+//! row               T id
+//! resource name     T I hash16(name) -> id         T I esc(name)
+//! string, custom    T I hash16(value) id           T I esc(value) id
+//! number            T I u32be id
+//! reference         T I (01 id25 | 02 hash16) id   T I esc(reference) id
+//! service and slot  T I esc(service) u64be(slot) id
 //! ```
 
 use std::ops::Bound;
@@ -27,24 +25,24 @@ use crate::api::ids::{ID_LEN, is_valid_id};
 use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
 use crate::storage::tables::object::Table;
 
-/// Any encoded key. Shared, because overlays of transactions copy their trees.
+/// An encoded key. Reference-counted because overlays are cloned.
 pub type Key = Arc<[u8]>;
 
 /// An object's ID.
 pub type Id = Arc<str>;
 
-/// Bytes in front of the value in an index key: table and index number.
+/// Length of the table and index number that start an index key.
 pub const INDEX_HEAD_BYTES: usize = 2;
 
 const ESCAPE: u8 = 0x00;
 const ESCAPED_ZERO: u8 = 0xff;
 const END: u8 = 0x01;
-/// In front of a reference that is an ID of ours and stays readable.
+/// Tag of a reference that is a generated ID and is stored unhashed.
 const REFERENCE_CLEAR: u8 = 1;
-/// In front of the hash of any other reference.
+/// Tag of a hashed reference.
 const REFERENCE_HASHED: u8 = 2;
 
-/// The indexes; the number is the second byte of an index key and never changes its meaning.
+/// An index. The discriminant is stored in keys and must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Index {
@@ -67,12 +65,12 @@ pub enum Index {
     Driver = 16,
 }
 
-/// What an index holds, which decides how its keys look on disk.
+/// The on-disk representation of an index's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// Written by a person.
+    /// User-supplied strings.
     Hashed,
-    /// Usually an ID of ours, but a person may have put a name there.
+    /// Usually a generated ID, but possibly a user-supplied name.
     Reference,
     /// IDs and numbers only.
     Clear,
@@ -116,7 +114,7 @@ impl Index {
         }
     }
 
-    /// The name of the index, for tools and reports.
+    /// Returns the index name used by tools and reports.
     pub fn name(self) -> &'static str {
         match self {
             Index::Name => "name",
@@ -139,7 +137,7 @@ impl Index {
     }
 }
 
-/// The key of an object's row.
+/// Encodes an object's row key.
 pub fn row(table: Table, id: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + id.len());
     key.push(table as u8);
@@ -147,7 +145,7 @@ pub fn row(table: Table, id: &str) -> Vec<u8> {
     key
 }
 
-/// One entry of an index: its plain key, and where the value ends and the ID begins.
+/// A plain index key and the offset at which its ID starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexKey {
     /// `T I value`, followed by the ID unless the index is unique.
@@ -165,7 +163,7 @@ impl IndexKey {
     }
 }
 
-/// An [`IndexKey`] that borrows its bytes. Ordered by them.
+/// A borrowed [`IndexKey`], ordered by its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRef<'a> {
     pub plain: &'a [u8],
@@ -173,18 +171,18 @@ pub struct KeyRef<'a> {
 }
 
 impl KeyRef<'_> {
-    /// Whether the value belongs to one object, so that the ID is not part of the key.
+    /// Returns true for keys of unique indexes, which omit the ID.
     pub fn is_unique(&self) -> bool {
         self.plain.len() == self.value_end as usize
     }
 
-    /// Whether the entry stands on disk. Unique names are kept in memory and in the records of names
-    /// (`records`). Of resources two may come to share one, and only an entry tells whose it is.
+    /// Returns true if the entry is stored on disk. Unique names are normally kept only in memory
+    /// and in name records. Resources can end up sharing a name, so their owner is stored.
     pub fn is_stored(&self) -> bool {
         !self.is_unique() || self.plain.first() == Some(&(Table::Resource as u8))
     }
 
-    /// The same entry as it is named on disk.
+    /// Converts the key to its disk form.
     pub fn disk(&self, hasher: &IndexHasher) -> Vec<u8> {
         let (value, id) = self.plain.split_at(self.value_end as usize);
         let mut key = disk_prefix(value, hasher);
@@ -200,8 +198,8 @@ impl KeyRef<'_> {
     }
 }
 
-/// All index entries of one object, sorted, each once. One allocation for all of their bytes: most are
-/// only compared with those of the object's last version, and found unchanged.
+/// The sorted, deduplicated index keys of one object. They share one buffer, because most are only
+/// compared with the previous version's keys and then dropped.
 #[derive(Debug, Default)]
 pub struct KeyList {
     bytes: Vec<u8>,
@@ -210,7 +208,7 @@ pub struct KeyList {
 }
 
 impl KeyList {
-    pub fn with_room(keys: usize) -> KeyList {
+    pub fn with_capacity(keys: usize) -> KeyList {
         KeyList {
             bytes: Vec::with_capacity(keys * 64),
             spans: Vec::with_capacity(keys),
@@ -234,7 +232,7 @@ impl KeyList {
         self.spans.push((start, value_end, self.bytes.len() as u32));
     }
 
-    /// Brings the entries in order, and drops repeated ones.
+    /// Sorts and deduplicates the entries.
     pub fn sort(&mut self) {
         let bytes = &self.bytes;
         let plain = |(start, _, end): &(u32, u32, u32)| &bytes[*start as usize..*end as usize];
@@ -250,7 +248,7 @@ impl KeyList {
     }
 }
 
-/// The disk form of `T I value`.
+/// Converts a plain `T I value` prefix to its disk form.
 pub fn disk_prefix(plain_value: &[u8], hasher: &IndexHasher) -> Vec<u8> {
     let (head, value) = plain_value.split_at(INDEX_HEAD_BYTES.min(plain_value.len()));
     let form = head
@@ -276,7 +274,7 @@ pub fn disk_prefix(plain_value: &[u8], hasher: &IndexHasher) -> Vec<u8> {
     key
 }
 
-/// Bytes of the reference at the front of a disk key's value.
+/// Returns the length of the encoded reference at the start of `value`.
 pub fn reference_bytes(value: &[u8]) -> usize {
     match value.first() {
         Some(&REFERENCE_CLEAR) => 1 + ID_LEN,
@@ -284,7 +282,7 @@ pub fn reference_bytes(value: &[u8]) -> usize {
     }
 }
 
-/// Builds `T I value` for look-ups.
+/// A builder for `T I value` lookup keys.
 pub struct ValueBuilder(Vec<u8>);
 
 impl ValueBuilder {
@@ -294,13 +292,13 @@ impl ValueBuilder {
         ValueBuilder(bytes)
     }
 
-    /// A whole text.
+    /// Appends a terminated string.
     pub fn text(mut self, text: &str) -> ValueBuilder {
         put_text(&mut self.0, text);
         self
     }
 
-    /// The beginning of a text; ends the key.
+    /// Appends an unterminated string and returns the result, for prefix scans.
     pub fn text_prefix(mut self, text: &str) -> Vec<u8> {
         escape(text.as_bytes(), &mut self.0);
         self.0
@@ -316,25 +314,25 @@ impl ValueBuilder {
         self
     }
 
-    /// The whole key in a unique index, a prefix in the others.
+    /// Returns the complete key for a unique index, or a key prefix otherwise.
     pub fn bytes(self) -> Vec<u8> {
         self.0
     }
 
-    /// The plain key of one object in an index that is not unique.
+    /// Appends an ID and returns the plain key for a non-unique index.
     pub fn with_id(mut self, id: &str) -> Key {
         self.0.extend_from_slice(id.as_bytes());
         self.0.into()
     }
 }
 
-/// Writes a whole text as part of a value.
+/// Appends an escaped, terminated string.
 pub fn put_text(value: &mut Vec<u8>, text: &str) {
     escape(text.as_bytes(), value);
     value.extend_from_slice(&[ESCAPE, END]);
 }
 
-/// Writes an enum number. They are not negative; if one is, it sorts behind the others.
+/// Appends an enum value. Negative values, which are not expected, sort last.
 pub fn put_number(value: &mut Vec<u8>, number: i32) {
     value.extend_from_slice(&number.to_be_bytes());
 }
@@ -352,7 +350,7 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The text of an escaped and ended value, or `None` if it is not one.
+/// Decodes exactly one escaped, terminated string.
 pub fn unescape(value: &[u8]) -> Option<String> {
     let (text, rest) = take_text(value)?;
     rest.is_empty().then_some(text)
@@ -380,7 +378,7 @@ pub fn take_text(bytes: &[u8]) -> Option<(String, &[u8])> {
     }
 }
 
-/// The range of all keys that begin with `prefix`.
+/// Returns the range of keys that start with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     let end = match prefix_end(prefix) {
         Some(end) => Bound::Excluded(end),
@@ -389,7 +387,7 @@ pub fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     (Bound::Included(prefix.to_vec()), end)
 }
 
-/// The smallest key behind all keys that begin with `prefix`, if there is one.
+/// Returns the smallest key after all keys that start with `prefix`, if any.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -418,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_wrote_is_not_in_the_disk_form() {
+    fn disk_form_hides_user_strings() {
         let disk = name("secret-host", "id1").as_ref().disk(&hasher());
         assert_eq!(disk.len(), 2 + 16 + 3);
         assert!(disk.ends_with(b"id1"));
@@ -471,7 +469,7 @@ mod tests {
     }
 
     proptest! {
-        /// Keys sort as (text, id), also with zero bytes, and come back.
+        /// Keys sort by (text, id) and round-trip, even with zero bytes.
         #[test]
         fn order_and_round_trip(
             a in "[\\x00\\x01a-cé\u{10ffff}]{0,6}", b in "[\\x00\\x01a-cé\u{10ffff}]{0,6}",

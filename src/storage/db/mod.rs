@@ -1,15 +1,12 @@
-//! The database of the state machine: RocksDB with the families of this product.
+//! The RocksDB wrapper: snapshots, atomic write batches and range scans.
 //!
-//! [`Db`] is what the store works with: consistent views, atomic batches, range scans. It keeps its own
-//! write-ahead log on but unsynced: after a crash of the process nothing is lost; after a power loss it
-//! shows an earlier, consistent moment, and the raft log brings it forward. [`Db::sync_wal`] makes what
-//! was written so far durable, which must happen before the raft log forgets it.
+//! The WAL is enabled but not synced on each write. A process crash loses nothing; a power loss
+//! reverts to an earlier consistent state, from which the raft log is replayed. Call
+//! [`Db::sync_wal`] before compacting the raft log.
 //!
-//! All families are flushed together, so that even a damaged manifest cannot leave one family newer than
-//! another. Payloads are sealed by the caller with [`Db::sealer`] before they get here, so RocksDB's own
-//! compression is on for index rows only.
-//!
-//! This room knows neither tables nor raft. It never writes a payload it was given in any other form.
+//! Column families are flushed atomically, so even a corrupt manifest cannot leave one ahead of
+//! another. Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB
+//! compression is enabled only for indexes.
 
 mod error;
 pub mod keys;
@@ -27,13 +24,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{Cache, CompactOptions, DB, DBRawIterator, WriteBatch, WriteOptions};
+use rocksdb::{Cache, CompactOptions, DB, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
 use super::{files, state_dir};
-use error::{ADVICE_DAMAGED, engine_error};
+use error::{ADVICE_CORRUPT, engine_error};
 use options::{database_options, families, new_cache, open_when_free, range_options};
 
 pub use error::DbError;
@@ -44,19 +41,19 @@ pub use view::{Row, Rows, View};
 pub mod meta {
     /// [`super::Applied`]: the last applied entry.
     pub const APPLIED: &[u8] = b"applied";
-    /// Members, removed raft IDs and the library's configuration at the applied index.
+    /// Members, removed raft IDs and the raft configuration at the applied index.
     pub const MEMBERSHIP: &[u8] = b"membership";
-    /// [`super::Applied`] of a snapshot whose installation has not reached the raft log yet; absent otherwise.
+    /// [`super::Applied`] of a snapshot that is installed here but not yet in the raft log.
     pub const INSTALLING: &[u8] = b"installing";
     /// [`super::Schema`]: how rows are laid out.
     pub const SCHEMA: &[u8] = b"schema";
     /// Random public salt of this database, raw bytes.
     pub const SALT: &[u8] = b"salt";
-    /// The sealed key of index hashes.
+    /// The sealed key for index hashes.
     pub const INDEX_KEY: &[u8] = b"index-key";
 }
 
-/// Layout of rows and indexes that this program writes; raised with every incompatible change.
+/// The row and index format version. Increment it on every incompatible change.
 const SCHEMA_VERSION: u32 = 2;
 
 /// A column family.
@@ -94,7 +91,7 @@ impl ColumnFamily {
     }
 }
 
-/// The last entry whose effect the database holds.
+/// The index and term of the last applied entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Applied {
     pub index: u64,
@@ -107,7 +104,7 @@ impl Record for Applied {
     const BYTES_MAX: usize = 32;
 }
 
-/// What wrote the database.
+/// The database's format version and origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
     pub version: u32,
@@ -121,7 +118,7 @@ impl Record for Schema {
     const BYTES_MAX: usize = 256;
 }
 
-/// A file of rows in use.
+/// A live SST file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableFile {
     pub family: ColumnFamily,
@@ -131,8 +128,7 @@ pub struct TableFile {
     pub first_key: Vec<u8>,
 }
 
-/// The open database. Shared by reference; all methods may be called from any thread, but only the
-/// applier writes.
+/// An open database. Thread-safe, but only the applier writes to it.
 pub struct Db {
     db: DB,
     path: PathBuf,
@@ -144,38 +140,38 @@ pub struct Db {
     cache: Cache,
     options: DbOptions,
     /// Dropped last, when the files are closed.
-    remains: Remains,
+    cleanup: DirCleanup,
 }
 
-/// The directory of a database, and whether it goes with it.
-struct Remains {
+/// A guard that, once armed, removes the database directory on drop.
+struct DirCleanup {
     path: PathBuf,
-    are_due: AtomicBool,
+    armed: AtomicBool,
 }
 
-impl Remains {
-    fn of(path: &Path) -> Remains {
-        Remains {
+impl DirCleanup {
+    fn new(path: &Path) -> DirCleanup {
+        DirCleanup {
             path: path.to_owned(),
-            are_due: AtomicBool::new(false),
+            armed: AtomicBool::new(false),
         }
     }
 }
 
-impl Drop for Remains {
+impl Drop for DirCleanup {
     fn drop(&mut self) {
-        // What cannot be removed now the next start removes.
-        if self.are_due.load(Ordering::Acquire)
+        // The next start retries the removal.
+        if self.armed.load(Ordering::Acquire)
             && let Err(error) = files::remove_directory(&self.path)
         {
-            tracing::warn!(%error, path = %self.path.display(), "a database that was replaced stays for now");
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove replaced database");
         }
     }
 }
 
-/// Held while memory is written into table files on request: by a flush, a merge or a copy. RocksDB 7.8 ends the
-/// process when two of them meet that were begun for different reasons.
-static FLUSHING: Mutex<()> = Mutex::new(());
+/// Serializes manual flushes, compactions and checkpoints. RocksDB 7.8 aborts if two flushes with
+/// different reasons overlap.
+static FLUSH_LOCK: Mutex<()> = Mutex::new(());
 
 impl Db {
     /// Creates an empty database in `path`, which must not exist or be empty, durably.
@@ -209,7 +205,7 @@ impl Db {
             schema,
             cache,
             options: *options,
-            remains: Remains::of(path),
+            cleanup: DirCleanup::new(path),
         };
         let mut first = db.changes();
         first.put(ColumnFamily::Meta, meta::SALT, &salt);
@@ -226,20 +222,20 @@ impl Db {
         let engine_options = database_options(path, options)?;
         let db = open_when_free(&engine_options, path, options, &cache)
             .map_err(|error| engine_error("open", path, error))?;
-        Db::opened(db, path, ring, cache, options, false)
+        Db::from_open(db, path, ring, cache, options, false)
     }
 
-    /// Opens an existing database for reading. Changes nothing in its directory: the engine's own
-    /// messages go to `messages`, a directory that the caller removes. Works on a read-only mount.
+    /// Opens a database without modifying its directory, even on a read-only mount. RocksDB's info
+    /// log goes to `log_dir`, which the caller must remove.
     pub fn open_read_only(
         path: &Path,
         ring: &DekRing,
         options: &DbOptions,
-        messages: &Path,
+        log_dir: &Path,
     ) -> Result<Db, DbError> {
         let cache = new_cache(path, options)?;
         let mut engine_options = database_options(path, options)?;
-        engine_options.set_db_log_dir(messages);
+        engine_options.set_db_log_dir(log_dir);
         let db = DB::open_cf_descriptors_read_only(
             &engine_options,
             path,
@@ -247,10 +243,10 @@ impl Db {
             false,
         )
         .map_err(|error| engine_error("open", path, error))?;
-        Db::opened(db, path, ring, cache, options, true)
+        Db::from_open(db, path, ring, cache, options, true)
     }
 
-    fn opened(
+    fn from_open(
         db: DB,
         path: &Path,
         ring: &DekRing,
@@ -273,11 +269,11 @@ impl Db {
         let salt = raw.bytes(meta::SALT)?;
         let sealer = rows_sealer(path, ring, &salt)?;
         let sealed_key = raw.bytes(meta::INDEX_KEY)?;
-        let opened = sealer
+        let decrypted = sealer
             .open(&[b"meta", meta::INDEX_KEY], 0, &sealed_key)
             .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
         let index_key: [u8; IndexHasher::KEY_BYTES] =
-            opened.body.as_slice().try_into().map_err(|_| {
+            decrypted.body.as_slice().try_into().map_err(|_| {
                 sealed_error(
                     path,
                     meta::INDEX_KEY,
@@ -293,7 +289,7 @@ impl Db {
             schema,
             cache,
             options: *options,
-            remains: Remains::of(path),
+            cleanup: DirCleanup::new(path),
         })
     }
 
@@ -305,28 +301,27 @@ impl Db {
         &self.schema
     }
 
-    /// What it was opened with.
     pub fn options(&self) -> DbOptions {
         self.options
     }
 
-    /// Another database has taken its place: its files go when its last reader does.
+    /// Schedules the files for removal once the last reference is dropped.
     pub fn remove_when_closed(&self) {
-        self.remains.are_due.store(true, Ordering::Release);
+        self.cleanup.armed.store(true, Ordering::Release);
     }
 
-    /// Seals rows of this database.
+    /// Returns the sealer for this database's rows.
     pub fn sealer(&self) -> &Arc<Sealer> {
         &self.sealer
     }
 
-    /// Hashes what enters index keys of this database.
+    /// Returns the hasher for this database's index keys.
     pub fn hasher(&self) -> &Arc<IndexHasher> {
         &self.hasher
     }
 
-    /// Seals from now on with the new current key. The key of index hashes is sealed anew, durably;
-    /// rows are the store's to rewrite.
+    /// Switches to the ring's current key and durably reseals the index key. The caller must reseal
+    /// the rows.
     pub fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
         let path = &self.path;
         let sealed = self.required(meta::INDEX_KEY)?;
@@ -334,9 +329,9 @@ impl Db {
         let key = self
             .sealer
             .open(&context, 0, &sealed)
-            .and_then(|opened| {
+            .and_then(|decrypted| {
                 self.sealer.set_keys(ring)?;
-                self.sealer.seal(&context, b"", &opened.body)
+                self.sealer.seal(&context, b"", &decrypted.body)
             })
             .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
         let mut changes = self.changes();
@@ -344,12 +339,12 @@ impl Db {
         changes.commit_synced()
     }
 
-    /// Writes all unflushed changes into table files, and merges the table files, so that no file holds
-    /// what has been replaced. Old write-ahead logs go as well. Takes long with many rows.
+    /// Flushes and fully compacts the database, so that no SST or WAL file holds overwritten data.
+    /// Slow for large databases.
     pub fn drop_replaced(&self) -> Result<(), DbError> {
         self.flush()?;
         let mut options = CompactOptions::default();
-        // Ordinary work of the engine may go on beside it.
+        // Allow automatic compactions to run concurrently.
         options.set_exclusive_manual_compaction(false);
         for family in [
             ColumnFamily::Meta,
@@ -358,14 +353,14 @@ impl Db {
             ColumnFamily::Idx,
         ] {
             let handle = self.family(family)?;
-            let _alone = FLUSHING.lock();
+            let _guard = FLUSH_LOCK.lock();
             self.db
                 .compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
         }
         Ok(())
     }
 
-    /// The value of a key in the latest state.
+    /// Reads the latest value of a key.
     pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
         let family = self.family(family)?;
         self.db
@@ -373,14 +368,14 @@ impl Db {
             .map_err(|error| engine_error("read from", &self.path, error))
     }
 
-    /// A local record of the latest state.
+    /// Reads the latest version of a `meta` record.
     pub fn record<R: Record>(&self, key: &[u8]) -> Result<Option<R>, DbError> {
         self.get(ColumnFamily::Meta, key)?
             .map(|bytes| decode_record(&self.path, key, &bytes))
             .transpose()
     }
 
-    /// The last applied entry.
+    /// Returns the last applied entry.
     pub fn applied(&self) -> Result<Applied, DbError> {
         decode_record(&self.path, meta::APPLIED, &self.required(meta::APPLIED)?)
     }
@@ -393,7 +388,7 @@ impl Db {
         .bytes(key)
     }
 
-    /// A consistent view of this moment. It holds back the deletion of replaced files: keep it briefly.
+    /// Takes a snapshot. It pins obsolete files, so do not hold it for long.
     pub fn view(self: &Arc<Self>) -> View {
         View::new(self.clone())
     }
@@ -419,8 +414,8 @@ impl Db {
 
     /// Writes all unflushed changes of all families to table files.
     pub fn flush(&self) -> Result<(), DbError> {
-        // A flush by hand takes one family only; `meta`, which says what is applied, comes last.
-        let _alone = FLUSHING.lock();
+        // A manual flush covers one family. `meta` holds the applied index, so it goes last.
+        let _guard = FLUSH_LOCK.lock();
         for family in ColumnFamily::ALL.into_iter().rev() {
             let handle = self.family(family)?;
             self.db
@@ -430,24 +425,23 @@ impl Db {
         Ok(())
     }
 
-    /// Writes a copy of the present state into the new directory `target`, with hard links where the
-    /// file system allows it.
+    /// Creates a checkpoint in the new directory `target`, using hard links where possible.
     pub fn checkpoint(&self, target: &Path) -> Result<(), DbError> {
-        let _alone = FLUSHING.lock();
+        let _guard = FLUSH_LOCK.lock();
         Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(target))
             .map_err(|error| engine_error("copy", &self.path, error))
     }
 
-    /// A number that RocksDB reports about a family, such as `rocksdb.estimate-num-keys`.
+    /// Returns an integer property, such as `rocksdb.estimate-num-keys`.
     pub fn property(&self, family: ColumnFamily, name: &str) -> Result<Option<u64>, DbError> {
         let family = self.family(family)?;
         self.db
             .property_int_value_cf(family, name)
-            .map_err(|error| engine_error("ask", &self.path, error))
+            .map_err(|error| engine_error("query", &self.path, error))
     }
 
-    /// The table files that hold rows.
+    /// Lists the live SST files.
     pub fn table_files(&self) -> Result<Vec<TableFile>, DbError> {
         let files = self.db.live_files();
         let files = files.map_err(|error| engine_error("list the files of", &self.path, error))?;
@@ -467,7 +461,7 @@ impl Db {
             .collect())
     }
 
-    /// Bytes of the block cache in use.
+    /// Returns the block cache usage in bytes.
     pub fn block_cache_bytes(&self) -> usize {
         self.cache.get_usage()
     }
@@ -520,7 +514,7 @@ impl Db {
             .ok_or_else(|| DbError::Unusable {
                 path: self.path.display().to_string(),
                 reason: format!("has no family {}", family.name()),
-                advice: ADVICE_DAMAGED,
+                advice: ADVICE_CORRUPT,
             })
     }
 }
@@ -530,7 +524,7 @@ impl Drop for Db {
         if !self.read_only
             && let Err(error) = self.sync_wal()
         {
-            tracing::warn!(%error, "the database was closed without a last sync");
+            tracing::warn!(%error, "cannot sync database on close");
         }
         self.db.cancel_all_background_work(true);
     }
@@ -542,11 +536,11 @@ impl fmt::Debug for Db {
     }
 }
 
-/// Changes that happen together or not at all.
+/// An atomic write batch.
 pub struct Changes<'a> {
     db: &'a Db,
     batch: WriteBatch,
-    /// First family that could not be found; reported by the commit.
+    /// A missing column family error, deferred until commit.
     missing: Option<DbError>,
 }
 
@@ -580,17 +574,17 @@ impl Changes<'_> {
         self.batch.is_empty()
     }
 
-    /// Number of changes so far.
+    /// Returns the number of changes.
     pub fn len(&self) -> usize {
         self.batch.len()
     }
 
-    /// Bytes of the changes so far.
+    /// Returns the size of the batch in bytes.
     pub fn size_bytes(&self) -> usize {
         self.batch.size_in_bytes()
     }
 
-    /// Writes the batch: it survives the end of the process at once, a power loss after the next sync.
+    /// Writes the batch. It survives a process crash, and a power loss after the next sync.
     pub fn commit(self) -> Result<(), DbError> {
         self.write(false)
     }
@@ -619,7 +613,7 @@ impl Changes<'_> {
     }
 }
 
-/// Reads `meta` of a database that is being opened.
+/// A reader for `meta` that works before the [`Db`] is constructed.
 struct RawMeta<'a> {
     db: &'a DB,
     path: &'a Path,
@@ -630,7 +624,7 @@ impl RawMeta<'_> {
         let missing = || DbError::Unusable {
             path: self.path.display().to_string(),
             reason: format!("has no record {}", String::from_utf8_lossy(key)),
-            advice: ADVICE_DAMAGED,
+            advice: ADVICE_CORRUPT,
         };
         let family = self
             .db
@@ -665,9 +659,4 @@ fn sealed_error(path: &Path, key: &[u8], error: SealError) -> DbError {
         path: path.display().to_string(),
         error,
     }
-}
-
-/// Turns the engine's iterator into rows, or its error.
-fn rows<'a>(db: &'a Db, iterator: DBRawIterator<'a>) -> Rows<'a> {
-    Rows::new(db.path(), iterator)
 }

@@ -1,4 +1,4 @@
-//! How RocksDB is set up: budgets, families, read options.
+//! RocksDB tuning: memory limits, column family options and read options.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -12,19 +12,18 @@ use rocksdb::{
 use super::ColumnFamily;
 use super::error::{DbError, engine_error};
 
-/// Ceilings of memory and disk use; all are filled on demand.
+/// Memory and disk limits. Nothing is allocated up front.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DbOptions {
-    /// Unflushed writes of all families together.
+    /// Total memtable size across column families.
     pub write_buffer_bytes: usize,
-    /// Blocks read from table files, with their indexes and filters.
+    /// Block cache size, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// Unsynced or unflushed write-ahead log before a flush is forced.
+    /// WAL size at which a flush is forced.
     pub wal_bytes: u64,
 }
 
 impl Default for DbOptions {
-    /// The budgets of settled S2 and the log size of spec 01 section 10.
     fn default() -> DbOptions {
         DbOptions {
             write_buffer_bytes: 64 << 20,
@@ -36,13 +35,13 @@ impl Default for DbOptions {
 
 pub(super) fn new_cache(path: &Path, options: &DbOptions) -> Result<Cache, DbError> {
     Cache::new_lru_cache(options.block_cache_bytes)
-        .map_err(|error| engine_error("make the block cache of", path, error))
+        .map_err(|error| engine_error("create the block cache of", path, error))
 }
 
-/// Disk space that a manifest takes at a time; the engine's default of 4 MiB is for large databases.
+/// Manifest preallocation size. The default of 4 MiB suits larger databases.
 const MANIFEST_STEP_BYTES: usize = 64 << 10;
 
-/// Options of the whole database.
+/// Builds the database-wide options.
 pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Options, DbError> {
     let mut db = tracking_options(path)?;
     db.set_paranoid_checks(true);
@@ -54,27 +53,26 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_atomic_flush(true);
     db.set_max_background_jobs(2);
     db.set_max_open_files(256);
-    // Files of a dead manager must not live on in its children.
+    // Child processes must not keep a dead manager's files open.
     db.set_is_fd_close_on_exec(true);
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
     db.set_log_level(LogLevel::Info);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
-    // A manifest that is rewritten often stays small; the default is 1 GiB.
+    // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
     Ok(db)
 }
 
-/// The system is asked to begin writing a file back whenever it has grown by this. Without that megabytes gather, and
-/// the next sync, also one of the raft log beside it, has to wait for all of them.
+/// Start writeback whenever a file grows by this much. Otherwise dirty pages accumulate and stall
+/// the next sync, including the raft log's.
 const WRITE_BACK_BYTES: u64 = 512 << 10;
 
-/// Default options with the one that no call sets: the manifest lists the write-ahead logs that were
-/// synced, and an opening that misses one, or its end, fails. Without it the engine would go on as if
-/// what stood there had never been written.
-const TRACKING: &str = "\
+/// An options file that enables WAL tracking in the manifest, which the Rust bindings cannot set.
+/// Without it, RocksDB silently ignores a missing or truncated WAL that had been synced.
+const WAL_TRACKING_OPTIONS: &str = "\
 [Version]
   rocksdb_version=7.8.3
   options_file_version=1.1
@@ -83,7 +81,7 @@ const TRACKING: &str = "\
 [CFOptions \"default\"]
 ";
 
-/// Has the engine read [`TRACKING`] from a file, the only way to set that option.
+/// Loads [`WAL_TRACKING_OPTIONS`] through a temporary file.
 fn tracking_options(path: &Path) -> Result<Options, DbError> {
     let failed = |error: std::io::Error| {
         DbError::Files(format!(
@@ -92,7 +90,7 @@ fn tracking_options(path: &Path) -> Result<Options, DbError> {
         ))
     };
     let dir = tempfile::tempdir().map_err(failed)?;
-    std::fs::write(dir.path().join("OPTIONS-000001"), TRACKING).map_err(failed)?;
+    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS).map_err(failed)?;
     let read = |error| engine_error("set the options of", path, error);
     let env = Env::new().map_err(read)?;
     let cache = Cache::new_lru_cache(0).map_err(read)?;
@@ -100,18 +98,18 @@ fn tracking_options(path: &Path) -> Result<Options, DbError> {
     Ok(options)
 }
 
-/// How long a database that this process is giving up is waited for.
-const LET_GO_WITHIN: Duration = Duration::from_secs(5);
+/// Time to wait for this process to close a previous database at the same path.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens for writing. A node that becomes a manager again may still hold the database of its last one, by its path, even if
-/// that was moved or erased since: whoever reads from it ends soon.
+/// Opens for writing, retrying while this process holds the path's lock. After a quick demotion and
+/// promotion, readers may briefly keep the old database open, even if it has been moved.
 pub(super) fn open_when_free(
     engine_options: &Options,
     path: &Path,
     options: &DbOptions,
     cache: &Cache,
 ) -> Result<DB, rocksdb::Error> {
-    let deadline = Instant::now() + LET_GO_WITHIN;
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         match DB::open_cf_descriptors(engine_options, path, families(options, cache)) {
             Err(error)
@@ -136,37 +134,36 @@ pub(super) fn families(options: &DbOptions, cache: &Cache) -> Vec<ColumnFamilyDe
     descriptors
 }
 
-/// Share of a write buffer for the filter of its keys; ten bits each for rows of half a kilobyte.
+/// Fraction of a memtable used for its Bloom filter.
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> Options {
     let mut cf = Options::default();
     let buffer_bytes = match family {
         ColumnFamily::Meta => 1 << 20,
-        // An eighth of all unflushed writes: 8 MiB by default. The engine reserves
-        // slightly more than this on the disk for its own log, idle or not.
+        // 8 MiB by default. RocksDB preallocates slightly more than this for its WAL, even when
+        // idle.
         _ => (options.write_buffer_bytes / 8).max(1 << 20),
     };
     cf.set_write_buffer_size(buffer_bytes);
     cf.set_max_write_buffer_number(3);
-    // Memory is taken in pieces of this size: small, so that an idle manager stays small.
+    // Small arena blocks keep an idle manager small.
     cf.set_arena_block_size(64 << 10);
-    // Most look-ups of a transaction are for what must not exist yet: a filter answers those without a
-    // walk through the buffer.
+    // Most transactional lookups are for absent keys, which the filter answers cheaply.
     cf.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     cf.set_memtable_whole_key_filtering(true);
     cf.set_level_compaction_dynamic_level_bytes(true);
     cf.set_target_file_size_base(8 << 20);
-    // Keys are spread evenly, so every merge writes the whole first level again: merge seldom.
+    // Keys are uniformly distributed, so each compaction rewrites all of L1. Compact rarely.
     cf.set_level_zero_file_num_compaction_trigger(8);
     cf.set_max_bytes_for_level_base(256 << 20);
     match family {
-        // Small records and sealed payloads: nothing to gain.
+        // Small records and ciphertext do not compress.
         ColumnFamily::Meta | ColumnFamily::Obj | ColumnFamily::Task => {
             cf.set_compression_type(DBCompressionType::None);
         }
         ColumnFamily::Uniq | ColumnFamily::Idx => {
-            // Only where rows come to rest.
+            // Compress only the bottom level.
             cf.set_compression_type(DBCompressionType::None);
             cf.set_bottommost_compression_type(DBCompressionType::Lz4);
         }
@@ -182,25 +179,25 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     cf
 }
 
-/// Read options for one range of keys.
+/// Builds the read options for a key range.
 pub(super) fn range_options(from: Bound<&[u8]>, until: Bound<&[u8]>) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_verify_checksums(true);
     match from {
         Bound::Included(key) => options.set_iterate_lower_bound(key),
-        Bound::Excluded(key) => options.set_iterate_lower_bound(after(key)),
+        Bound::Excluded(key) => options.set_iterate_lower_bound(successor(key)),
         Bound::Unbounded => {}
     }
     match until {
-        Bound::Included(key) => options.set_iterate_upper_bound(after(key)),
+        Bound::Included(key) => options.set_iterate_upper_bound(successor(key)),
         Bound::Excluded(key) => options.set_iterate_upper_bound(key),
         Bound::Unbounded => {}
     }
     options
 }
 
-/// The smallest key greater than `key`.
-fn after(key: &[u8]) -> Vec<u8> {
+/// Returns the smallest key greater than `key`.
+fn successor(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

@@ -1,16 +1,16 @@
-//! Housekeeping records in `idx` and `meta`: digests, names, counts.
+//! Auxiliary records in `idx` and `meta`: task digests, names and counts.
 //!
-//! Their second key byte is one that no index uses, so index scans never meet them. Records that hold
-//! what a person wrote are sealed under family and key; the others hold IDs and numbers only.
+//! Their second key byte is not used by any index, so index scans skip them. Records that contain
+//! user-supplied strings are sealed.
 //!
 //! ```text
-//! task digest      9 80 id          -> TaskDigest
-//! names            T 81 moment id   -> sealed plain keys of the object's names and custom entries
-//! service tasks    9 82 service id  -> sealed ServiceTasks
+//! task digest    9 80 id             -> TaskDigest
+//! names          T 81 created_at id  -> sealed plain keys of the name and custom indexes
+//! service tasks  9 82 service_id     -> sealed ServiceTasks
 //! ```
 //!
-//! The moment is that of the object's creation: so the names of new objects, which nothing but an opening reads,
-//! are written one behind the other instead of all over the place, which costs several times as much.
+//! Name records are read only at startup. Keying them by creation time makes inserts sequential,
+//! which is several times faster than random inserts.
 
 use super::keys::Key;
 use super::rows::{ADVICE, id_of};
@@ -25,7 +25,7 @@ const DIGEST: u8 = 0x80;
 const NAMES: u8 = 0x81;
 const SERVICE_TASKS: u8 = 0x82;
 
-/// What a record kind is called in reports.
+/// Returns a record kind's name for reports.
 pub fn kind_name(kind: u8) -> &'static str {
     match kind {
         DIGEST => TaskDigest::KIND,
@@ -35,7 +35,7 @@ pub fn kind_name(kind: u8) -> &'static str {
     }
 }
 
-/// Whether a key of `idx` belongs to a record, and not to an index.
+/// Returns true if an `idx` key is a record rather than an index entry.
 pub fn is_record(key: &[u8]) -> bool {
     key.get(1).is_some_and(|kind| *kind >= DIGEST)
 }
@@ -48,7 +48,7 @@ pub fn is_service_tasks(key: &[u8]) -> bool {
     key.get(1) == Some(&SERVICE_TASKS)
 }
 
-/// The prefixes of the sealed records in `idx`.
+/// Returns the key prefixes of the sealed records in `idx`.
 pub fn sealed_prefixes() -> Vec<[u8; 2]> {
     let names = Table::ALL.into_iter().map(|table| [table as u8, NAMES]);
     names.chain([[Table::Task as u8, SERVICE_TASKS]]).collect()
@@ -58,9 +58,9 @@ const META_COUNTS: &[u8] = b"counts";
 const META_DISCARDED: &[u8] = b"discarded";
 
 const NAMES_KIND: &str = "names";
-/// Bytes of the moment in the key of a record of names.
-const MOMENT_BYTES: usize = 8;
-/// First byte of a record of names.
+/// Size of the creation time in a name record's key.
+const CREATED_AT_BYTES: usize = 8;
+/// Format byte of a name record.
 const NAMES_FORMAT: u8 = 1;
 
 fn key(table: u8, kind: u8, id: &[u8]) -> Vec<u8> {
@@ -71,15 +71,15 @@ fn key(table: u8, kind: u8, id: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Where the ID begins in the key of a record of this kind.
+/// Returns the offset of the ID in a record key.
 pub fn id_at(kind: u8) -> usize {
     match kind {
-        NAMES => 2 + MOMENT_BYTES,
+        NAMES => 2 + CREATED_AT_BYTES,
         _ => 2,
     }
 }
 
-fn failed(attempt: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
+fn record_error(attempt: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
     let at = id_at(key.get(1).copied().unwrap_or_default());
     let id = String::from_utf8_lossy(key.get(at..).unwrap_or_default());
     StoreError::Disk(format!(
@@ -89,11 +89,11 @@ fn failed(attempt: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreE
 }
 
 fn encode<R: Record>(key: &[u8], record: &R) -> Result<Vec<u8>, StoreError> {
-    codec::encode(record).map_err(|error| failed("write", R::KIND, key, error))
+    codec::encode(record).map_err(|error| record_error("write", R::KIND, key, error))
 }
 
 fn decode<R: Record>(key: &[u8], bytes: &[u8]) -> Result<R, StoreError> {
-    codec::decode(bytes).map_err(|error| failed("read", R::KIND, key, error))
+    codec::decode(bytes).map_err(|error| record_error("read", R::KIND, key, error))
 }
 
 fn put_sealed<R: Record>(
@@ -116,7 +116,7 @@ fn put_sealed_bytes(
     let sealed = db
         .sealer()
         .seal(&[b"idx", key], &[], bytes)
-        .map_err(|error| failed("seal", kind, key, error))?;
+        .map_err(|error| record_error("seal", kind, key, error))?;
     changes.put(ColumnFamily::Idx, key, &sealed);
     Ok(())
 }
@@ -125,24 +125,24 @@ fn open_sealed<R: Record>(db: &Db, key: &[u8], sealed: &[u8]) -> Result<R, Store
     let opened = db
         .sealer()
         .open(&[b"idx", key], 0, sealed)
-        .map_err(|error| failed("open", R::KIND, key, error))?;
+        .map_err(|error| record_error("open", R::KIND, key, error))?;
     decode(key, &opened.body)
 }
 
-/// The key of the digest of the task with this row key.
+/// Returns the digest key for a task's row key.
 pub fn digest_key(row: &[u8]) -> Vec<u8> {
     key(Table::Task as u8, DIGEST, row.get(1..).unwrap_or_default())
 }
 
-/// The key of the names of an object.
+/// Returns the key of an object's name record.
 pub fn names_key(object: &AnyObject) -> Vec<u8> {
     let created = object.meta().and_then(|meta| meta.created_at);
     let created = created.unwrap_or_default();
-    // It need not be exact: it only has to be the same again.
-    let moment = [created.seconds as u32, created.nanos as u32].map(u32::to_be_bytes);
-    let mut key = Vec::with_capacity(2 + MOMENT_BYTES + object.id().len());
+    // Truncation is harmless: the key only has to be reproducible.
+    let created_at = [created.seconds as u32, created.nanos as u32].map(u32::to_be_bytes);
+    let mut key = Vec::with_capacity(2 + CREATED_AT_BYTES + object.id().len());
     key.extend_from_slice(&[object.table() as u8, NAMES]);
-    key.extend_from_slice(moment.as_flattened());
+    key.extend_from_slice(created_at.as_flattened());
     key.extend_from_slice(object.id().as_bytes());
     key
 }
@@ -160,13 +160,13 @@ pub fn put_digest(changes: &mut Changes<'_>, row: &[u8], task: Option<&AnyObject
     }
 }
 
-/// The digest of a task. `None` for one whose service or node ID is no ID of any kind but longer than a
-/// digest may be: applying an entry may not fail because of what somebody wrote.
+/// Encodes a task's digest. Returns `None` if its service or node ID is oversized, because user
+/// data must never make an apply fail.
 pub fn encode_digest(task: &Task) -> Option<Vec<u8>> {
     codec::encode(&TaskDigest::of(task)).ok()
 }
 
-/// The digest of a task.
+/// Reads a task's digest.
 pub fn digest(view: &View, id: &str) -> Result<Option<TaskDigest>, StoreError> {
     let key = key(Table::Task as u8, DIGEST, id.as_bytes());
     match view.get(ColumnFamily::Idx, &key)? {
@@ -185,7 +185,7 @@ pub fn each_digest(
     })
 }
 
-/// Puts what prefix look-ups have to find of an object under its [`names_key`].
+/// Writes an object's name record, or deletes it if `names` is empty.
 pub fn put_names(
     changes: &mut Changes<'_>,
     db: &Db,
@@ -199,8 +199,8 @@ pub fn put_names(
     put_sealed_bytes(changes, db, key, &encode_names(names), NAMES_KIND)
 }
 
-/// The plain form of a record of names: a format byte, then each key behind its length as u32be. Not a
-/// codec record, because an object may have as many custom entries as fit into a request.
+/// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
+/// because an object's custom entries can exceed its size limit.
 pub fn encode_names(names: &[Key]) -> Vec<u8> {
     let mut bytes = vec![NAMES_FORMAT];
     for name in names {
@@ -235,24 +235,24 @@ pub fn each_names(
     })
 }
 
-/// Opens a record of names.
+/// Decrypts and decodes a name record.
 pub fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreError> {
     let opened = db
         .sealer()
         .open(&[b"idx", key], 0, sealed)
-        .map_err(|error| failed("open", NAMES_KIND, key, error))?;
+        .map_err(|error| record_error("open", NAMES_KIND, key, error))?;
     decode_names(&opened.body)
-        .ok_or_else(|| failed("read", NAMES_KIND, key, "it is not a list of names"))
+        .ok_or_else(|| record_error("read", NAMES_KIND, key, "malformed name list"))
 }
 
-/// Opens and decodes a record of any kind, or says why that fails. An entry of an index has no content.
+/// Checks that a record decodes, or that an index entry has an empty value.
 pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match key.get(1) {
         Some(&DIGEST) => decode::<TaskDigest>(key, value).map(drop),
         Some(&NAMES) => open_names(db, key, value).map(drop),
         Some(&SERVICE_TASKS) => open_service_tasks(db, key, value).map(drop),
         _ if value.is_empty() => Ok(()),
-        _ => Err(failed("read", "index entry", key, "it should be empty")),
+        _ => Err(record_error("read", "index entry", key, "unexpected value")),
     }
 }
 
@@ -310,7 +310,7 @@ pub fn put_table_counts(changes: &mut Changes<'_>, counts: &TableCounts) -> Resu
     Ok(changes.put_record(META_COUNTS, counts)?)
 }
 
-/// Number of objects in each table; zeros in a new store.
+/// Reads the object count of each table. All are zero in a new store.
 pub fn table_counts(view: &View) -> Result<TableCounts, StoreError> {
     Ok(view.record(META_COUNTS)?.unwrap_or_default())
 }
@@ -319,7 +319,7 @@ pub fn put_discarded(changes: &mut Changes<'_>, discarded: &Discarded) -> Result
     Ok(changes.put_record(META_DISCARDED, discarded)?)
 }
 
-/// The entries that were discarded.
+/// Reads the list of discarded entries.
 pub fn discarded(view: &View) -> Result<Discarded, StoreError> {
     Ok(view.record(META_DISCARDED)?.unwrap_or_default())
 }
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_names_round_trip_and_broken_ones_are_refused() {
+    fn name_records_round_trip_and_reject_malformed_input() {
         let names: Vec<Key> = vec![
             Key::from(*b"a"),
             Key::from(*b""),

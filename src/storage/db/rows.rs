@@ -1,8 +1,8 @@
-//! Rows and index entries as the database holds them: sealed when written, opened and checked when read.
+//! The stored form of rows, index entries and the membership.
 //!
-//! A payload is sealed under its family and key, so a row that is moved or changed does not open. In the
-//! clear part of a row stand the index of the entry that wrote it and the plain length. Entries of
-//! indexes have no payload; those of unique ones hold the owner's ID.
+//! A row is sealed with its column family and key as associated data. Its plaintext header holds
+//! the index of the entry that wrote it and the payload length. Index entries have empty values,
+//! except that unique ones hold the owner's ID.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +13,10 @@ use crate::storage::crypto::seal::Sealer;
 use crate::storage::membership::Membership;
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Bytes of the clear part of a row: u64be index of the entry that wrote it, u32be plain length.
+/// Size of a row header: u64be entry index and u32be payload length.
 pub const HEADER_BYTES: usize = 12;
 
-/// The opened payload of a row.
+/// A decrypted row.
 pub struct OpenRow {
     /// The entry that wrote it.
     pub index: u64,
@@ -38,16 +38,17 @@ impl OpenRow {
     }
 }
 
-/// The table that a row or index key belongs to.
+/// Returns the table of a row or index key.
 pub fn table_of(key: &[u8]) -> Option<Table> {
     let number = key.first()?;
     Table::ALL.into_iter().find(|table| *table as u8 == *number)
 }
 
-/// What to do about a damaged record.
-pub const ADVICE: &str = "check the state directory with `swarm-db check`, then restore a backup with `swarm-db restore` or join again";
+/// The remedy for a corrupt record.
+pub const ADVICE: &str = "check the state directory with `swarm-db check`, then restore a backup with `swarm-db \
+     restore` or rejoin the cluster";
 
-/// The family that holds the rows of a table.
+/// Returns the column family of a table's rows.
 pub fn family_of(table: Table) -> ColumnFamily {
     match table {
         Table::Task => ColumnFamily::Task,
@@ -55,7 +56,7 @@ pub fn family_of(table: Table) -> ColumnFamily {
     }
 }
 
-/// The family that holds a row.
+/// Returns the column family of a row key.
 pub fn family_of_row(key: &[u8]) -> ColumnFamily {
     match key.first() {
         Some(&table) if table == Table::Task as u8 => ColumnFamily::Task,
@@ -63,7 +64,7 @@ pub fn family_of_row(key: &[u8]) -> ColumnFamily {
     }
 }
 
-/// Puts the row of an object that the entry `index` wrote.
+/// Seals and writes a row on behalf of the log entry `index`.
 pub fn put(
     changes: &mut Changes<'_>,
     db: &Db,
@@ -84,10 +85,10 @@ pub fn put(
     Ok(())
 }
 
-/// Opens what [`put`] sealed.
+/// Authenticates and decrypts a row.
 pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
     let family = family_of_row(key);
-    let damaged = |reason: String| {
+    let corrupt = |reason: String| {
         StoreError::Disk(format!(
             "cannot read {} in {}: {reason}; {ADVICE}",
             describe(key),
@@ -97,12 +98,12 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
     let opened = db
         .sealer()
         .open(&[family.name().as_bytes(), key], HEADER_BYTES, sealed)
-        .map_err(|error| damaged(error.to_string()))?;
+        .map_err(|error| corrupt(error.to_string()))?;
     let (index, length) = opened.header.split_at(8);
     let index = index.try_into().map_or(0, u64::from_be_bytes);
     let length = length.try_into().map_or(0, u32::from_be_bytes);
     if opened.body.len() != length as usize {
-        return Err(damaged("its length is not the recorded one".into()));
+        return Err(corrupt("length does not match the header".into()));
     }
     Ok(OpenRow {
         index,
@@ -110,14 +111,14 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
     })
 }
 
-/// Bytes of a row's object as its clear part says, which is authenticated only when the row is opened.
+/// Returns the payload length from a row's header, without authenticating it.
 pub fn plain_bytes(sealed: &[u8]) -> Option<u64> {
     let peek = Sealer::peek(HEADER_BYTES, sealed).ok()?;
     let length = peek.header.get(8..)?.try_into().ok()?;
     Some(u64::from(u32::from_be_bytes(length)))
 }
 
-/// Calls `f` with the rest of every index key behind a plain `T I value` prefix, in order.
+/// Calls `f`, in order, with the suffix of each index key under a plain `T I value` prefix.
 pub fn each_suffix(
     view: &View,
     plain_value: &[u8],
@@ -131,7 +132,7 @@ pub fn each_suffix(
     Ok(())
 }
 
-/// The ID that a unique value belongs to.
+/// Looks up the owner of a unique value.
 pub fn unique_owner(view: &View, plain_value: &[u8]) -> Result<Option<String>, StoreError> {
     let key = keys::disk_prefix(plain_value, view.db().hasher());
     let Some(id) = view.get(ColumnFamily::Uniq, &key)? else {
@@ -139,16 +140,16 @@ pub fn unique_owner(view: &View, plain_value: &[u8]) -> Result<Option<String>, S
     };
     String::from_utf8(id)
         .map(Some)
-        .map_err(|_| StoreError::Disk(format!("an entry of a name index holds no ID; {ADVICE}")))
+        .map_err(|_| StoreError::Disk(format!("name index entry has an invalid ID; {ADVICE}")))
 }
 
-/// The ID at the end of a key.
+/// Decodes the ID suffix of a key.
 pub fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
     std::str::from_utf8(bytes)
-        .map_err(|_| StoreError::Disk(format!("a key ends in no ID: {bytes:02x?}; {ADVICE}")))
+        .map_err(|_| StoreError::Disk(format!("key has an invalid ID: {bytes:02x?}; {ADVICE}")))
 }
 
-/// A row key for messages.
+/// Describes a row key for error messages.
 pub fn describe(key: &[u8]) -> String {
     let table = table_of(key);
     let id = String::from_utf8_lossy(key.get(1..).unwrap_or_default());
@@ -174,7 +175,7 @@ impl Record for MembershipRecord {
 
 const MEMBERSHIP_CONTEXT: [&[u8]; 2] = [b"meta", meta::MEMBERSHIP];
 
-/// Puts the membership.
+/// Seals and writes the membership.
 pub fn put_membership(
     changes: &mut Changes<'_>,
     db: &Db,
@@ -199,7 +200,7 @@ pub fn put_membership(
     Ok(())
 }
 
-/// The membership that the database holds; empty if none was stored yet.
+/// Reads the membership, which is empty in a new database.
 pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
     let failed = |error: String| {
         StoreError::Disk(format!(

@@ -22,7 +22,7 @@ fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn what_is_written_is_there_after_a_reopen() {
+fn writes_survive_reopen() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
@@ -44,7 +44,7 @@ fn what_is_written_is_there_after_a_reopen() {
     assert_eq!(db.get(ColumnFamily::Task, b"key").unwrap(), None);
     assert_eq!(db.hasher().hash(b"n", b"web"), hash);
     drop(db);
-    // An option that only the engine's own file of options tells of.
+    // WAL tracking is visible only in RocksDB's OPTIONS file.
     let options = std::fs::read_dir(&path)
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -60,7 +60,7 @@ fn what_is_written_is_there_after_a_reopen() {
 }
 
 #[test]
-fn a_view_does_not_change_and_scans_exact_ranges() {
+fn view_does_not_change_and_scans_exact_ranges() {
     let temp = tempfile::tempdir().unwrap();
     let db = Arc::new(Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap());
     for key in [b"a".as_slice(), b"b", b"ba", b"b\xff", b"c"] {
@@ -89,7 +89,7 @@ fn a_view_does_not_change_and_scans_exact_ranges() {
 }
 
 #[test]
-fn another_key_does_not_open_it() {
+fn wrong_key_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     drop(Db::create(&path, &ring(), &DbOptions::default()).unwrap());
@@ -119,7 +119,7 @@ fn new_keys_reseal_the_index_key() {
 }
 
 #[test]
-fn an_open_database_refuses_a_second_opener() {
+fn open_database_refuses_a_second_opener() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let _db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
@@ -129,7 +129,7 @@ fn an_open_database_refuses_a_second_opener() {
 }
 
 #[test]
-fn a_checkpoint_opens_read_only_and_stays_unchanged() {
+fn checkpoint_opens_read_only_and_stays_unchanged() {
     let temp = tempfile::tempdir().unwrap();
     let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
     put(&db, ColumnFamily::Obj, b"key", b"value");
@@ -159,10 +159,9 @@ fn a_checkpoint_opens_read_only_and_stays_unchanged() {
     assert_eq!(names(&copy), before);
 }
 
-// A node that was demoted and is promoted again at once: somebody still reads from the old database, whose directory has
-// been moved aside.
+// After a quick demotion and promotion, a reader may still hold the old, moved database.
 #[test]
-fn a_database_that_is_being_given_up_is_waited_for() {
+fn create_waits_for_previous_database_to_close() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let old = Db::create(&path, &ring(), &DbOptions::default()).unwrap();

@@ -1,18 +1,17 @@
-//! Recounts everything that is derived from objects: indexes, digests, names, counts.
+//! Verification of derived data (indexes, digests, names and counts) against the objects.
 //!
-//! All objects are read once and all derived entries once, and both are added up per index into a count
-//! and a sum of keyed hashes. Equal sums mean equal sets, whatever their size, so the memory needed does
-//! not grow with the number of tasks. Only an index whose sums differ is gone through again, to name the
-//! objects concerned. A row that cannot be read is a fault of its own and does not end the check.
+//! One pass over the objects and one over the derived entries each yield a count and a sum of keyed
+//! hashes per index. Equal sums imply equal sets, so memory use does not grow with the number of
+//! tasks. Only mismatching indexes are scanned again, to identify the affected objects. Unreadable
+//! rows are reported and do not stop the check.
 //!
-//! The check only reads. It works on a running store's view and on a database opened read-only.
-//!
-//! Names the objects behind an index whose entries do not add up.
+//! The check is read-only and works on both live and offline databases.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 
+use crate::storage::Store;
 use crate::storage::StoreError;
 use crate::storage::crypto::seal::INDEX_HASH_BYTES;
 use crate::storage::db::keys::{self, Form, Index, KeyRef, take_text};
@@ -20,31 +19,31 @@ use crate::storage::db::{ColumnFamily, View, records, rows};
 use crate::storage::store::summary::{self, ServiceTasks, TableCounts};
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Faults that are named; more are only counted.
-pub const FAULTS_NAMED_MAX: usize = 100;
+/// Maximum number of faults listed. Further ones are only counted.
+pub const LISTED_FAULTS_MAX: usize = 100;
 
-/// What a check found.
+/// The result of a check.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// Readable objects by table, in table order.
     pub objects: TableCounts,
-    /// Entries of all indexes.
+    /// Total number of index entries.
     pub index_entries: u64,
     /// The first faults.
     pub faults: Vec<Fault>,
-    /// Number of all faults.
+    /// Total number of faults.
     pub fault_count: u64,
 }
 
 impl Report {
-    /// Whether nothing is wrong.
+    /// Returns true if no fault was found.
     pub fn is_clean(&self) -> bool {
         self.fault_count == 0
     }
 
     fn add(&mut self, table: Table, id: &str, place: &str, kind: FaultKind) {
         self.fault_count += 1;
-        if self.faults.len() < FAULTS_NAMED_MAX {
+        if self.faults.len() < LISTED_FAULTS_MAX {
             self.faults.push(Fault {
                 table,
                 id: id.to_owned(),
@@ -55,27 +54,27 @@ impl Report {
     }
 }
 
-/// One thing that is wrong.
+/// One inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub table: Table,
     /// The object's ID; empty if the fault concerns the table as a whole.
     pub id: String,
-    /// Which index or record.
+    /// The name of the index or record.
     pub place: String,
     pub kind: FaultKind,
 }
 
-/// What is wrong with a row, an index entry or a record.
+/// The kind of an inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
-    /// It should be there.
+    /// An expected entry is absent.
     Missing,
-    /// It should not be there.
+    /// An entry has no corresponding object.
     Unexpected,
-    /// It says something else than the objects.
+    /// An entry disagrees with the objects.
     Wrong,
-    /// It cannot be read, and why.
+    /// An entry cannot be read, with the reason.
     Unreadable(String),
 }
 
@@ -92,12 +91,12 @@ impl fmt::Display for Fault {
             FaultKind::Missing => f.write_str("is missing"),
             FaultKind::Unexpected => f.write_str("should not be there"),
             FaultKind::Wrong => f.write_str("is wrong"),
-            FaultKind::Unreadable(why) => write!(f, "is unreadable: {why}"),
+            FaultKind::Unreadable(reason) => write!(f, "is unreadable: {reason}"),
         }
     }
 }
 
-/// The entries of one index or record kind, added up.
+/// An order-independent checksum of one index or record kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Sum {
     count: u64,
@@ -105,26 +104,26 @@ struct Sum {
 }
 
 /// Family, table number, number of the index or record kind.
-type Place = (ColumnFamily, u8, u8);
+type IndexId = (ColumnFamily, u8, u8);
 
-fn place_of(family: ColumnFamily, key: &[u8]) -> Place {
+fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
     let at = |index: usize| key.get(index).copied().unwrap_or_default();
     (family, at(0), at(1))
 }
 
-/// The unique names of resources. The peer does not compare names when it updates a resource, so two may
-/// come to share one, of which any may be the recorded owner, or none.
-const RESOURCE_NAMES: Place = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
+/// The resource name index. SwarmKit does not check names on resource updates, so two may share
+/// one, and either or neither may be the recorded owner.
+const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
 
-/// Adds up entries by place.
-struct Tally<'a> {
+/// Checksums by index.
+struct Checksums<'a> {
     hashers: &'a [RandomState; 2],
-    sums: HashMap<Place, Sum>,
+    sums: HashMap<IndexId, Sum>,
 }
 
-impl<'a> Tally<'a> {
-    fn new(hashers: &'a [RandomState; 2]) -> Tally<'a> {
-        Tally {
+impl<'a> Checksums<'a> {
+    fn new(hashers: &'a [RandomState; 2]) -> Checksums<'a> {
+        Checksums {
             hashers,
             sums: HashMap::new(),
         }
@@ -135,22 +134,30 @@ impl<'a> Tally<'a> {
             .hashers
             .each_ref()
             .map(|hasher| u128::from(hasher.hash_one((key, value))));
-        let sum = self.sums.entry(place_of(family, key)).or_default();
+        let sum = self.sums.entry(index_id(family, key)).or_default();
         sum.count += 1;
         sum.hashes = sum.hashes.wrapping_add(high << 64 | low);
     }
 }
 
-/// What is known of everything derived, from one side.
-struct Side<'a> {
-    tally: Tally<'a>,
+/// The derived data, either as computed from the objects or as stored.
+struct DerivedData<'a> {
+    checksums: Checksums<'a>,
     service_tasks: BTreeMap<String, ServiceTasks>,
     /// Owners by name.
     resource_names: BTreeMap<Vec<u8>, Vec<String>>,
     objects: TableCounts,
 }
 
-/// Checks one consistent state of a store.
+impl Store {
+    /// Checks all derived data against the objects. Reads the entire store, so call it from a
+    /// blocking context.
+    pub fn check(&self) -> Result<Report, StoreError> {
+        check(&self.inner.state.load_full().view)
+    }
+}
+
+/// Checks a database snapshot.
 pub fn check(view: &View) -> Result<Report, StoreError> {
     let hashers = [RandomState::new(), RandomState::new()];
     let mut report = Report::default();
@@ -160,34 +167,34 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
     compare_service_tasks(&expected, &actual, &mut report);
     compare_resource_names(&expected, &actual, &mut report);
 
-    let places: HashSet<&Place> = expected
-        .tally
+    let index_ids: HashSet<&IndexId> = expected
+        .checksums
         .sums
         .keys()
-        .chain(actual.tally.sums.keys())
+        .chain(actual.checksums.sums.keys())
         .collect();
-    for place in places {
-        if expected.tally.sums.get(place) != actual.tally.sums.get(place) {
-            explain(view, *place, &mut report)?;
+    for place in index_ids {
+        if expected.checksums.sums.get(place) != actual.checksums.sums.get(place) {
+            locate_faults(view, *place, &mut report)?;
         }
     }
     report.objects = expected.objects;
     Ok(report)
 }
 
-/// Reads all objects and adds up what follows from them.
+/// Computes the expected derived data from the objects.
 fn read_objects<'a>(
     view: &View,
     hashers: &'a [RandomState; 2],
     report: &mut Report,
-) -> Result<Side<'a>, StoreError> {
-    let mut side = Side::new(hashers);
+) -> Result<DerivedData<'a>, StoreError> {
+    let mut data = DerivedData::new(hashers);
     for table in Table::ALL {
         let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
         while let Some((key, sealed)) = stored.next_row()? {
             let outcome = rows::open(view.db(), key, sealed)
                 .and_then(|row| row.decode(key))
-                .and_then(|object| side.take(view, key, &object));
+                .and_then(|object| data.add_object(view, key, &object));
             if let Err(error) = outcome {
                 let id = String::from_utf8_lossy(&key[1..]);
                 let kind = FaultKind::Unreadable(error.to_string());
@@ -195,31 +202,31 @@ fn read_objects<'a>(
             }
         }
     }
-    Ok(side)
+    Ok(data)
 }
 
-/// Reads all derived entries and adds them up.
+/// Reads the stored derived data.
 fn read_entries<'a>(
     view: &View,
     hashers: &'a [RandomState; 2],
     report: &mut Report,
-) -> Result<Side<'a>, StoreError> {
-    let mut side = Side::new(hashers);
-    side.objects = records::table_counts(view)?;
+) -> Result<DerivedData<'a>, StoreError> {
+    let mut data = DerivedData::new(hashers);
+    data.objects = records::table_counts(view)?;
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[])?;
         while let Some((key, value)) = entries.next_row()? {
             report.index_entries += u64::from(!records::is_record(key));
-            if place_of(family, key) == RESOURCE_NAMES {
+            if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
-                side.resource_names
+                data.resource_names
                     .entry(key.to_vec())
                     .or_default()
                     .push(owner);
             } else if records::is_service_tasks(key) {
                 let id = String::from_utf8_lossy(&key[2..]).into_owned();
                 match records::open_service_tasks(view.db(), key, value) {
-                    Ok(tasks) => drop(side.service_tasks.insert(id, tasks)),
+                    Ok(tasks) => drop(data.service_tasks.insert(id, tasks)),
                     Err(error) => {
                         let kind = FaultKind::Unreadable(error.to_string());
                         report.add(Table::Task, "", "service tasks", kind);
@@ -228,37 +235,42 @@ fn read_entries<'a>(
             } else if records::is_names(key) {
                 // An unreadable record differs from any readable one.
                 let names = records::open_names(view.db(), key, value);
-                side.tally.add(
+                data.checksums.add(
                     family,
                     key,
                     &records::encode_names(&names.unwrap_or_default()),
                 );
             } else {
-                side.tally.add(family, key, value);
+                data.checksums.add(family, key, value);
             }
         }
     }
-    Ok(side)
+    Ok(data)
 }
 
-impl<'a> Side<'a> {
-    fn new(hashers: &'a [RandomState; 2]) -> Side<'a> {
-        Side {
-            tally: Tally::new(hashers),
+impl<'a> DerivedData<'a> {
+    fn new(hashers: &'a [RandomState; 2]) -> DerivedData<'a> {
+        DerivedData {
+            checksums: Checksums::new(hashers),
             service_tasks: BTreeMap::new(),
             resource_names: BTreeMap::new(),
             objects: TableCounts::default(),
         }
     }
 
-    /// Takes in what follows from an object.
-    fn take(&mut self, view: &View, row: &[u8], object: &AnyObject) -> Result<(), StoreError> {
+    /// Adds an object's derived entries.
+    fn add_object(
+        &mut self,
+        view: &View,
+        row: &[u8],
+        object: &AnyObject,
+    ) -> Result<(), StoreError> {
         for (family, key, value) in derived(view, row, object)? {
-            if place_of(family, &key) == RESOURCE_NAMES {
+            if index_id(family, &key) == RESOURCE_NAMES {
                 let owners = self.resource_names.entry(key).or_default();
                 owners.push(object.id().to_owned());
             } else {
-                self.tally.add(family, &key, &value);
+                self.checksums.add(family, &key, &value);
             }
         }
         if let AnyObject::Task(task) = object {
@@ -270,17 +282,18 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Family, key and value of an entry; of sealed records the plain form.
+/// An entry's column family, key and decrypted value.
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
-/// Every entry that should exist because of an object.
+/// Computes all entries derived from an object.
 fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {
         let disk = key.disk(view.db().hasher());
-        entries.push(match key.is_unique() {
-            true => (ColumnFamily::Uniq, disk, object.id().into()),
-            false => (ColumnFamily::Idx, disk, Vec::new()),
+        entries.push(if key.is_unique() {
+            (ColumnFamily::Uniq, disk, object.id().into())
+        } else {
+            (ColumnFamily::Idx, disk, Vec::new())
         });
     }
     let names = summary::prefix_keys(object);
@@ -299,7 +312,7 @@ fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, St
     Ok(entries)
 }
 
-fn compare_counts(expected: &Side<'_>, actual: &Side<'_>, report: &mut Report) {
+fn compare_counts(expected: &DerivedData<'_>, actual: &DerivedData<'_>, report: &mut Report) {
     for table in Table::ALL {
         let at = table as usize - 1;
         if expected.objects.0[at] != actual.objects.0[at] {
@@ -308,12 +321,16 @@ fn compare_counts(expected: &Side<'_>, actual: &Side<'_>, report: &mut Report) {
     }
 }
 
-fn compare_service_tasks(expected: &Side<'_>, actual: &Side<'_>, report: &mut Report) {
-    let mut fault = |id: &str, kind| report.add(Table::Service, id, "summary of its tasks", kind);
+fn compare_service_tasks(
+    expected: &DerivedData<'_>,
+    actual: &DerivedData<'_>,
+    report: &mut Report,
+) {
+    let mut fault = |id: &str, kind| report.add(Table::Service, id, "task summary", kind);
     for (id, tasks) in &expected.service_tasks {
         match actual.service_tasks.get(id) {
             None => fault(id, FaultKind::Missing),
-            // Names that are no longer in use may still be there.
+            // Stale names are allowed.
             Some(stored)
                 if stored.counts == tasks.counts
                     && (stored.any_name
@@ -328,7 +345,11 @@ fn compare_service_tasks(expected: &Side<'_>, actual: &Side<'_>, report: &mut Re
     }
 }
 
-fn compare_resource_names(expected: &Side<'_>, actual: &Side<'_>, report: &mut Report) {
+fn compare_resource_names(
+    expected: &DerivedData<'_>,
+    actual: &DerivedData<'_>,
+    report: &mut Report,
+) {
     for (name, owners) in &expected.resource_names {
         if owners.len() == 1 && !actual.resource_names.contains_key(name) {
             report.add(Table::Resource, &owners[0], "name", FaultKind::Missing);
@@ -345,14 +366,18 @@ fn compare_resource_names(expected: &Side<'_>, actual: &Side<'_>, report: &mut R
 }
 
 /// Compares one index with its objects, entry by entry, in both directions.
-pub(super) fn explain(view: &View, place: Place, report: &mut Report) -> Result<(), StoreError> {
+pub(super) fn locate_faults(
+    view: &View,
+    place: IndexId,
+    report: &mut Report,
+) -> Result<(), StoreError> {
     let (family, number, kind) = place;
-    let name = place_name(kind);
+    let name = index_name(kind);
     let Some(table) = rows::table_of(&[number]) else {
         report.add(
             Table::Cluster,
             "",
-            "an index of no table",
+            "index of an unknown table",
             FaultKind::Unexpected,
         );
         return Ok(());
@@ -363,7 +388,7 @@ pub(super) fn explain(view: &View, place: Place, report: &mut Report) -> Result<
             continue;
         };
         for (family, key, value) in derived(view, row, &object)? {
-            if place_of(family, &key) != place {
+            if index_id(family, &key) != place {
                 continue;
             }
             match view.get(family, &key)? {
@@ -385,7 +410,7 @@ pub(super) fn explain(view: &View, place: Place, report: &mut Report) -> Result<
     Ok(())
 }
 
-/// Whether the object with this ID exists and asks for the entry.
+/// Returns true if the object exists and should have this entry.
 fn is_derived(
     view: &View,
     table: Table,
@@ -397,7 +422,7 @@ fn is_derived(
     let Some(sealed) = view.get(rows::family_of(table), &row)? else {
         return Ok(false);
     };
-    // What belongs to an unreadable row cannot be told; that row is a fault already.
+    // An unreadable row is already reported; do not also blame its entries.
     let Some(object) = readable(view, &row, &sealed) else {
         return Ok(true);
     };
@@ -411,7 +436,7 @@ fn readable(view: &View, row: &[u8], sealed: &[u8]) -> Option<AnyObject> {
     rows::open(view.db(), row, sealed).ok()?.decode(row).ok()
 }
 
-/// A stored value in the form that [`derived`] gives.
+/// Decrypts a stored value for comparison with [`derived`].
 fn plain(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
     if !records::is_names(key) {
         return value.to_vec();
@@ -420,7 +445,7 @@ fn plain(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
         .map_or(Vec::new(), |names| records::encode_names(&names))
 }
 
-/// The ID that an entry stands for.
+/// Returns the ID of the object that an entry belongs to.
 pub(in crate::storage) fn entry_owner(
     family: ColumnFamily,
     kind: u8,
@@ -429,13 +454,13 @@ pub(in crate::storage) fn entry_owner(
 ) -> String {
     let id = match family {
         ColumnFamily::Uniq => value,
-        _ => key.get(value_bytes(kind, key)..).unwrap_or_default(),
+        _ => key.get(id_offset(kind, key)..).unwrap_or_default(),
     };
     String::from_utf8_lossy(id).into_owned()
 }
 
-/// Bytes in front of the ID in a key of `idx`.
-fn value_bytes(kind: u8, key: &[u8]) -> usize {
+/// Returns the offset of the ID in an `idx` key.
+fn id_offset(kind: u8, key: &[u8]) -> usize {
     let Some(index) = index_of(kind) else {
         return records::id_at(kind);
     };
@@ -455,7 +480,7 @@ fn index_of(kind: u8) -> Option<Index> {
     Index::ALL.into_iter().find(|index| *index as u8 == kind)
 }
 
-fn place_name(kind: u8) -> &'static str {
+fn index_name(kind: u8) -> &'static str {
     match index_of(kind) {
         Some(index) => index.name(),
         None => records::kind_name(kind),

@@ -1,8 +1,5 @@
-//! What differs between the objects of two directories, found by walking both side by side.
-//!
-//! Rows are in the order of their IDs on both sides, so one row of each side is in memory at a time,
-//! whatever the size. Objects are equal if their opened bytes are. The log is not compared: an entry that
-//! only one side has applied shows as its effect.
+//! Comparison of the objects in two databases, as a constant-memory merge in ID order. Objects are
+//! equal if their decrypted bytes are. Logs are not compared.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -16,7 +13,7 @@ use crate::storage::db::{Db, Rows, View};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::{OpenError, StoreError};
 
-/// An object that is not the same on both sides.
+/// An object that differs between the two sides.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Difference {
     /// Only the second side has it.
@@ -27,7 +24,7 @@ pub enum Difference {
         old: AnyObject,
         new: AnyObject,
     },
-    /// Whether it differs cannot be told.
+    /// The row cannot be read on one side.
     Unreadable {
         side: Side,
         reason: String,
@@ -42,7 +39,7 @@ pub enum Side {
     Second,
 }
 
-/// How many objects of a table differ.
+/// Per-table counts of equal and differing objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Summary {
     pub table: &'static str,
@@ -54,21 +51,20 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Whether the table is the same on both sides, as far as it can be read.
+    /// Returns true if all readable objects are equal.
     pub fn is_same(&self) -> bool {
         self.added + self.removed + self.changed == 0
     }
 }
 
-/// Calls `f` with every difference, table by table, in the order of the IDs. Returns a line per table that
-/// was walked to its end.
+/// Calls `f` with each difference, by table and ID. Returns a summary of each completed table.
 pub fn diff(
     first: &Inspection,
     second: &Inspection,
     mut f: impl FnMut(Table, Difference) -> ControlFlow<()>,
 ) -> Result<Vec<Summary>, OpenError> {
-    let first = first.database_or_reason()?.view();
-    let second = second.database_or_reason()?.view();
+    let first = first.require_database()?.view();
+    let second = second.require_database()?.view();
     let mut summaries = Vec::new();
     for table in Table::ALL {
         match diff_table(table, &first, &second, &mut f)
@@ -82,13 +78,13 @@ pub fn diff(
 }
 
 impl Inspection {
-    fn database_or_reason(&self) -> Result<&Arc<Db>, OpenError> {
+    fn require_database(&self) -> Result<&Arc<Db>, OpenError> {
         let db = self.engines.db.as_ref();
         db.map_err(|error| OpenError::Part(error.to_string()))
     }
 }
 
-/// The rows of one side, of which the next one is at hand.
+/// A row iterator with one row of lookahead.
 struct Cursor<'a> {
     db: &'a Arc<Db>,
     rows: Rows<'a>,
@@ -106,8 +102,7 @@ impl Cursor<'_> {
     }
 }
 
-/// Calls `f` with every difference between the objects of a table, in the order of the IDs. `None` if `f` has
-/// seen enough.
+/// Calls `f` with each difference in a table, in ID order. Returns `None` if `f` stops early.
 pub(in crate::storage) fn diff_table(
     table: Table,
     first: &View,
@@ -143,23 +138,23 @@ pub(in crate::storage) fn diff_table(
             (None, Some(_)) => Ordering::Greater,
             (Some((old, _)), Some((new, _))) => old.cmp(new),
         };
-        let was = match order {
+        let old_row = match order {
             Ordering::Greater => None,
             _ => old.next.take(),
         };
-        let is = match order {
+        let new_row = match order {
             Ordering::Less => None,
             _ => new.next.take(),
         };
-        for difference in compare(&was, &is, &mut summary) {
+        for difference in compare(&old_row, &new_row, &mut summary) {
             if f(table, difference).is_break() {
                 return Ok(None);
             }
         }
-        if was.is_some() {
+        if old_row.is_some() {
             old.advance()?;
         }
-        if is.is_some() {
+        if new_row.is_some() {
             new.advance()?;
         }
     }
@@ -167,7 +162,7 @@ pub(in crate::storage) fn diff_table(
 
 type KeyedRow = Option<(Vec<u8>, Result<OpenRow, StoreError>)>;
 
-/// What the rows of one ID say: nothing, a difference, or why one of them or both cannot be read.
+/// Compares the two rows of one ID.
 fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {
     if let (Some((_, Ok(old))), Some((_, Ok(new)))) = (old, new)
         && old.payload == new.payload

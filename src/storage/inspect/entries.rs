@@ -1,8 +1,7 @@
-//! The entries of the log, one after another, with what they would do or did.
+//! Listing of raft log entries.
 //!
-//! Entries are read in runs of bounded size and handed out singly. One that cannot be read is handed out
-//! with the reason in its place; the ones behind it are still read. What a line holds of an object is its
-//! table and ID, never its content.
+//! Entries are read in bounded batches. An unreadable entry is reported in place and does not stop
+//! the listing. Serialized output includes an object's table and ID but never its content.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -18,8 +17,8 @@ use crate::storage::recovery::OpenError;
 use crate::storage::store::proposal::{self, RawAction};
 use crate::storage::tables::object::{Action, AnyObject};
 
-/// Bytes of entries read at once, 1 MiB; a larger entry is read alone.
-const RUN_BYTES: u64 = 1 << 20;
+/// Bytes read per batch. A larger entry is read alone.
+const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// An entry in a listing.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -28,31 +27,30 @@ pub struct EntryLine {
     /// 0 if the entry cannot be read.
     pub term: u64,
     pub kind: EntryKind,
-    /// Bytes of its opened content.
+    /// Size of the decrypted data.
     pub bytes: usize,
-    /// Known to be committed. The commit index is written lazily, so an entry that is not known to be may
-    /// be nevertheless.
+    /// True if known to be committed. The commit index is persisted lazily, so false means unknown.
     pub committed: bool,
-    /// The database holds its effect.
+    /// True if applied to the database.
     pub applied: bool,
     pub actions: Vec<ActionLine>,
     /// The change of a configuration entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<MemberChange>,
-    /// Why it cannot be read, or why its content makes no sense.
+    /// The read or decode error, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<String>,
 }
 
-/// What an entry is for.
+/// The type of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
-    /// A leader's first entry, without effect.
+    /// A new leader's first entry or a consistency check marker.
     Empty,
     /// A transaction.
     Request,
-    /// A change of the group's members.
+    /// A membership change.
     Configuration,
     Unknown,
 }
@@ -68,7 +66,7 @@ impl EntryKind {
     }
 }
 
-/// What a transaction does to one object.
+/// One change within a transaction.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ActionLine {
     /// `create`, `update`, `remove`; `unknown` fails the entry.
@@ -78,35 +76,35 @@ pub struct ActionLine {
     pub id: String,
     /// Bytes of the object.
     pub bytes: usize,
-    /// The object itself, with all its secrets.
+    /// The unredacted object.
     #[serde(skip)]
     pub object: Option<AnyObject>,
 }
 
-/// What a configuration entry does.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberChange {
     /// `add`, `add_learner`, `update`, `remove` or `unknown`.
     pub change: &'static str,
     pub raft_id: u64,
-    /// Empty if the entry does not say.
+    /// Empty for a removal.
     pub node_id: String,
     pub address: String,
 }
 
 impl Inspection {
-    /// Indexes of the entries that the log holds; empty if it holds none.
+    /// Returns the log's index range, which may be empty.
     pub fn entry_range(&self) -> Result<RangeInclusive<u64>, OpenError> {
         let log = self.log()?;
         Ok(log.first_index()..=log.last_index())
     }
 
-    /// Highest entry known to be committed, as the log says; more may be.
+    /// Returns the persisted commit index, a lower bound on the actual one.
     pub fn commit_index(&self) -> Result<u64, OpenError> {
         Ok(self.log()?.hard_state().commit)
     }
 
-    /// Calls `f` with every entry of a range, in order, as far as the log holds it.
+    /// Calls `f` with each retained entry in `range`, in order.
     pub fn each_entry(
         &self,
         range: RangeInclusive<u64>,
@@ -121,8 +119,7 @@ impl Inspection {
         Ok(())
     }
 
-    /// Calls `f` with every entry of the log as it was appended, in order; with the reason in the place of
-    /// one that cannot be read.
+    /// Calls `f` with each decrypted entry or its read error, in order.
     pub fn each_raw_entry(
         &self,
         mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
@@ -137,7 +134,7 @@ impl Inspection {
         log.map_err(|error| OpenError::Part(error.to_string()))
     }
 
-    /// The last entry whose effect the database holds; 0 if there is no database to look at.
+    /// Returns the applied index, or 0 if the database is unreadable.
     fn applied_index(&self) -> u64 {
         let applied = self.engines.db.as_ref().ok().map(|db| db.applied());
         applied
@@ -153,11 +150,11 @@ fn each_raw(
 ) {
     let first = log.first_index().max(*range.start());
     let last = log.last_index().min(*range.end());
-    let read = |low, high| log.entries(low, high, RUN_BYTES);
+    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
     each_read(first, last, read, f);
 }
 
-/// Calls `f` with the entries from `first` to `last`. `read` gets some of `[low, high)`, at least the first one.
+/// Calls `f` with entries `first..=last`. `read` returns a non-empty prefix of `[low, high)`.
 fn each_read(
     first: u64,
     last: u64,
@@ -169,7 +166,7 @@ fn each_read(
         let high = if one_by_one { next + 1 } else { last + 1 };
         let entries = match read(next, high) {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
-            // To find which one is broken. It stays so: whatever fails is looked for in all files of the log.
+            // Switch to single reads for good, because each failed read scans all log files.
             Err(_) if !one_by_one => {
                 one_by_one = true;
                 continue;
@@ -211,14 +208,14 @@ fn line_of(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64
             line.kind = EntryKind::Request;
             match proposal::decode(entry.data) {
                 Ok(request) => line.actions = request.actions.iter().map(action_line).collect(),
-                Err(error) => line.unreadable = Some(format!("no request of the store: {error}")),
+                Err(error) => line.unreadable = Some(format!("invalid store request: {error}")),
             }
         }
         EntryType::EntryConfChange => {
             line.kind = EntryKind::Configuration;
             match raftpb::ConfChange::decode(entry.data) {
                 Ok(change) => line.change = Some(member_change(&change)),
-                Err(error) => line.unreadable = Some(format!("no change of the members: {error}")),
+                Err(error) => line.unreadable = Some(format!("invalid membership change: {error}")),
             }
         }
         EntryType::EntryConfChangeV2 => {}
@@ -247,7 +244,7 @@ fn action_line(action: &RawAction) -> ActionLine {
 
 fn member_change(change: &raftpb::ConfChange) -> MemberChange {
     use raftpb::ConfChangeType as Type;
-    // A removal names nobody.
+    // A removal has no member context.
     let member = RaftMember::decode(change.context()).unwrap_or_default();
     MemberChange {
         change: match Type::try_from(change.r#type.unwrap_or_default()) {
@@ -270,27 +267,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_entry_fails_once_by_itself_and_once_with_others() {
+    fn corrupt_entry_causes_only_two_failed_reads() {
         let failures = Cell::new(0);
-        let read = |low: u64, high: u64| match (low..high).contains(&700) {
-            true => {
+        let read = |low: u64, high: u64| {
+            if (low..high).contains(&700) {
                 failures.set(failures.get() + 1);
                 Err(LogError::Unavailable {
                     index: 700,
                     last: 699,
                 })
+            } else {
+                Ok((low..high).map(|_| Entry::default()).collect())
             }
-            false => Ok((low..high).map(|_| Entry::default()).collect()),
         };
-        let (mut whole, mut broken) = (0, Vec::new());
+        let (mut intact, mut broken) = (0, Vec::new());
         each_read(1, 1000, read, |index, entry| {
             match entry {
-                Ok(_) => whole += 1,
+                Ok(_) => intact += 1,
                 Err(_) => broken.push(index),
             }
             ControlFlow::Continue(())
         });
-        assert_eq!((whole, broken), (999, vec![700]));
+        assert_eq!((intact, broken), (999, vec![700]));
         assert_eq!(failures.get(), 2);
     }
 }

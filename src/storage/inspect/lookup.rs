@@ -1,7 +1,5 @@
-//! Single objects of a stopped node, found by ID or through an index as a running manager finds them.
-//!
-//! An index that names an object which is not there, or cannot be read, is damage: the reason is handed out
-//! in the place of the object.
+//! Offline object lookup by ID or index. A dangling index entry or unreadable row is reported as an
+//! error in place of the object.
 
 use std::ops::ControlFlow;
 
@@ -15,34 +13,34 @@ use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector};
 use crate::storage::{By, StoreError};
 
-/// Bytes of a slot's number behind the service in a key.
+/// Size of the slot number in a service and slot key.
 const SLOT_BYTES: usize = 8;
 
-/// Why nothing can be looked up.
+/// A lookup error.
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
-    #[error("there is no index {name}; the indexes are {known}")]
+    #[error("unknown index {name}; expected one of {known}")]
     NoIndex { name: String, known: String },
     #[error("table {table} has no index {index}")]
-    NotOfTable {
+    UnsupportedIndex {
         table: &'static str,
         index: &'static str,
     },
-    #[error("{value:?} is no value of index {index}; it takes {wanted}")]
+    #[error("invalid value {value:?} for index {index}; expected {expected}")]
     Value {
         index: &'static str,
         value: String,
-        wanted: &'static str,
+        expected: &'static str,
     },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Calls for every object found, or for what is in its place.
-pub trait Found: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()> {}
-impl<F: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>> Found for F {}
+/// A callback for each matching object or its read error.
+pub trait Visitor: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()> {}
+impl<F: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>> Visitor for F {}
 
-/// The index of this name.
+/// Looks up an index by name.
 pub fn index_of_name(name: &str) -> Result<Index, LookupError> {
     let found = Index::ALL.into_iter().find(|index| index.name() == name);
     found.ok_or_else(|| LookupError::NoIndex {
@@ -51,14 +49,14 @@ pub fn index_of_name(name: &str) -> Result<Index, LookupError> {
     })
 }
 
-/// Whether a table can be asked for this value of an index, or for all its values.
+/// Validates a lookup without opening the database.
 pub fn check_lookup(table: Table, index: Index, value: Option<&str>) -> Result<(), LookupError> {
     selector_of(table, index, value).map(drop)
 }
 
 fn selector_of(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let by = selector(index, value)?;
-    check_selector(table, &by).map_err(|_| LookupError::NotOfTable {
+    check_selector(table, &by).map_err(|_| LookupError::UnsupportedIndex {
         table: table.name(),
         index: index.name(),
     })?;
@@ -66,27 +64,27 @@ fn selector_of(table: Table, index: Index, value: Option<&str>) -> Result<By, Lo
 }
 
 impl Inspection {
-    /// The object with this ID, if there is one.
+    /// Reads an object by ID.
     pub fn object(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
         let Some(view) = self.view() else {
             return Ok(None);
         };
-        stored(&view, table, id)
+        read_object(&view, table, id)
     }
 
-    /// Calls `f` with every object of this name, compared as names are.
-    pub fn each_named(&self, table: Table, name: &str, f: impl Found) -> Result<(), LookupError> {
+    /// Calls `f` with each object that has this name, ignoring case.
+    pub fn each_named(&self, table: Table, name: &str, f: impl Visitor) -> Result<(), LookupError> {
         self.each_in_index(table, Index::Name, Some(name), f)
     }
 
-    /// Calls `f` with every object that an index of the table holds, or those with one value. The order is
-    /// that of the index on disk, where what people wrote is hashed.
+    /// Calls `f` with each object in an index, optionally only those with `value`. Results are in
+    /// on-disk order, which is arbitrary for hashed values.
     pub fn each_in_index(
         &self,
         table: Table,
         index: Index,
         value: Option<&str>,
-        mut f: impl Found,
+        mut f: impl Visitor,
     ) -> Result<(), LookupError> {
         let by = selector_of(table, index, value)?;
         let Some(view) = self.view() else {
@@ -98,8 +96,8 @@ impl Inspection {
         };
         let is_unique = index == Index::Name && tables::names(table) == NameRule::Unique;
         if is_unique && table != Table::Resource {
-            for id in named(&view, table, &plain, value.is_some())? {
-                if f(indexed(&view, table, index, &id)).is_break() {
+            for id in ids_by_name(&view, table, &plain, value.is_some())? {
+                if f(read_indexed(&view, table, index, &id)).is_break() {
                     break;
                 }
             }
@@ -129,7 +127,7 @@ impl Inspection {
                     rows::id_of(key.get(prefix.len() + skip..).unwrap_or_default())?.to_owned()
                 }
             };
-            if f(indexed(&view, table, index, &id)).is_break() {
+            if f(read_indexed(&view, table, index, &id)).is_break() {
                 break;
             }
         }
@@ -141,15 +139,23 @@ impl Inspection {
     }
 }
 
-/// IDs of the objects whose recorded names begin with a plain key, or are exactly that.
-fn named(view: &View, table: Table, plain: &[u8], exact: bool) -> Result<Vec<String>, StoreError> {
+/// Returns the IDs whose name records match a plain key, exactly or by prefix.
+fn ids_by_name(
+    view: &View,
+    table: Table,
+    plain: &[u8],
+    exact: bool,
+) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     records::each_names(view, table, |id, names| {
-        let wanted = names.iter().any(|name| match exact {
-            true => name.as_ref() == plain,
-            false => name.starts_with(plain),
+        let matches = names.iter().any(|name| {
+            if exact {
+                name.as_ref() == plain
+            } else {
+                name.starts_with(plain)
+            }
         });
-        if wanted {
+        if matches {
             found.push(id.to_owned());
         }
         Ok(())
@@ -157,11 +163,16 @@ fn named(view: &View, table: Table, plain: &[u8], exact: bool) -> Result<Vec<Str
     Ok(found)
 }
 
-/// The object that an index names.
-fn indexed(view: &View, table: Table, index: Index, id: &str) -> Result<AnyObject, StoreError> {
-    stored(view, table, id)?.ok_or_else(|| {
+/// Reads the object that an index entry refers to.
+fn read_indexed(
+    view: &View,
+    table: Table,
+    index: Index,
+    id: &str,
+) -> Result<AnyObject, StoreError> {
+    read_object(view, table, id)?.ok_or_else(|| {
         StoreError::Disk(format!(
-            "index {} names {} {id}, which is not there; {}",
+            "index {} refers to missing {} {id}; {}",
             index.name(),
             table.name(),
             rows::ADVICE
@@ -169,7 +180,7 @@ fn indexed(view: &View, table: Table, index: Index, id: &str) -> Result<AnyObjec
     })
 }
 
-fn stored(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
+fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
     let key = keys::row(table, id);
     let Some(sealed) = view.get(rows::family_of(table), &key)? else {
         return Ok(None);
@@ -178,25 +189,25 @@ fn stored(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, Stor
     row.decode(&key).map(Some)
 }
 
-/// The selector of an index and a value as a person writes it; of any value if none is given.
+/// Parses a command-line index value into a selector. Uses a placeholder if there is no value.
 fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let text = || value.unwrap_or_default().to_owned();
-    let wrong = |wanted| LookupError::Value {
+    let invalid = |expected| LookupError::Value {
         index: index.name(),
         value: text(),
-        wanted,
+        expected,
     };
     let state = || match value {
         None => Ok(TaskState::New),
         Some(name) => TaskState::from_str_name(&name.to_uppercase())
-            .ok_or_else(|| wrong("a state, such as RUNNING")),
+            .ok_or_else(|| invalid("a state, such as RUNNING")),
     };
     Ok(match index {
         Index::Name => By::Name(text()),
         Index::Custom => {
             let (index, value) = match value {
                 None => ("", ""),
-                Some(pair) => pair.split_once('=').ok_or_else(|| wrong("KEY=VALUE"))?,
+                Some(pair) => pair.split_once('=').ok_or_else(|| invalid("KEY=VALUE"))?,
             };
             By::Custom {
                 index: index.to_owned(),
@@ -206,13 +217,13 @@ fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
         Index::Role => By::Role(match value {
             None => NodeRole::Worker,
             Some(name) => NodeRole::from_str_name(&name.to_uppercase())
-                .ok_or_else(|| wrong("WORKER or MANAGER"))?,
+                .ok_or_else(|| invalid("WORKER or MANAGER"))?,
         }),
         Index::Membership => By::Membership(match value {
             None => 0,
             Some(name) => node_spec::Membership::from_str_name(&name.to_uppercase())
                 .map(|membership| membership as i32)
-                .ok_or_else(|| wrong("PENDING or ACCEPTED"))?,
+                .ok_or_else(|| invalid("PENDING or ACCEPTED"))?,
         }),
         Index::Kind => By::Kind(text()),
         Index::Runtime => By::Runtime(text()),
@@ -225,7 +236,7 @@ fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
                 service_id: service.to_owned(),
                 slot: slot
                     .parse()
-                    .map_err(|_| wrong("SERVICE-ID or SERVICE-ID/NUMBER"))?,
+                    .map_err(|_| invalid("SERVICE-ID or SERVICE-ID/NUMBER"))?,
             },
         },
         Index::Node => By::NodeId(text()),
@@ -237,7 +248,7 @@ fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
     })
 }
 
-/// The plain `T I value` that a selector of one index stands for.
+/// Encodes a single-index selector as a plain `T I value`.
 fn plain_value(table: Table, index: Index, by: &By) -> Vec<u8> {
     let value = ValueBuilder::new(table, index);
     let value = match by {
@@ -256,7 +267,7 @@ fn plain_value(table: Table, index: Index, by: &By) -> Vec<u8> {
         | By::VolumeAttachment(text)
         | By::VolumeGroup(text)
         | By::Driver(text) => value.text(text),
-        // No index answers these.
+        // `selector` never returns these.
         By::All | By::Or(_) | By::IdPrefix(_) | By::NamePrefix(_) | By::CustomPrefix { .. } => {
             value
         }

@@ -1,9 +1,11 @@
-//! What a state directory holds, for people who look at it when no manager does.
+//! Offline inspection and integrity checks, used by `swarm-db`.
 //!
-//! Opens both engines for reading only (see [`ReadOnlyEngines`]) and changes nothing. A damaged part is
-//! reported as such, the others are still shown; every row is opened with its seal checked, and one that
-//! cannot be read is counted and named, never skipped in silence. Listings hold IDs, names and states
-//! only: no secret, no key, no environment.
+//! An [`Inspection`] opens both engines read-only. If one part is corrupt, the others remain
+//! available, and unreadable rows are always reported rather than skipped. Listings contain only
+//! IDs, names and states, never secrets.
+//!
+//! There are three levels of checking: [`verify`] covers checksums and authentication tags,
+//! [`check`] compares indexes with objects, and [`state_hash`] compares replicas with each other.
 
 pub mod check;
 pub mod diff;
@@ -33,6 +35,7 @@ use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
 use super::state_dir::{StateDir, StateDirError};
 use super::{AnyObject, StoreError, Table};
+use crate::api::time::rfc3339_secs;
 use crate::api::types::{NodeRole, TaskState};
 
 pub(super) use diff::diff_table;
@@ -43,24 +46,24 @@ pub use stats::{
     FamilyStats, FileStats, LargeObject, LogStats, Reclaimable, Stats, TableChanges, TableStats,
 };
 
-/// A directory that is being looked at.
+/// A state directory opened read-only.
 pub struct Inspection {
     dir: StateDir,
     engines: ReadOnlyEngines,
 }
 
-/// Everything but the objects.
+/// A summary of a state directory, excluding its objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Report {
     pub state_dir: String,
-    pub verdict: Verdict,
+    pub verdict: StartupStatus,
     pub log: Part<LogReport>,
     pub database: Part<DbReport>,
-    /// Earlier states that are kept, oldest first.
+    /// Retained checkpoints, oldest first.
     pub checkpoints: Vec<CheckpointReport>,
 }
 
-/// An earlier state. Its path may stand in the place of a state directory.
+/// A retained checkpoint. Its path can be inspected like a state directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckpointReport {
     pub path: String,
@@ -70,15 +73,15 @@ pub struct CheckpointReport {
     pub label: Label,
 }
 
-/// Whether a manager would start here.
+/// The predicted outcome of starting a manager on the directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Verdict {
+pub struct StartupStatus {
     pub usable: bool,
-    /// What a start would do, or why it would refuse.
+    /// A description of the state, or the startup error.
     pub text: String,
 }
 
-/// A part of the directory, or why it cannot be read.
+/// A part of the report, or its read error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part<T> {
@@ -94,7 +97,7 @@ pub struct LogReport {
     pub term: u64,
     /// Raft ID that got this member's vote in this term; 0 for none.
     pub vote: u64,
-    /// Highest entry known to be committed. Written lazily: more may be.
+    /// The persisted commit index, a lower bound on the actual one.
     pub commit: u64,
     pub first: u64,
     pub last: u64,
@@ -127,7 +130,7 @@ pub struct DbReport {
     pub applied_term: u64,
     pub bytes: u64,
     pub members: Vec<GroupMember>,
-    /// Raft IDs that left the group for ever.
+    /// Raft IDs of removed members.
     pub removed: Vec<u64>,
 }
 
@@ -146,9 +149,9 @@ pub struct ObjectLine {
     pub id: String,
     /// Empty if it has none.
     pub name: String,
-    /// What matters most of its state.
+    /// A short description of its state.
     pub detail: String,
-    /// The stamp that an update must repeat.
+    /// The version for optimistic concurrency control.
     pub version: u64,
     /// RFC 3339; empty if unknown.
     pub updated: String,
@@ -175,12 +178,12 @@ impl Inspection {
         }
     }
 
-    /// Index of the oldest entry in the log; 1 if it cannot be read.
+    /// Returns the log's first index, or 1 if the log is unreadable.
     pub fn first_index(&self) -> u64 {
         self.engines.log.as_ref().map_or(1, RaftLog::first_index)
     }
 
-    /// Term of a log entry, if it is there.
+    /// Returns the term of a log entry, if available.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.engines.log.as_ref().ok()?.term(index).ok()
     }
@@ -219,20 +222,20 @@ impl Inspection {
     }
 
     fn checkpoints(&self) -> Vec<CheckpointReport> {
-        // Where they cannot be listed the verdict has said why.
+        // The status already reports an unreadable directory.
         let listed = checkpoints::list(&self.dir).unwrap_or_default();
         let reports = listed.into_iter().map(|(path, label)| CheckpointReport {
             path: path.display().to_string(),
-            created: rfc3339(i64::try_from(label.created_unix_s).unwrap_or_default()),
+            created: rfc3339_secs(i64::try_from(label.created_unix_s).unwrap_or_default()),
             label,
         });
         reports.collect()
     }
 
-    fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> StartupStatus {
         let text = match (&self.engines.verdict, &self.engines.log) {
             (Err(error), _) => {
-                return Verdict {
+                return StartupStatus {
                     usable: false,
                     text: error.to_string(),
                 };
@@ -241,14 +244,14 @@ impl Inspection {
                 "empty: no manager has used this directory yet".into()
             }
             (Ok(Applied { index, .. }), Ok(log)) => match log.last_index().saturating_sub(*index) {
-                0 => format!("whole: a start goes on behind entry {index}"),
-                more => format!(
-                    "whole: a start goes on behind entry {index}; {more} more in the log, all readable"
-                ),
+                0 => format!("OK (applied index {index})"),
+                unapplied => {
+                    format!("OK (applied index {index}, {unapplied} unapplied log entries)")
+                }
             },
             (Ok(_), Err(error)) => error.to_string(),
         };
-        Verdict { usable: true, text }
+        StartupStatus { usable: true, text }
     }
 
     fn log_report(&self, log: &RaftLog<Overlay>) -> LogReport {
@@ -261,7 +264,7 @@ impl Inspection {
                 node_id: identity.node_id.clone(),
                 cluster_id: identity.cluster_id.clone(),
                 address: identity.address.clone(),
-                created: rfc3339(identity.created_unix_s as i64),
+                created: rfc3339_secs(identity.created_unix_s as i64),
             }),
             term: state.term,
             vote: state.vote,
@@ -303,17 +306,17 @@ impl Inspection {
         &self.dir
     }
 
-    /// The database, if it can be opened.
+    /// Returns the database if it could be opened.
     pub(super) fn opened_database(&self) -> Option<&Arc<Db>> {
         self.engines.db.as_ref().ok()
     }
 
-    /// Where the database in use lies, whether it can be opened or not.
+    /// Returns the active database's path, even if it cannot be opened.
     pub(super) fn active_database(&self) -> Result<Option<PathBuf>, OpenError> {
         recovery::active_database(&self.dir)
     }
 
-    /// Databases that an interrupted installation left, or one that was replaced.
+    /// Lists databases that were replaced or left by an interrupted install.
     pub(super) fn unused_databases(&self) -> Vec<PathBuf> {
         let active = self.active_database().ok().flatten();
         let entries = fs::read_dir(self.dir.raft_db()).into_iter().flatten();
@@ -325,22 +328,26 @@ impl Inspection {
         unused
     }
 
-    /// Why a start would refuse the directory, if it would.
-    pub(super) fn refusal(&self) -> Option<&OpenError> {
+    /// Returns the error with which startup would fail, if any.
+    pub(super) fn startup_error(&self) -> Option<&OpenError> {
         self.engines.verdict.as_ref().err()
     }
 
-    /// The first damage of the log's files, in words; `None` if there is none.
+    /// Describes the first corruption in the log files, if any.
+    //@ log_corruption
     pub fn log_damage(&self) -> Result<Option<String>, OpenError> {
         let found = scan::scan(&self.dir.raft_log())
             .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
-        Ok(found.damage.map(|damage| {
-            let file = damage.place.file.display();
-            format!("{file}, offset {}: {}", damage.place.offset, damage.reason)
+        Ok(found.corruption.map(|corruption| {
+            let file = corruption.location.file.display();
+            format!(
+                "{file}, offset {}: {}",
+                corruption.location.offset, corruption.reason
+            )
         }))
     }
 
-    /// Whether there is a database to look at, or why it cannot be opened.
+    /// Returns an error if the database could not be opened.
     pub fn database(&self) -> Result<(), StoreError> {
         match &self.engines.db {
             Ok(_) => Ok(()),
@@ -348,7 +355,7 @@ impl Inspection {
         }
     }
 
-    /// The whole state, to be written out in the peer's format.
+    /// Returns a snapshot for export in SwarmKit's format.
     pub fn snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
         match &self.engines.db {
             Ok(db) => OutgoingSnapshot::of_database(db),
@@ -356,8 +363,8 @@ impl Inspection {
         }
     }
 
-    /// Calls `f` with every object of a table in the order of their IDs; with the reason in the place of
-    /// one that cannot be read. Holds one object at a time. The outer error ends the table.
+    /// Streams a table's objects, or their read errors, to `f` in ID order. Returns an error if the
+    /// scan itself fails.
     pub fn each_object(
         &self,
         table: Table,
@@ -377,7 +384,7 @@ impl Inspection {
         Ok(())
     }
 
-    /// Recounts all indexes from the rows; an error if there is no database to look at.
+    /// Checks the indexes against the rows.
     pub fn check(&self) -> Result<check::Report, StoreError> {
         match &self.engines.db {
             Ok(db) => check::check(&db.view()),
@@ -385,7 +392,7 @@ impl Inspection {
         }
     }
 
-    /// Number of rows of a table, readable or not.
+    /// Counts a table's rows, including unreadable ones.
     pub fn count(&self, table: Table) -> Result<u64, StoreError> {
         let Ok(db) = &self.engines.db else {
             return Ok(0);
@@ -400,12 +407,12 @@ impl Inspection {
     }
 }
 
-/// The line of an object in a listing.
+/// Summarizes an object for a listing.
 pub fn line(object: &AnyObject) -> ObjectLine {
     let meta = object.meta();
     let updated = meta
         .and_then(|meta| meta.updated_at.as_ref())
-        .map(|time| rfc3339(time.seconds));
+        .map(|time| rfc3339_secs(time.seconds));
     ObjectLine {
         id: object.id().to_owned(),
         name: object.name().unwrap_or_default().into_owned(),
@@ -417,7 +424,7 @@ pub fn line(object: &AnyObject) -> ObjectLine {
     }
 }
 
-/// The few words that tell most about an object.
+/// Describes an object's state in a few words.
 fn detail(object: &AnyObject) -> String {
     match object {
         AnyObject::Node(node) => {
@@ -436,7 +443,7 @@ fn detail(object: &AnyObject) -> String {
                 id => format!(" on {id}"),
             };
             format!(
-                "{}, wanted {}{node}",
+                "{}, desired {}{node}",
                 name(observed),
                 name(task.desired_state)
             )
@@ -490,17 +497,7 @@ fn part<T, R>(
     }
 }
 
-fn rfc3339(unix_s: i64) -> String {
-    time::OffsetDateTime::from_unix_timestamp(unix_s)
-        .ok()
-        .and_then(|time| {
-            time.format(&time::format_description::well_known::Rfc3339)
-                .ok()
-        })
-        .unwrap_or_default()
-}
-
-/// Bytes of all files in a directory.
+/// Returns the total size of the files directly in a directory.
 fn bytes_below(path: &Path) -> u64 {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries

@@ -1,17 +1,15 @@
-//! One number for all objects, to compare the states of several members.
+//! State hashes for detecting replica divergence.
 //!
-//! Members apply the same entries and hold the same objects, byte for byte. To notice when that is not so, the
-//! leader *marks* the log with an empty entry ([`Store::mark`]). Every member that applies it keeps a view of
-//! the state right after it for as long as it takes to read all objects, and knows their fingerprint then. The
-//! first entry of a term is empty as well; it marks nothing, because the time after an election is a bad one for
-//! reading everything.
+//! Replicas are byte-identical at the same index. To check this, the leader appends an empty
+//! *marker* entry ([`Store::mark`]), and every member hashes its state at that index in the
+//! background. The empty first entry of a term is not a marker, to avoid a full scan right after an
+//! election.
 //!
-//! What counts is what stands on the disk: objects are read from the database and not from memory. One that
-//! cannot be read is an answer, too: that state is unlike any other.
+//! Objects are read from the database, bypassing the object cache. A read error counts as a
+//! mismatch.
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ring::digest;
@@ -22,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 use crate::storage::StoreError;
 use crate::storage::backup::throttle;
 use crate::storage::db::{ColumnFamily, rows};
+use crate::storage::store::MarkedState;
 use crate::storage::store::Store;
 use crate::storage::store::proposal::{Proposal, ProposeError};
-use crate::storage::store::read::State;
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 
 impl fmt::Display for StateHash {
-    /// The first eight bytes: enough to tell a few members apart.
+    /// Prints the first eight bytes, which is enough to compare a few members.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..8]
             .iter()
@@ -41,27 +39,27 @@ impl fmt::Display for StateHash {
 
 impl fmt::Debug for StateHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Fingerprint({self})")
+        write!(f, "StateHash({self})")
     }
 }
 
-/// The state right after a mark.
-pub struct Marked(pub(crate) Arc<State>);
-
-impl Marked {
-    /// The marked entry.
+impl MarkedState {
+    /// Returns the marker's index.
     pub fn index(&self) -> u64 {
         self.0.applied
     }
 
-    /// Reads all objects, unless `go_on` says no; then there is none. Blocks on the disk.
-    pub fn fingerprint(&self, go_on: &dyn Fn() -> bool) -> Result<Option<StateHash>, StoreError> {
+    /// Hashes all objects. Returns `None` if cancelled by `should_continue`. Blocks on disk I/O.
+    pub fn hash(
+        &self,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<Option<StateHash>, StoreError> {
         let view = &self.0.view;
         let mut hash = digest::Context::new(&digest::SHA256);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
             let mut found = view.all_rows(family)?;
             while let Some((key, sealed)) = found.next_row()? {
-                if !go_on() {
+                if !should_continue() {
                     return Ok(None);
                 }
                 let payload = rows::open(view.db(), key, sealed)?.payload;
@@ -78,11 +76,12 @@ impl Marked {
 }
 
 impl Store {
-    /// Has an entry written after which every member takes the fingerprint of its state. Only the leader can.
+    /// Proposes a marker entry at which every member hashes its state. Leader only.
+    //@ propose_hash_marker
     pub fn mark(&self) -> Result<(), ProposeError> {
         let proposer = self.inner.proposer.read().clone();
         let proposer = proposer.ok_or(ProposeError::Stopped)?;
-        let term = self.inner.head.lock().term;
+        let term = self.inner.pipeline.lock().term;
         proposer.propose(Proposal {
             request_id: 0,
             data: Vec::new(),
@@ -90,42 +89,38 @@ impl Store {
         })
     }
 
-    /// The states after the marks from now on. While one waits here, later ones are left out. A later call takes
-    /// them away from an earlier one.
-    pub fn marked_states(&self) -> mpsc::Receiver<Marked> {
+    /// Subscribes to the state at each marker, replacing any previous subscriber. Markers are
+    /// skipped while one is queued.
+    pub fn marked_states(&self) -> mpsc::Receiver<MarkedState> {
         let (sender, receiver) = mpsc::channel(1);
         *self.inner.marks.lock() = Some(sender);
         receiver
     }
-
-    /// Hands out the present state, which a mark was applied to.
-    pub(crate) fn marked(&self) {
-        if let Some(marks) = &*self.inner.marks.lock() {
-            // Nobody listens, or the one before is still being read: then this one is not compared.
-            let _ = marks.try_send(Marked(self.inner.state.load_full()));
-        }
-    }
 }
 
-/// What a member found after a mark.
+/// A member's hash at one marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
+//@ HashResult
 pub struct Found {
-    /// The marked entry.
+    /// The marker's index.
     pub index: u64,
-    /// Why the objects cannot be read, if they cannot.
+    /// The hash, or the read error.
+    //@ hash
     pub fingerprint: Result<StateHash, String>,
 }
 
-/// Fingerprints that are remembered.
-const REMEMBERED: usize = 4;
+/// Number of recent results kept.
+const HISTORY_LEN: usize = 4;
 
-/// Takes the fingerprint after every mark, and remembers the last ones. Cheap to clone.
+/// A cheaply cloneable handle to the most recent state hashes.
 #[derive(Clone)]
+//@ StateHashes
 pub struct Fingerprints {
     found: watch::Receiver<VecDeque<Found>>,
 }
 
-/// The work behind [`Fingerprints`].
+/// The background task that computes state hashes.
+//@ StateHasher
 pub struct FingerprintTaker {
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -135,46 +130,46 @@ impl Fingerprints {
     pub fn start(store: &Store) -> (Fingerprints, FingerprintTaker) {
         let (sender, found) = watch::channel(VecDeque::new());
         let stop = CancellationToken::new();
-        let task = tokio::spawn(take(store.marked_states(), sender, stop.clone()));
+        let task = tokio::spawn(hash_loop(store.marked_states(), sender, stop.clone()));
         (Fingerprints { found }, FingerprintTaker { stop, task })
     }
 
-    /// The newest one.
+    /// Returns the most recent result.
     pub fn newest(&self) -> Option<Found> {
         self.found.borrow().back().cloned()
     }
 
-    /// Waits until there is one after the entry `index`, or `timeout` has passed.
+    /// Waits up to `timeout` for a result after `index`.
     pub async fn after(&self, index: u64, timeout: Duration) -> Option<Found> {
         self.wait(timeout, |found| found.index > index).await
     }
 
-    /// The one of the entry `index`. Waits while it may still come, but not longer than `timeout`.
+    /// Waits up to `timeout` for the result at `index`. Returns `None` if that index was skipped.
     pub async fn at(&self, index: u64, timeout: Duration) -> Option<Found> {
         let found = self.wait(timeout, |found| found.index >= index).await;
         found.filter(|found| found.index == index)
     }
 
-    async fn wait(&self, timeout: Duration, wanted: impl Fn(&Found) -> bool) -> Option<Found> {
+    async fn wait(&self, timeout: Duration, predicate: impl Fn(&Found) -> bool) -> Option<Found> {
         let mut found = self.found.clone();
-        let waiting = found.wait_for(|found| found.iter().any(&wanted));
+        let waiting = found.wait_for(|found| found.iter().any(&predicate));
         let found = tokio::time::timeout(timeout, waiting).await.ok()?.ok()?;
-        found.iter().find(|found| wanted(found)).cloned()
+        found.iter().find(|found| predicate(found)).cloned()
     }
 }
 
 impl FingerprintTaker {
-    /// Gives up what is under way. Nothing holds on to the store afterwards.
+    /// Cancels hashing and waits until the task has released the store.
     pub async fn stop(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {
-            tracing::error!(%error, "the taker of fingerprints ended badly");
+            tracing::error!(%error, "state hash task failed");
         }
     }
 }
 
-async fn take(
-    mut marks: mpsc::Receiver<Marked>,
+async fn hash_loop(
+    mut marks: mpsc::Receiver<MarkedState>,
     results: watch::Sender<VecDeque<Found>>,
     stop: CancellationToken,
 ) {
@@ -184,26 +179,26 @@ async fn take(
             return;
         };
         if let Err(error) = &fingerprint {
-            tracing::error!(index, error, "not all objects of this manager can be read");
+            tracing::error!(index, error, "cannot compute state hash");
         }
         results.send_modify(|found| {
             found.push_back(Found { index, fingerprint });
-            let excess = found.len().saturating_sub(REMEMBERED);
+            let excess = found.len().saturating_sub(HISTORY_LEN);
             found.drain(..excess);
         });
     }
 }
 
-/// Reads everything on a thread that gives way to the others. Nothing if it was given up.
-async fn read(marked: Marked, stop: CancellationToken) -> Option<Result<StateHash, String>> {
+/// Hashes a state on a low-priority thread. Returns `None` if cancelled.
+async fn read(marked: MarkedState, stop: CancellationToken) -> Option<Result<StateHash, String>> {
     let reading = throttle::run("fingerprint", move || {
-        let found = marked.fingerprint(&|| !stop.is_cancelled());
+        let found = marked.hash(&|| !stop.is_cancelled());
         drop(marked);
         found.map_err(|error| error.to_string()).transpose()
     });
     match reading {
         Ok(result) => result.await.ok()?,
-        Err(error) => Some(Err(format!("no thread to read them: {error}"))),
+        Err(error) => Some(Err(format!("cannot spawn hashing thread: {error}"))),
     }
 }
 
@@ -230,7 +225,7 @@ pub(crate) mod tests {
         entry(index, [(CREATE, Target::Service(service(id, id)))])
     }
 
-    /// The first entry of a term, two services, a mark, one more service.
+    /// Returns a term's first entry, two services, a marker and another service.
     fn log() -> Vec<CommittedEntry> {
         vec![
             empty(1),
@@ -242,19 +237,19 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn members_that_apply_the_same_log_agree_however_they_cut_it() {
+    async fn hash_is_independent_of_apply_batching() {
         let mut found = Vec::new();
-        for cut in [1, 3, 4, 5] {
+        for split in [1, 3, 4, 5] {
             let store = TestStore::without_proposer();
-            let (fingerprints, taker) = Fingerprints::start(&store);
+            let (fingerprints, hasher) = Fingerprints::start(&store);
             let mut first = log();
-            let second = first.split_off(cut);
+            let second = first.split_off(split);
             store.apply(first).unwrap();
             store.apply(second).unwrap();
             assert_eq!(store.applied(), 5);
             found.push(fingerprints.after(0, LONG).await.unwrap());
             assert_eq!(fingerprints.at(4, LONG).await, fingerprints.newest());
-            taker.stop().await;
+            hasher.stop().await;
         }
         assert_eq!(found[0].index, 4, "the first entry of a term marks nothing");
         assert!(found[0].fingerprint.is_ok());
@@ -262,21 +257,21 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn one_object_that_is_another_or_damaged_shows() {
-        let fingerprint = async |spoil: fn(&TestStore)| {
+    async fn modified_or_corrupt_object_is_detected() {
+        let fingerprint = async |tamper: fn(&TestStore)| {
             let store = TestStore::without_proposer();
-            let (fingerprints, taker) = Fingerprints::start(&store);
+            let (fingerprints, hasher) = Fingerprints::start(&store);
             store.apply(log()[..3].to_vec()).unwrap();
-            spoil(&store);
+            tamper(&store);
             store.apply(log()[3..].to_vec()).unwrap();
             let found = fingerprints.at(4, LONG).await.unwrap();
-            taker.stop().await;
+            hasher.stop().await;
             found.fingerprint
         };
-        let whole = fingerprint(|_| {}).await.unwrap();
+        let intact = fingerprint(|_| {}).await.unwrap();
         let other = fingerprint(|store| overwrite(store, "b", "another")).await;
-        assert_ne!(other.unwrap(), whole);
-        let damaged = fingerprint(|store| {
+        assert_ne!(other.unwrap(), intact);
+        let corrupt = fingerprint(|store| {
             let key = crate::storage::db::keys::row(crate::storage::Table::Service, "b");
             let db = store.db();
             let mut row = db.get(ColumnFamily::Obj, &key).unwrap().unwrap();
@@ -285,11 +280,11 @@ pub(crate) mod tests {
             changes.put(ColumnFamily::Obj, &key, &row);
             changes.commit().unwrap();
         });
-        let error = damaged.await.unwrap_err();
+        let error = corrupt.await.unwrap_err();
         assert!(error.contains("the row of service b"), "{error}");
     }
 
-    /// Gives a service another name behind the back of everything that watches over it.
+    /// Renames a service directly in the database, bypassing the store.
     pub fn overwrite(store: &TestStore, id: &str, name: &str) {
         use prost::Message as _;
         let key = crate::storage::db::keys::row(crate::storage::Table::Service, id);
@@ -303,7 +298,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn the_leader_marks_the_log() {
         let store = TestStore::new();
-        let (fingerprints, taker) = Fingerprints::start(&store);
+        let (fingerprints, hasher) = Fingerprints::start(&store);
         create::<Service>(&store, service("a", "a")).await;
         store.mark().unwrap();
         let first = fingerprints.after(0, LONG).await.unwrap();
@@ -312,7 +307,7 @@ pub(crate) mod tests {
         store.mark().unwrap();
         let second = fingerprints.after(first.index, LONG).await.unwrap();
         assert_ne!(first.fingerprint, second.fingerprint);
-        // What is past is still known; what was never marked never is.
+        // Earlier results are kept, and an index without a marker has none.
         assert_eq!(
             fingerprints.at(first.index, LONG).await,
             Some(first.clone())
@@ -320,7 +315,7 @@ pub(crate) mod tests {
         assert_eq!(fingerprints.at(first.index + 1, LONG).await, None);
         store.lose_leadership();
         assert_eq!(store.mark(), Err(ProposeError::NotLeader));
-        taker.stop().await;
+        hasher.stop().await;
         assert_eq!(fingerprints.after(second.index, LONG).await, None);
     }
 }

@@ -1,5 +1,4 @@
-//! Where the space of a state directory goes: by table, by family, by kind of file, and what could be given
-//! back.
+//! Disk usage by table, column family and file kind.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use crate::storage::store::proposal;
 use crate::storage::tables::object::Table;
 use crate::storage::{OpenError, StoreError};
 
-/// The space of a directory.
+/// Disk usage of a state directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Stats {
     pub tables: Vec<TableStats>,
@@ -26,14 +25,14 @@ pub struct Stats {
     pub reclaimable: Reclaimable,
     /// The largest objects, the largest first.
     pub largest: Vec<LargeObject>,
-    /// Rows that cannot be opened; their plain size is not known and not counted.
+    /// Number of unreadable rows. Their plaintext size is not included.
     pub unreadable_rows: u64,
 }
 
-/// Objects that are named for their size.
+/// Number of largest objects to list.
 const LARGEST_MAX: usize = 10;
 
-/// An object that takes much space.
+/// One of the largest objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LargeObject {
     pub table: &'static str,
@@ -48,38 +47,38 @@ pub struct TableStats {
     pub rows: u64,
     /// Bytes of the objects.
     pub live_bytes: u64,
-    /// Bytes of the rows as they are stored: key, header, seal, compressed where that helps.
+    /// Stored size, including keys, headers and tags, after compression.
     pub sealed_bytes: u64,
     /// Bytes of the largest object.
     pub largest_bytes: u64,
 }
 
-/// One family of the database.
+/// Usage of one column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct FamilyStats {
     pub family: &'static str,
     pub entries: u64,
-    /// Bytes of the keys and values that count, before compression.
+    /// Uncompressed size of the live keys and values.
     pub live_bytes: u64,
     pub table_files: u64,
     pub table_file_bytes: u64,
 }
 
-/// What the log holds.
+/// Usage of the raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogStats {
     pub first: u64,
     pub last: u64,
     pub entries: u64,
-    /// Bytes of the opened entries.
+    /// Total size of the decrypted entries.
     pub entry_bytes: u64,
     /// Bytes of all files of the log.
     pub file_bytes: u64,
-    /// What the entries change, without tables that they leave alone.
+    /// Changes by table, omitting unchanged tables.
     pub changes: Vec<TableChanges>,
 }
 
-/// What the entries of the log change in one table.
+/// The logged changes to one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct TableChanges {
     pub table: &'static str,
@@ -88,7 +87,7 @@ pub struct TableChanges {
     pub bytes: u64,
 }
 
-/// Files of one kind, below the whole state directory.
+/// Usage of one kind of file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct FileStats {
     pub kind: &'static str,
@@ -96,19 +95,19 @@ pub struct FileStats {
     pub bytes: u64,
 }
 
-/// Bytes that no longer hold anything, by what gives them back. Estimates.
+/// Estimates of space that will be reclaimed automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Reclaimable {
-    /// Replaced rows and removed ones; merging of table files does it by itself.
+    /// Obsolete rows, reclaimed by RocksDB compaction.
     pub table_file_bytes: u64,
-    /// Forgotten entries; the purge of the log does it by itself.
+    /// Compacted entries, reclaimed by the log purge.
     pub log_file_bytes: u64,
-    /// Databases that are no longer in use; the next start does it.
+    /// Unused databases, removed at the next start.
     pub leftover_bytes: u64,
 }
 
 impl Inspection {
-    /// Counts. Reads every row once; holds one at a time.
+    /// Computes the statistics in one streaming pass over the rows.
     pub fn stats(&self) -> Result<Stats, OpenError> {
         let mut stats = Stats {
             tables: Vec::new(),
@@ -203,7 +202,7 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
     }
 }
 
-/// Counts the rows of a table, and notes the largest of them and those that cannot be read.
+/// Measures a table and records its largest and unreadable rows in `all`.
 fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats, StoreError> {
     let mut stats = TableStats {
         table: table.name(),
@@ -221,7 +220,7 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
             Some(bytes) => {
                 stats.live_bytes += bytes;
                 stats.largest_bytes = stats.largest_bytes.max(bytes);
-                note_large(&mut all.largest, table, key, bytes);
+                record_if_large(&mut all.largest, table, key, bytes);
             }
             None => all.unreadable_rows += 1,
         }
@@ -229,15 +228,15 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
     Ok(stats)
 }
 
-fn note_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], bytes: u64) {
-    let place = largest.partition_point(|other| other.bytes >= bytes);
-    if place < LARGEST_MAX {
+fn record_if_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], bytes: u64) {
+    let position = largest.partition_point(|other| other.bytes >= bytes);
+    if position < LARGEST_MAX {
         let object = LargeObject {
             table: table.name(),
             id: String::from_utf8_lossy(key.get(1..).unwrap_or_default()).into_owned(),
             bytes,
         };
-        largest.insert(place, object);
+        largest.insert(position, object);
         largest.truncate(LARGEST_MAX);
     }
 }
@@ -265,7 +264,7 @@ const LOG_FILES: &str = "log files";
 const REWRITTEN_LOG_FILES: &str = "rewritten log files";
 const OTHER_FILES: &str = "other";
 
-/// What a file is, by its name.
+/// Classifies a file by its path.
 fn kind_of(path: &Path) -> &'static str {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let ends = |suffix: &str| name.ends_with(suffix);
@@ -274,7 +273,7 @@ fn kind_of(path: &Path) -> &'static str {
         () if is_below("certificates") => "certificates and keys",
         () if is_below("worker") => "worker",
         () if is_below("incoming") => "incoming snapshots",
-        // Second names of table files in use, and files that only they hold on to.
+        // Includes hard links to live SST files.
         () if is_below("checkpoints") => "checkpoints",
         () if ends(".raftlog") => LOG_FILES,
         () if ends(".rewrite") => REWRITTEN_LOG_FILES,
@@ -283,12 +282,12 @@ fn kind_of(path: &Path) -> &'static str {
         () if name.starts_with("MANIFEST-") || name.starts_with("OPTIONS-") => {
             "manifests and options"
         }
-        () if name.starts_with("LOG") && is_below("db") => "messages of the database",
+        () if name.starts_with("LOG") && is_below("db") => "RocksDB info logs",
         () => OTHER_FILES,
     }
 }
 
-/// Files that are counted, and levels of directories that are entered; a state directory has far fewer.
+/// Maximum number of directory entries to visit.
 const FILES_MAX: usize = 1_000_000;
 
 fn file_stats(dir: &Path) -> Vec<FileStats> {
@@ -318,8 +317,7 @@ fn bytes_below(dir: &Path) -> u64 {
     bytes
 }
 
-/// Calls `f` with the path below `root` and the size of every file. What vanishes or cannot be listed is
-/// left out; links are not followed.
+/// Calls `f` with the relative path and size of each file. Skips unreadable entries and symlinks.
 fn each_file(root: &Path, dir: &Path, seen: &mut usize, f: &mut impl FnMut(&Path, u64)) {
     let entries = fs::read_dir(dir).into_iter().flatten();
     for entry in entries.flatten() {

@@ -18,7 +18,7 @@ fn details_are_states_and_never_content() {
         }),
         ..Task::default()
     };
-    assert_eq!(line(&any(task)).detail, "FAILED, wanted RUNNING on n1");
+    assert_eq!(line(&any(task)).detail, "FAILED, desired RUNNING on n1");
     let secret = Secret {
         spec: Some(SecretSpec {
             data: b"needle".to_vec(),
@@ -36,7 +36,7 @@ fn details_are_states_and_never_content() {
         ..Node::default()
     };
     assert_eq!(line(&any(node)).detail, "MANAGER UNKNOWN 10.0.0.1");
-    // A number that this release does not know.
+    // An unknown enum value.
     let node = Node {
         role: 77,
         ..Node::default()

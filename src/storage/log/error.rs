@@ -1,10 +1,10 @@
-//! What can go wrong with the raft log, always with what was attempted, on what, and what to do next.
+//! Raft log errors.
 
 use super::MarkError;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 
-/// Why the log could not do what was asked.
+/// A raft log error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
     /// Nothing was acknowledged; the same write may be tried again.
@@ -15,10 +15,11 @@ pub enum LogError {
         attempt: &'static str,
         dir: String,
         reason: String,
-        /// What to do next.
+        /// The remedy.
         advice: &'static str,
     },
     #[error("raft log file {file}, offset {offset}: {reason}; {advice}")]
+    //@ Corrupt
     Damaged {
         file: String,
         offset: u64,
@@ -38,7 +39,8 @@ pub enum LogError {
     #[error("entry {index} is not in the raft log, which ends at {last}")]
     Unavailable { index: u64, last: u64 },
     #[error(
-        "refused to write entries {first} to {last}: they do not continue the raft log, which holds {log_first} to {log_last}"
+        "cannot append entries {first} to {last}: not contiguous with the raft log \
+         ({log_first} to {log_last})"
     )]
     Gap {
         first: u64,
@@ -46,12 +48,13 @@ pub enum LogError {
         log_first: u64,
         log_last: u64,
     },
-    #[error("the watermark of the raft log: {0}")]
+    #[error("raft log watermark: {0}")]
     Watermark(String),
-    /// A first record on a log that has one.
+    /// The log already has an identity.
     #[error("the raft log {dir} already belongs to raft member {raft_id}")]
+    //@ AlreadyClaimed
     Taken { dir: String, raft_id: u64 },
-    #[error("the raft log {dir} belongs to no raft member yet")]
+    #[error("the raft log {dir} has no member identity yet")]
     Unclaimed { dir: String },
 }
 
@@ -61,5 +64,6 @@ impl From<MarkError> for LogError {
     }
 }
 
-pub(super) const ADVICE_DAMAGED: &str = "a member of a group gets a fresh copy with `swarmd --rejoin`; a manager that is alone starts with `--accept-log-loss`, which says how much is lost";
+pub(super) const ADVICE_CORRUPT: &str = "run `swarmd --rejoin` to resync from the other managers or, on a single manager, start \
+     with `--accept-log-loss`, which reports the lost entries";
 pub(super) const ADVICE_DISK: &str = "check the disk and the file permissions";

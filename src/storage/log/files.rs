@@ -1,8 +1,7 @@
-//! How the log engine reaches its files.
+//! File system implementations for raft-engine.
 //!
-//! [`Disk`] works on real files: mode 0600, closed in child processes, synced with fdatasync. Failpoints
-//! stand where a disk can fail. [`Overlay`] keeps every change in memory: an engine opened through it
-//! sees a normal file system, and the files on disk stay as they are, byte for byte.
+//! [`Disk`] uses real files (mode 0600, close-on-exec, `fdatasync`) and has failpoints for disk
+//! faults. [`Overlay`] keeps all writes in memory, which makes it possible to open a log read-only.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result, Seek, SeekFrom, Write};
@@ -16,10 +15,10 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use crate::storage::state_dir::FILE_MODE;
 
-/// What reserved space is filled with, piece by piece.
+/// The fill pattern for preallocated space.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Real files.
+/// The real file system.
 pub struct Disk;
 
 /// A real, open log file.
@@ -67,7 +66,7 @@ impl FileSystem for Disk {
     }
 }
 
-/// A file that is read and written at given places.
+/// A file with positional reads and writes.
 pub trait RandomAccess {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize>;
@@ -106,8 +105,8 @@ impl RandomAccess for DiskFile {
             Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
             result => result?,
         }
-        // Space that was never written has to be noted as used when it is, which makes a sync wait for the
-        // journal of the file system.
+        // The first write to a fallocated extent updates metadata, which would make each sync wait
+        // for the file system journal. Write zeros up front instead.
         let end = offset + bytes;
         let mut at = offset;
         while at < end {
@@ -262,7 +261,7 @@ impl RandomAccess for OverlayFile {
     }
 
     fn truncate_to(&self, size: u64) -> Result<()> {
-        // The engine also cuts a file that it opened for reading, when it meets damage in it.
+        // raft-engine also truncates read-only files when it finds corruption.
         if let OverlayFile::Memory(content) = self {
             content.write().resize(size as usize, 0);
         }

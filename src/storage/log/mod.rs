@@ -1,16 +1,14 @@
-//! The raft log on disk: sealed entries and the few records beside them, kept by raft-engine.
+//! The raft log: sealed entries and metadata records, stored in raft-engine.
 //!
-//! One batch, one sync: what the consensus library wants durable together (entries, hard state) is
-//! written as one batch and synced before [`RaftLog::append`] returns. **Nothing is ever written
-//! unsynced.** A commit index that moved alone is kept in memory and travels with the next batch, so at
-//! most the very last batch on disk can be torn by a crash; that is what lets an opening tell a torn write
-//! from damage (see [`scan`]).
+//! [`RaftLog::append`] writes entries and hard state as one batch with one sync. **Every write is
+//! synced.** A change to only the commit index is deferred to the next batch. As a result a crash
+//! can tear only the last batch, which lets [`scan`] distinguish a torn write from corruption.
 //!
-//! A failed sync ends the thread (the engine panics: after it the page cache cannot be trusted). A full
-//! disk is an ordinary error: nothing was acknowledged and the same append may be tried again.
+//! A failed sync panics, because the page cache can no longer be trusted. A full disk is an
+//! ordinary error: nothing was acknowledged and the append can be retried.
 //!
-//! Indexes are checked before the engine sees them, because it panics on gaps. `ts`, the truncated
-//! state, is the authority for where the log begins.
+//! Indexes are validated here because raft-engine panics on gaps. The truncated state record
+//! defines where the log starts.
 
 mod error;
 mod files;
@@ -33,30 +31,29 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt};
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{KeyId, Sealer};
-use error::{ADVICE_DAMAGED, ADVICE_DISK};
+use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
 
 pub use error::LogError;
 pub(super) use files::{Disk, Overlay};
 pub use records::{Identity, LogPosition};
-pub(super) use reseal::{RENEW_BYTES_MAX, RESEALED_MARKER};
+pub(super) use reseal::{RESEALED_MARKER, REWRITE_BYTES_MAX};
 pub use restore::{FORCED_MARKER, RESTORED_MARKER};
 pub(super) use watermark::{MarkError, MarkFile, Watermark};
 
-/// The engine can keep many groups; a manager is a member of one.
+/// raft-engine supports many raft groups; a manager has one.
 const GROUP: u64 = 1;
 
 /// Sizes of the log's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
-    /// A file is closed when it has grown beyond this.
+    /// Size at which a log file is rotated.
     pub file_bytes: u64,
-    /// Files are given back once the log is larger than this and its oldest entries are forgotten.
+    /// Log size above which files with compacted entries are purged.
     pub purge_bytes: u64,
 }
 
 impl Default for LogOptions {
-    /// Files of the size of spec 01 section 8; two of them are kept whatever the log holds.
     fn default() -> LogOptions {
         LogOptions {
             file_bytes: 16 << 20,
@@ -65,7 +62,7 @@ impl Default for LogOptions {
     }
 }
 
-/// Tells the log engine how to find an entry's index.
+/// The entry type adapter for raft-engine.
 struct EntryFormat;
 
 impl MessageExt for EntryFormat {
@@ -82,7 +79,7 @@ pub struct RaftLog<F: FileSystem = Disk> {
     engine: Engine<F>,
     sealer: Arc<Sealer>,
     mark_path: PathBuf,
-    /// `None` until the log is claimed, and in a log that is only read.
+    /// `None` until the log is claimed, and when opened read-only.
     mark: Option<MarkFile>,
     purge_bytes: u64,
     identity: Option<Identity>,
@@ -91,9 +88,9 @@ pub struct RaftLog<F: FileSystem = Disk> {
     hard_state: HardStateRecord,
     /// The commit index in memory is newer than the one on disk.
     commit_unwritten: bool,
-    /// Something was forgotten since space was given back.
-    has_forgotten: bool,
-    /// Salt of a log that has no records yet; they will hold it.
+    /// True if entries were compacted or overwritten since the last purge.
+    needs_purge: bool,
+    /// The sealing salt, persisted when the log is claimed.
     salt: Vec<u8>,
 }
 
@@ -102,32 +99,32 @@ impl<F: FileSystem> RaftLog<F> {
         &self.dir
     }
 
-    /// Whose log this is; `None` until [`RaftLog::claim`].
+    /// Returns the member that owns this log, or `None` before [`RaftLog::claim`].
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// The entry behind which the log begins.
+    /// Returns the position of the last compacted entry.
     pub fn truncated(&self) -> LogPosition {
         self.truncated
     }
 
-    /// The newest entry; the truncated state if there is none.
+    /// Returns the position of the last entry, or the truncated state if the log is empty.
     pub fn last(&self) -> LogPosition {
         self.last
     }
 
-    /// Index after the last forgotten entry; 1 for a log that never forgot any.
+    /// Returns the index after the last compacted entry.
     pub fn first_index(&self) -> u64 {
         self.truncated.index + 1
     }
 
-    /// Index of the newest entry; `first_index() - 1` if there is none.
+    /// Returns the last index, or `first_index() - 1` if the log is empty.
     pub fn last_index(&self) -> u64 {
         self.last.index
     }
 
-    /// The hard state, with the newest commit index that was handed in.
+    /// Returns the hard state, including a commit index that is not yet persisted.
     pub fn hard_state(&self) -> HardState {
         HardState {
             term: self.hard_state.term,
@@ -137,12 +134,12 @@ impl<F: FileSystem> RaftLog<F> {
         }
     }
 
-    /// Seals entries of this log; its keys can be exchanged while it is in use.
+    /// Returns the sealer for this log's entries.
     pub fn sealer(&self) -> &Arc<Sealer> {
         &self.sealer
     }
 
-    /// Bytes of all log files on disk.
+    /// Returns the total size of the log files.
     pub fn size_bytes(&self) -> u64 {
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten();
         entries
@@ -151,7 +148,7 @@ impl<F: FileSystem> RaftLog<F> {
             .sum()
     }
 
-    /// Term of an entry, or of the last forgotten one.
+    /// Returns the term of an entry or of the last compacted entry.
     pub fn term(&self, index: u64) -> Result<u64, LogError> {
         if index == self.truncated.index {
             return Ok(self.truncated.term);
@@ -163,7 +160,7 @@ impl<F: FileSystem> RaftLog<F> {
         self.read_entry(index).map(|entry| entry.term)
     }
 
-    /// Entries of `[low, high)`: at least the first one, then as many as fit into `bytes_max` bytes.
+    /// Reads entries in `[low, high)`, up to `bytes_max` of data but always at least one.
     pub fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, LogError> {
         if high <= low {
             return Ok(Vec::new());
@@ -174,7 +171,7 @@ impl<F: FileSystem> RaftLog<F> {
         self.engine
             .fetch_entries_to::<EntryFormat>(GROUP, low, high, Some(bytes_max), &mut entries)
             .map_err(|error| self.read_error(low + entries.len() as u64, error.to_string()))?;
-        // On disk they may take a thousandth of that.
+        // raft-engine limits by stored size, but compressed entries can expand a thousandfold.
         let (mut bytes, mut fit) = (0, 0);
         for entry in &mut entries {
             self.unseal(entry)?;
@@ -204,12 +201,12 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    /// An entry as it is on disk, still sealed.
+    /// Reads an entry without decrypting it.
     fn read_entry(&self, index: u64) -> Result<Entry, LogError> {
         self.engine
             .get_entry::<EntryFormat>(GROUP, index)
             .map_err(|error| self.read_error(index, error.to_string()))?
-            .ok_or_else(|| self.read_error(index, "it is missing".into()))
+            .ok_or_else(|| self.read_error(index, "entry is missing".into()))
     }
 
     fn unseal(&self, entry: &mut Entry) -> Result<(), LogError> {
@@ -222,26 +219,26 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    /// Names the file of an entry that cannot be read.
+    /// Builds a read error that names the entry's file and offset, if they can be found.
     fn read_error(&self, index: u64, reason: String) -> LogError {
         let reason = format!("entry {index} cannot be read: {reason}");
         match scan::locate(&self.dir, index) {
-            Some(place) => LogError::Damaged {
-                file: place.file.display().to_string(),
-                offset: place.offset,
+            Some(location) => LogError::Damaged {
+                file: location.file.display().to_string(),
+                offset: location.offset,
                 reason,
-                advice: ADVICE_DAMAGED,
+                advice: ADVICE_CORRUPT,
             },
             None => LogError::Engine {
                 attempt: "read from",
                 dir: self.dir.display().to_string(),
                 reason,
-                advice: ADVICE_DAMAGED,
+                advice: ADVICE_CORRUPT,
             },
         }
     }
 
-    /// ID of the data key that sealed the newest entry; `None` without entries.
+    /// Returns the ID of the data key that sealed the last entry, if any.
     pub fn key_of_last(&self) -> Option<KeyId> {
         let entry = self
             .engine
@@ -250,7 +247,7 @@ impl<F: FileSystem> RaftLog<F> {
         Some(Sealer::peek(0, &entry.data).ok()?.key_id)
     }
 
-    /// Text of a one-shot marker.
+    /// Reads a marker, a named string stored with the log.
     pub fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
         let marker: Option<records::Marker> = self.record(&marker_key(name))?;
         Ok(marker.map(|marker| marker.0))
@@ -274,8 +271,8 @@ impl<F: FileSystem> RaftLog<F> {
 }
 
 impl RaftLog {
-    /// Makes this the log of a member: writes its identity, its first hard state and its first entries
-    /// (none for a member that joins), durably and at once.
+    /// Initializes the log with a member's identity, hard state and initial entries (none when
+    /// joining), in one synced batch.
     pub fn claim(
         &mut self,
         identity: Identity,
@@ -285,7 +282,7 @@ impl RaftLog {
         self.claim_behind(identity, LogPosition::default(), hard_state, entries, None)
     }
 
-    /// Replaces the identity, durably; the raft ID of a restored member, or its new address.
+    /// Durably replaces the identity, for a new raft ID or address.
     pub fn set_identity(&mut self, identity: Identity) -> Result<(), LogError> {
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::IDENTITY, &identity)?;
@@ -294,7 +291,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Writes or removes a one-shot marker, durably.
+    /// Durably sets or removes a marker.
     pub fn set_marker(&mut self, name: &str, text: Option<&str>) -> Result<(), LogError> {
         let mut batch = LogBatch::default();
         match text {
@@ -304,9 +301,8 @@ impl RaftLog {
         self.write(batch, "write a marker of")
     }
 
-    /// Writes entries, cutting off what the log held from the first of them on, and the hard state, as
-    /// one batch, durably. Without entries and with nothing but a new commit index it writes nothing:
-    /// the index is kept for the next batch.
+    /// Writes entries and hard state in one synced batch, replacing any conflicting suffix. If only
+    /// the commit index changed, the write is deferred to the next batch.
     pub fn append(
         &mut self,
         entries: &[Entry],
@@ -318,8 +314,8 @@ impl RaftLog {
             });
         }
         let next = hard_state.map_or(self.hard_state, HardStateRecord::of);
-        let promise = (next.term, next.vote) != (self.hard_state.term, self.hard_state.vote);
-        if entries.is_empty() && !promise {
+        let must_sync = (next.term, next.vote) != (self.hard_state.term, self.hard_state.vote);
+        if entries.is_empty() && !must_sync {
             self.commit_unwritten |= next.commit != self.hard_state.commit;
             self.hard_state = next;
             return Ok(());
@@ -333,7 +329,7 @@ impl RaftLog {
             .first()
             .filter(|first| first.index <= self.last.index)
         {
-            self.lower_mark(first.index - 1)?;
+            self.lower_watermark(first.index - 1)?;
         }
         self.write(batch, "append to")?;
         self.last = last.unwrap_or(self.last);
@@ -342,8 +338,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Forgets the entries up to and including `index`, durably. Whoever calls this knows that the state
-    /// machine holds their effect durably.
+    /// Durably discards entries up to and including `index`. The caller must have synced the state
+    /// machine up to it.
     pub fn compact(&mut self, index: u64) -> Result<(), LogError> {
         if index <= self.truncated.index {
             return Ok(());
@@ -359,13 +355,13 @@ impl RaftLog {
         self.write(batch, "compact")?;
         fail::fail_point!("log::after_compact");
         self.truncated = truncated;
-        self.has_forgotten = true;
+        self.needs_purge = true;
         Ok(())
     }
 
-    /// Forgets the whole log and begins anew behind `at`, the place of an installed snapshot, durably.
+    /// Durably discards all entries and restarts the log after the snapshot position `at`.
     pub fn reset(&mut self, at: LogPosition) -> Result<(), LogError> {
-        let hard_state = self.hard_state.behind(at);
+        let hard_state = self.hard_state.after_reset(at);
         let beyond = at.index.max(self.last.index) + 1;
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::TRUNCATED, &at)?;
@@ -374,33 +370,34 @@ impl RaftLog {
         if let Some(marked) = self.mark.as_ref().map(MarkFile::mark)
             && marked.last.index >= at.index
         {
-            self.set_mark(Watermark { last: at, ..marked })?;
+            self.set_watermark(Watermark { last: at, ..marked })?;
         }
         self.write(batch, "reset")?;
         (self.truncated, self.last) = (at, at);
         self.hard_state = hard_state;
         self.commit_unwritten = false;
-        self.has_forgotten = true;
+        self.needs_purge = true;
         Ok(())
     }
 
-    /// Gives the space of forgotten entries back. Call it after compactions and every minute.
+    /// Reclaims the disk space of compacted entries. Call it after compaction and every minute.
     pub fn purge(&mut self) -> Result<(), LogError> {
-        // Asked often while nothing is forgotten, the engine writes most of the log a second time, which takes seconds.
-        if !self.has_forgotten || (self.engine.get_used_size() as u64) <= self.purge_bytes {
+        // Repeated purges without compaction make raft-engine rewrite most of the log, which takes
+        // seconds.
+        if !self.needs_purge || (self.engine.get_used_size() as u64) <= self.purge_bytes {
             return Ok(());
         }
-        // Written again, the records no longer hold on to old files.
+        // Rewrite the records so that they do not pin old files.
         self.write(self.all_records()?, "purge")?;
         self.commit_unwritten = false;
         self.engine
             .purge_expired_files()
             .map_err(|error| self.engine_error("purge", &error))?;
-        self.has_forgotten = false;
+        self.needs_purge = false;
         Ok(())
     }
 
-    /// All small records as they are.
+    /// Builds a batch that rewrites all metadata records.
     fn all_records(&self) -> Result<LogBatch, LogError> {
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
@@ -417,16 +414,17 @@ impl RaftLog {
         Ok(batch)
     }
 
-    /// Makes the present end of the log known to the next opening, durably. Call it about once a
-    /// second and before an orderly stop; it does nothing if nothing changed.
+    /// Advances the watermark to the end of the log, if it moved. Call it about once a second and
+    /// at shutdown.
+    //@ update_watermark
     pub fn mark(&mut self) -> Result<(), LogError> {
-        self.set_mark(Watermark {
+        self.set_watermark(Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
         })
     }
 
-    /// Writes what is still only in memory; the last act before an orderly stop.
+    /// Persists the deferred commit index and the watermark at shutdown.
     pub fn close(&mut self) -> Result<(), LogError> {
         if self.commit_unwritten {
             let mut batch = LogBatch::default();
@@ -437,8 +435,8 @@ impl RaftLog {
         self.mark()
     }
 
-    /// Lets the mark promise no more than the entries up to `index`, before the others are cut off.
-    fn lower_mark(&mut self, index: u64) -> Result<(), LogError> {
+    /// Lowers the watermark to at most `index`. Must precede truncating the log.
+    fn lower_watermark(&mut self, index: u64) -> Result<(), LogError> {
         let marked = match &self.mark {
             Some(file) => file.mark(),
             None => return Ok(()),
@@ -450,17 +448,17 @@ impl RaftLog {
             index,
             term: self.term(index)?,
         };
-        self.set_mark(Watermark { last, ..marked })
+        self.set_watermark(Watermark { last, ..marked })
     }
 
-    fn set_mark(&mut self, mark: Watermark) -> Result<(), LogError> {
+    fn set_watermark(&mut self, mark: Watermark) -> Result<(), LogError> {
         match &mut self.mark {
             Some(file) if file.mark() != mark => Ok(file.write(mark)?),
             _ => Ok(()),
         }
     }
 
-    /// Seals entries and adds them to a batch; returns the place of the last one.
+    /// Seals entries into a batch and returns the position of the last one.
     fn add_entries(
         &self,
         batch: &mut LogBatch,
@@ -469,11 +467,11 @@ impl RaftLog {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return Ok(None);
         };
-        let continuous = entries
+        let contiguous = entries
             .windows(2)
             .all(|pair| pair[0].index + 1 == pair[1].index);
         let fits = (self.first_index()..=self.last.index + 1).contains(&first.index);
-        if !continuous || !fits {
+        if !contiguous || !fits {
             return Err(LogError::Gap {
                 first: first.index,
                 last: last.index,
@@ -494,7 +492,7 @@ impl RaftLog {
         }))
     }
 
-    /// The entry as it goes to disk: data sealed, fields that no peer keeps left out.
+    /// Seals an entry's data and drops the fields that SwarmKit's entry format lacks.
     fn seal(&self, entry: &Entry) -> Result<Entry, LogError> {
         let context = Context::of(entry);
         let data = self
@@ -571,7 +569,7 @@ impl HardStateRecord {
     }
 }
 
-/// What a sealed entry is bound to.
+/// The associated data of a sealed entry.
 struct Context {
     group: [u8; 8],
     index: [u8; 8],

@@ -1,4 +1,4 @@
-//! Opening the log: reads the engine's state into a [`RaftLog`]. It judges nothing and repairs nothing.
+//! Loading a [`RaftLog`] from disk. Validation and repair are done by `storage::recovery`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -8,14 +8,14 @@ use raft_engine::env::FileSystem;
 use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{ADVICE_DAMAGED, ADVICE_DISK, GROUP, LogError, LogOptions, MarkFile, RaftLog};
+use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, MarkFile, RaftLog};
 use crate::storage::codec;
 use crate::storage::crypto::seal::{DekRing, SealError, Sealer, new_salt};
 use crate::storage::state_dir::StateDir;
 
 impl<F: FileSystem> RaftLog<F> {
-    /// Opens the log whose files [`super::scan::scan`] has found in order. `engine_dir` is where the engine
-    /// looks for them through `files`, which is `dir` itself unless they are opened for reading only.
+    /// Opens a log whose files have passed [`super::scan::scan`]. `engine_dir` is the log
+    /// directory, or a directory of links to its files when opening read-only.
     pub(in crate::storage) fn open_with(
         dir: &StateDir,
         engine_dir: &Path,
@@ -38,15 +38,15 @@ impl<F: FileSystem> RaftLog<F> {
             last: LogPosition::default(),
             hard_state: HardStateRecord::default(),
             commit_unwritten: false,
-            // Perhaps before the last stop.
-            has_forgotten: true,
+            // A purge may still be due from before the restart.
+            needs_purge: true,
             salt: Vec::new(),
         };
         log.load(ring)?;
         Ok(log)
     }
 
-    /// Reads the records and the ends of the log.
+    /// Loads the metadata records and the first and last index.
     fn load(&mut self, ring: &DekRing) -> Result<(), LogError> {
         self.identity = self.record::<Identity>(key::IDENTITY)?;
         if self.identity.is_none() {
@@ -71,7 +71,7 @@ impl<F: FileSystem> RaftLog<F> {
         self.load_entries()
     }
 
-    /// A log without identity is new, or it was created and never used.
+    /// Initializes a log without an identity, which must be empty.
     fn load_unclaimed(&mut self, ring: &DekRing) -> Result<(), LogError> {
         let used = self.engine.last_index(GROUP).is_some()
             || self.engine.get(GROUP, key::HARD_STATE).is_some();
@@ -91,7 +91,7 @@ impl<F: FileSystem> RaftLog<F> {
             .first_index(GROUP)
             .is_some_and(|index| index < first)
         {
-            // The truncated state is the authority: drop in memory what it has dropped.
+            // The truncated state is authoritative; drop any older entries.
             let mut batch = LogBatch::default();
             batch.add_command(GROUP, Command::Compact { index: first });
             self.engine
@@ -106,7 +106,7 @@ impl<F: FileSystem> RaftLog<F> {
         };
         if lowest != first {
             return Err(self.unusable(format!(
-                "entries {first} to {} are missing; {ADVICE_DAMAGED}",
+                "entries {first} to {} are missing; {ADVICE_CORRUPT}",
                 lowest - 1
             )));
         }
@@ -124,7 +124,7 @@ impl<F: FileSystem> RaftLog<F> {
 
     fn missing(&self, key: &[u8]) -> LogError {
         self.unusable(format!(
-            "its record {} is missing; {ADVICE_DAMAGED}",
+            "its record {} is missing; {ADVICE_CORRUPT}",
             String::from_utf8_lossy(key)
         ))
     }
@@ -138,7 +138,7 @@ impl<F: FileSystem> RaftLog<F> {
         }
     }
 
-    /// Reads every entry from `from` on, which checks its checksum and its seal.
+    /// Verifies the checksum and seal of every entry from `from` on.
     pub(in crate::storage) fn verify(&self, from: u64) -> Result<(), (u64, LogError)> {
         let mut next = from.max(self.first_index());
         while next <= self.last_index() {
@@ -150,7 +150,7 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    /// The first entry from `from` on that cannot be read by itself.
+    /// Finds the first unreadable entry at or after `from`.
     fn first_unreadable(&self, from: u64) -> u64 {
         (from..=self.last_index())
             .find(|index| self.entries(*index, index + 1, 1).is_err())
@@ -158,9 +158,9 @@ impl<F: FileSystem> RaftLog<F> {
     }
 }
 
-const ADVICE_OPEN: &str = "wait until its other user has closed it";
+const ADVICE_OPEN: &str = "wait for it to be closed";
 
-/// Bytes of entries read at once while the log is verified, 4 MiB.
+/// Bytes read per batch during verification.
 const VERIFY_BYTES: u64 = 4 << 20;
 
 fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
@@ -172,8 +172,8 @@ fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
     })
 }
 
-/// Opens the engine. It panics on some kinds of damage; the scan before it finds those, and what it
-/// might miss becomes an error here.
+/// Opens raft-engine. It panics on some kinds of corruption; any that the scan missed is converted
+/// to an error.
 fn open_engine<F: FileSystem>(
     dir: &Path,
     engine_dir: &Path,
@@ -184,7 +184,7 @@ fn open_engine<F: FileSystem>(
         attempt: "open",
         dir: dir.display().to_string(),
         reason,
-        advice: ADVICE_DAMAGED,
+        advice: ADVICE_CORRUPT,
     };
     let Some(path) = engine_dir.to_str() else {
         return Err(failed("its path is not valid UTF-8".into()));
@@ -197,8 +197,7 @@ fn open_engine<F: FileSystem>(
         target_file_size: ReadableSize(options.file_bytes),
         purge_threshold: ReadableSize(options.purge_bytes),
         recovery_threads: 2,
-        // The engine would keep some purged files to write over and remove later ones: after a kill that looks
-        // like a file that was lost.
+        // With recycling, a crash can leave gaps in the file numbers that look like lost files.
         enable_log_recycle: false,
         ..Config::default()
     };
@@ -210,17 +209,17 @@ fn open_engine<F: FileSystem>(
         Ok(Err(error)) => error,
         Err(_) => {
             return Err(failed(
-                "the log engine cannot make sense of its files".into(),
+                "raft-engine panicked while reading its files".into(),
             ));
         }
     };
     let (reason, advice) = match &error {
         raft_engine::Error::Io(io) => (io.to_string(), ADVICE_DISK),
-        // The only way to tell; the engine has no error of its own for it.
+        // raft-engine has no error variant for this.
         other if other.to_string().contains("Failed to lock file") => {
             ("it is open already".to_owned(), ADVICE_OPEN)
         }
-        other => (other.to_string(), ADVICE_DAMAGED),
+        other => (other.to_string(), ADVICE_CORRUPT),
     };
     Err(LogError::Engine {
         attempt: "open",

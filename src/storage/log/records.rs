@@ -1,4 +1,4 @@
-//! The small records that lie beside the entries in the raft log.
+//! Metadata records stored alongside the log entries.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,24 +16,24 @@ pub mod key {
     pub const MARKER: &[u8] = b"mark/";
 }
 
-/// Layout of the log that this program writes.
+/// The current log format version.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// An entry's place: index and term. (0, 0) is the place in front of the first entry.
+/// An entry's index and term. (0, 0) precedes the first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogPosition {
     pub index: u64,
     pub term: u64,
 }
 
-/// The truncated state: the log begins behind it.
+/// Stored as the truncated state: the position of the last compacted entry.
 impl Record for LogPosition {
     const KIND: &'static str = "truncated state";
     const VERSION: u8 = 1;
     const BYTES_MAX: usize = 32;
 }
 
-/// What the raft library must find again after a restart.
+/// The persisted raft hard state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HardStateRecord {
     pub term: u64,
@@ -42,8 +42,9 @@ pub struct HardStateRecord {
 }
 
 impl HardStateRecord {
-    /// Of a log that begins anew behind `at`: the term does not go back; the vote is kept if the term stays.
-    pub fn behind(self, at: LogPosition) -> HardStateRecord {
+    /// Returns the hard state after a reset to `at`. The term never decreases, and the vote is kept
+    /// unless the term changes.
+    pub fn after_reset(self, at: LogPosition) -> HardStateRecord {
         HardStateRecord {
             term: self.term.max(at.term),
             vote: if at.term > self.term { 0 } else { self.vote },
@@ -58,14 +59,14 @@ impl Record for HardStateRecord {
     const BYTES_MAX: usize = 48;
 }
 
-/// Which member of which group this log belongs to.
+/// The member and cluster that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Never 0, never used again in this group once the member is removed.
+    /// Non-zero, and never reused after the member is removed.
     pub raft_id: u64,
     pub node_id: String,
     pub cluster_id: String,
-    /// `host:port` under which the other members reach this one.
+    /// The advertised `host:port`.
     pub address: String,
     /// Seconds since 1970.
     pub created_unix_s: u64,
@@ -77,7 +78,7 @@ impl Record for Identity {
     const BYTES_MAX: usize = 4096;
 }
 
-/// What wrote the log.
+/// The log's format version and origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Format {
     pub version: u32,
@@ -91,8 +92,7 @@ impl Record for Format {
     const BYTES_MAX: usize = 256;
 }
 
-/// Text of a one-shot marker, such as "forced at …". What a group answers to a newcomer is one too, and names every
-/// member.
+/// A marker's text. The largest is a stored join response, which lists every member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marker(pub String);
 

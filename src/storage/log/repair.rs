@@ -1,5 +1,4 @@
-//! What an opening may change in a log: only what the comparison of both engines calls for, and what a
-//! person asked for who accepts the loss of entries.
+//! Log repairs made at startup, either to match the database or for `--accept-log-loss`.
 
 use raft_engine::LogBatch;
 
@@ -7,17 +6,16 @@ use super::records::{HardStateRecord, LogPosition, key};
 use super::{LogError, MarkFile, Overlay, RaftLog, Watermark};
 
 impl RaftLog<Overlay> {
-    /// Shows the log as the next start leaves it, which is going to [`RaftLog::reset`] it to this place.
-    pub(in crate::storage) fn show_reset(&mut self, at: LogPosition) {
-        self.hard_state = self.hard_state.behind(at);
+    /// Applies, in memory only, the [`RaftLog::reset`] that the next start would perform.
+    pub(in crate::storage) fn simulate_reset(&mut self, at: LogPosition) {
+        self.hard_state = self.hard_state.after_reset(at);
         (self.truncated, self.last) = (at, at);
     }
 }
 
 impl RaftLog {
-    /// Puts a new mark for the present end of the log in the place of one that is missing, damaged or
-    /// promises more than the log holds.
-    pub(in crate::storage) fn replace_mark(&mut self) -> Result<(), LogError> {
+    /// Replaces a missing, corrupt or too-high watermark with the current end of the log.
+    pub(in crate::storage) fn replace_watermark(&mut self) -> Result<(), LogError> {
         let mark = Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
@@ -34,7 +32,7 @@ impl RaftLog {
         }
     }
 
-    /// Sets the hard state without regard to the present one, durably.
+    /// Durably overwrites the hard state without validation.
     pub(in crate::storage) fn force_hard_state(
         &mut self,
         term: u64,

@@ -1,11 +1,10 @@
-//! Writing the whole log again: under another data key, and into a new file.
+//! Rewriting the log for a data key rotation.
 //!
-//! Entries that are written over take everything behind them with them, so the log can only be written
-//! again as a whole: as one batch, which a crash leaves out or leaves whole. A log that is too long for
-//! that is shortened first.
+//! Overwriting an entry truncates all later ones, so the log must be rewritten in one atomic batch.
+//! A log that is too large for that is compacted first.
 //!
-//! What was written over still stands in the log's files. The next start moves the log into a new file and
-//! removes the others ([`RaftLog::leave_old_files`]), so that nothing remains that an exchanged key opens.
+//! The overwritten entries remain in the log files. The next start copies the log to a new file and
+//! removes the others, so that nothing on disk is readable with the old key.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,45 +17,46 @@ use super::{ADVICE_DISK, Disk, LogError, LogOptions, RaftLog};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::state_dir::{self, StateDir};
 
-/// Bytes of entries written again as one batch: a tenth of a second of a slow disk.
+/// Maximum size of an online rewrite: about 100 ms on a slow disk.
 pub const RESEAL_BYTES_MAX: u64 = 16 << 20;
-/// The same at a start, when nobody waits for the log's writes. A longer log keeps its old files until a
-/// later start finds it shorter, or until they are purged.
-pub const RENEW_BYTES_MAX: u64 = 64 << 20;
+/// Maximum size of a rewrite at startup. A larger log keeps its old files until they are purged or
+/// a later start finds it smaller.
+pub const REWRITE_BYTES_MAX: u64 = 64 << 20;
 
-/// The files of the log hold what was sealed with a data key that has been exchanged.
+/// Set while the log files contain data sealed with a rotated key.
 pub const RESEALED_MARKER: &str = "resealed";
 
-/// Every write begins a new file.
+/// Options that start a new file on every write.
 const FILE_PER_WRITE: LogOptions = LogOptions {
     file_bytes: 1,
     purge_bytes: 1,
 };
 
 impl RaftLog {
-    /// Seals from now on with the ring's current key, and seals the entries of the log anew, durably. If
-    /// they are more than [`RESEAL_BYTES_MAX`], those up to the first of `forget` that is enough are
-    /// forgotten; whoever calls this knows that the state machine holds their effect durably. Returns the
-    /// number of entries; `None` if they are too many nevertheless.
-    pub fn reseal(&mut self, ring: DekRing, forget: &[u64]) -> Result<Option<u64>, LogError> {
+    /// Switches to the ring's current key and durably reseals all entries. Returns their count, or
+    /// `None` if they exceed 16 MiB.
+    ///
+    /// To get below that limit, compacts to each index of `compact_to` in turn. The state machine
+    /// must be synced up to those indexes.
+    pub fn reseal(&mut self, ring: DekRing, compact_to: &[u64]) -> Result<Option<u64>, LogError> {
         self.sealer
             .set_keys(ring)
             .map_err(|error| LogError::Seal { index: 0, error })?;
         let keep_all = self.truncated.index;
-        for target in std::iter::once(keep_all).chain(forget.iter().copied()) {
+        for target in std::iter::once(keep_all).chain(compact_to.iter().copied()) {
             self.compact(target.min(self.last.index))?;
             let mut batch = LogBatch::default();
             self.put_marker(&mut batch, RESEALED_MARKER, "")?;
-            if let Some(entries) = self.write_again(batch, RESEAL_BYTES_MAX)? {
+            if let Some(entries) = self.rewrite_entries(batch, RESEAL_BYTES_MAX)? {
                 return Ok(Some(entries));
             }
         }
         Ok(None)
     }
 
-    /// Adds all entries to a batch and writes it, durably; returns their number. `None`, and nothing is
-    /// written, if they have more than `bytes_max` bytes.
-    fn write_again(
+    /// Rewrites all entries as part of `batch` and returns their count. Writes nothing and returns
+    /// `None` if they exceed `bytes_max`.
+    fn rewrite_entries(
         &mut self,
         mut batch: LogBatch,
         bytes_max: u64,
@@ -67,15 +67,14 @@ impl RaftLog {
             return Ok(None);
         }
         self.add_entries(&mut batch, &entries)?;
-        self.write(batch, "write the entries again of")?;
-        self.has_forgotten = true;
+        self.write(batch, "rewrite")?;
+        self.needs_purge = true;
         Ok(Some(entries.len() as u64))
     }
 
-    /// Writes everything that the log holds into a new file and removes all others. The log must not be
-    /// open. False if it is too long for that; then nothing has changed. A kill leaves some of the old files
-    /// beside the new one, which any opening understands.
-    pub(in crate::storage) fn leave_old_files(
+    /// Copies a closed log to a new file and removes the old files. Returns false, without changes,
+    /// if the log is too large. Old files left by a crash are harmless.
+    pub(in crate::storage) fn rewrite_files(
         dir: &StateDir,
         ring: &DekRing,
     ) -> Result<bool, LogError> {
@@ -83,7 +82,7 @@ impl RaftLog {
         let files = Arc::new(Disk);
         let mut log = RaftLog::open_with(dir, &path, files, None, ring, &FILE_PER_WRITE)?;
         let records = log.all_records()?;
-        if log.write_again(records, RENEW_BYTES_MAX)?.is_none() {
+        if log.rewrite_entries(records, REWRITE_BYTES_MAX)?.is_none() {
             return Ok(false);
         }
         drop(log);
@@ -97,7 +96,7 @@ impl RaftLog {
     }
 }
 
-/// From the oldest on, as the engine itself removes them: what is left is a log at any moment.
+/// Removes files oldest first, as raft-engine does, so the log is valid after a crash at any point.
 fn remove_all_but_newest(dir: &Path) -> io::Result<()> {
     let mut appended = scan::list(dir, Queue::Append)?;
     appended.pop();

@@ -1,21 +1,18 @@
-//! Walks the structure of the log's files before the log engine opens them.
+//! A read-only parser for raft-engine files that distinguishes torn writes from corruption.
 //!
-//! The engine tolerates a damaged end of the last file, because a write that was under way when the
-//! machine stopped looks like that. But it takes *any* damage in that file for such an end: one flipped
-//! byte in the middle makes everything behind it vanish without a word. This module tells the two apart.
-//! Every batch is synced before the next one is written, so at most the very last batch can be torn: if
-//! anything valid lies behind a broken place, or the broken place lies in an older file, or a file is
-//! missing, durable data was damaged. Such damage is reported with file and offset, and nothing is opened.
+//! raft-engine treats *any* error in the last file as a torn write, so one flipped byte silently
+//! drops everything after it. We sync each batch before writing the next, so only the final batch
+//! can be torn. An error followed by valid data, an error in an older file or a missing file
+//! therefore means that durable data is corrupt. [`scan`] finds the first such error at startup;
+//! [`walk`] verifies every checksum and lists all errors.
 //!
-//! Format (raft-engine 0.4, versions 1 and 2): a file is a header and batches; a batch is
+//! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches:
 //!
 //! ```text
-//! length 7 | compression 1 | offset of the items 8 | [entries, CRC-32 4] | items, CRC-32 4
+//! length 7 | compression 1 | items offset 8 | [entries, CRC-32 4] | items, CRC-32 4
 //! ```
 //!
-//! where the last checksum is XORed with the file's number in version 2. Nothing here ever writes.
-//!
-//! Every checksum in the log's files, also of what is forgotten, and every broken place, not the first only.
+//! In version 2, the last checksum is XORed with the file number.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -28,12 +25,12 @@ const NUMBER_DIGITS: usize = 16;
 /// The shortest possible list of items: a count of one byte and its checksum.
 const ITEMS_BYTES_MIN: usize = 1 + CHECKSUM_BYTES;
 
-/// The two kinds of files that the engine keeps.
+/// One of raft-engine's two file queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
-    /// What was appended, in order.
+    /// New writes.
     Append,
-    /// What was still needed of purged append files.
+    /// Live data copied from purged append files.
     Rewrite,
 }
 
@@ -46,42 +43,42 @@ impl Queue {
     }
 }
 
-/// A place in a log file.
+/// An offset in a log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
     pub file: PathBuf,
     pub offset: u64,
 }
 
-/// Durable data that is broken or missing.
+/// Durable data that is corrupt or missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
-    pub place: Place,
+pub struct Corruption {
+    pub location: Location,
     pub reason: String,
 }
 
-/// What the walk found.
+/// The result of [`scan`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scan {
-    /// The first damage, if any.
-    pub damage: Option<Damage>,
-    /// Where an unfinished last write begins, if there is one.
-    pub torn: Option<Place>,
-    /// Highest entry index in any readable batch, also behind damage; 0 without entries.
+    /// The first corruption, if any.
+    pub corruption: Option<Corruption>,
+    /// The start of a torn final write, if any.
+    pub torn: Option<Location>,
+    /// The highest index in any readable batch, even after corruption; 0 if there is none.
     pub highest_index: u64,
 }
 
-/// Walks all log files of `dir`.
+/// Scans all log files in `dir`.
 pub fn scan(dir: &Path) -> io::Result<Scan> {
-    let mut found = Scan::default();
+    let mut result = Scan::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;
         for (position, file) in files.iter().enumerate() {
             if let Some(next) = files.get(position + 1)
                 && next.number != file.number + 1
             {
-                found.report(Damage {
-                    place: Place {
+                result.report(Corruption {
+                    location: Location {
                         file: dir.join(format!(
                             "{:0NUMBER_DIGITS$}{}",
                             file.number + 1,
@@ -93,20 +90,20 @@ pub fn scan(dir: &Path) -> io::Result<Scan> {
                 });
             }
             let is_last = position + 1 == files.len();
-            scan_file(file, queue, is_last, &mut found)?;
+            scan_file(file, queue, is_last, &mut result)?;
         }
     }
-    Ok(found)
+    Ok(result)
 }
 
 impl Scan {
-    /// Keeps the first damage: everything behind it is lost with it.
-    fn report(&mut self, damage: Damage) {
-        self.damage.get_or_insert(damage);
+    /// Records only the first corruption, since everything after it is lost too.
+    fn report(&mut self, corruption: Corruption) {
+        self.corruption.get_or_insert(corruption);
     }
 }
 
-fn scan_file(file: &LogFile, queue: Queue, is_last: bool, found: &mut Scan) -> io::Result<()> {
+fn scan_file(file: &LogFile, queue: Queue, is_last: bool, result: &mut Scan) -> io::Result<()> {
     let content = fs::read(&file.path)?;
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
@@ -116,8 +113,8 @@ fn scan_file(file: &LogFile, queue: Queue, is_last: bool, found: &mut Scan) -> i
         match batches.next() {
             Ok(None) => break None,
             Ok(Some(batch)) => {
-                found.highest_index = found.highest_index.max(batch.last_index());
-                last_block_broken = !batch.block_is_whole();
+                result.highest_index = result.highest_index.max(batch.last_index());
+                last_block_broken = !batch.block_is_intact();
                 last_offset = offset;
             }
             Err(reason) => break Some((offset, reason)),
@@ -129,42 +126,47 @@ fn scan_file(file: &LogFile, queue: Queue, is_last: bool, found: &mut Scan) -> i
         Some(broken) => broken,
         None => return Ok(()),
     };
-    let place = Place {
+    let location = Location {
         file: file.path.clone(),
         offset: offset as u64,
     };
-    let behind = highest_behind(&content, offset + 1, file.number, batches.version);
-    if let Some(highest) = behind {
-        found.highest_index = found.highest_index.max(highest);
+    let later_index = highest_index_after(&content, offset + 1, file.number, batches.version);
+    if let Some(highest) = later_index {
+        result.highest_index = result.highest_index.max(highest);
     }
-    match (queue, is_last, behind) {
-        // What the engine rewrites is synced in larger steps; what is missing there shows as a missing
+    match (queue, is_last, later_index) {
+        // The rewrite queue is not synced per batch. Data lost there is detected later as a missing
         // record or entry.
-        (Queue::Rewrite, true, _) | (Queue::Append, true, None) => found.torn = Some(place),
-        (_, true, Some(_)) => found.report(Damage {
-            place,
+        (Queue::Rewrite, true, _) | (Queue::Append, true, None) => result.torn = Some(location),
+        (_, true, Some(_)) => result.report(Corruption {
+            location,
             reason: format!("{reason}, but readable data follows"),
         }),
-        (_, false, _) => found.report(Damage { place, reason }),
+        (_, false, _) => result.report(Corruption { location, reason }),
     }
     Ok(())
 }
 
-/// Unwritten space is skipped in pieces of this size.
+/// Preallocated space is skipped in blocks of this size.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// Bytes in which a batch tells its length, which is not zero.
+/// Size of a batch's length field, which is never all zeros.
 const LENGTH_BYTES: usize = 8;
 
-/// Highest index of any readable batch at or behind `from`; `None` if nothing there is readable.
-fn highest_behind(content: &[u8], from: usize, number: u64, version: Option<u64>) -> Option<u64> {
+/// Returns the highest index of any readable batch at or after `from`.
+fn highest_index_after(
+    content: &[u8],
+    from: usize,
+    number: u64,
+    version: Option<u64>,
+) -> Option<u64> {
     let mut highest = None;
     let mut offset = from;
     while offset + BATCH_HEADER_BYTES + ITEMS_BYTES_MIN <= content.len() {
-        // Space that was reserved and never written: megabytes at the end of every file in use.
+        // Skip the megabytes of preallocated zeros at the end of an active file.
         while content[offset..].starts_with(&ZEROS) {
             offset += ZEROS.len() - (LENGTH_BYTES - 1);
         }
-        // A file whose own header is broken may be of either version.
+        // If the file header is corrupt, try both versions.
         let batch = match version {
             Some(version) => Batch::parse(content, offset, signature(version, number)).ok(),
             None => [0, number as u32]
@@ -182,9 +184,9 @@ fn highest_behind(content: &[u8], from: usize, number: u64, version: Option<u64>
     highest
 }
 
-/// Where the newest copy of an entry lies, for messages about it.
-pub fn locate(dir: &Path, index: u64) -> Option<Place> {
-    let mut place = None;
+/// Finds the newest copy of an entry, for error messages.
+pub fn locate(dir: &Path, index: u64) -> Option<Location> {
+    let mut location = None;
     for queue in [Queue::Rewrite, Queue::Append] {
         for file in list(dir, queue).ok()? {
             let content = fs::read(&file.path).ok()?;
@@ -196,7 +198,7 @@ pub fn locate(dir: &Path, index: u64) -> Option<Place> {
                     .iter()
                     .any(|(first, last)| (*first..=*last).contains(&index))
                 {
-                    place = Some(Place {
+                    location = Some(Location {
                         file: file.path.clone(),
                         offset: offset as u64,
                     });
@@ -205,7 +207,7 @@ pub fn locate(dir: &Path, index: u64) -> Option<Place> {
             }
         }
     }
-    place
+    location
 }
 
 /// A log file and its number.
@@ -214,7 +216,7 @@ pub struct LogFile {
     pub path: PathBuf,
 }
 
-/// The files of a queue in the order of their numbers.
+/// Lists a queue's files in order.
 pub fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -233,7 +235,7 @@ pub fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
     Ok(files)
 }
 
-/// What is XORed into the checksum of the items.
+/// Returns the value that is XORed into the items checksum.
 fn signature(version: u64, number: u64) -> u32 {
     if version >= 2 { number as u32 } else { 0 }
 }
@@ -242,7 +244,7 @@ fn signature(version: u64, number: u64) -> u32 {
 struct Batches<'a> {
     content: &'a [u8],
     number: u64,
-    /// `None` if the file's header is broken.
+    /// `None` if the file header is corrupt.
     version: Option<u64>,
     /// Where the next batch begins.
     offset: usize,
@@ -268,18 +270,18 @@ impl<'a> Batches<'a> {
         }
     }
 
-    /// Goes on with the batch at `offset`, behind a broken place.
+    /// Continues at `offset`, after a corrupt region.
     fn resume(&mut self, offset: usize) {
         self.offset = offset;
-        // A file whose own header is broken is read as what is written today.
+        // If the file header is corrupt, assume the current version.
         self.version = self.version.or(Some(2));
     }
 
-    /// The next batch; `None` at the end of the file.
+    /// Parses the next batch, or returns `None` at the end of the file.
     fn next(&mut self) -> Result<Option<Batch<'a>>, String> {
         let Some(version) = self.version else {
             self.offset = 0;
-            return Err("the header of the file is broken".into());
+            return Err("corrupt file header".into());
         };
         if self.offset >= self.content.len() {
             return Ok(None);
@@ -305,7 +307,7 @@ impl<'a> Batch<'a> {
         let rest = content.get(offset..).unwrap_or_default();
         let header = rest
             .first_chunk::<BATCH_HEADER_BYTES>()
-            .ok_or("a write is cut off")?;
+            .ok_or("truncated batch")?;
         let word = |at: usize| -> u64 {
             header[at..at + 8]
                 .iter()
@@ -317,20 +319,20 @@ impl<'a> Batch<'a> {
             && items_at >= BATCH_HEADER_BYTES
             && items_at.saturating_add(ITEMS_BYTES_MIN) <= bytes;
         if !plausible {
-            return Err("a write has no valid header".into());
+            return Err("invalid batch header".into());
         }
-        let batch = rest.get(..bytes).ok_or("a write is cut off")?;
+        let batch = rest.get(..bytes).ok_or("truncated batch")?;
         let items =
-            checked(&batch[items_at..], signature).ok_or("a write does not match its checksum")?;
+            verify_checksum(&batch[items_at..], signature).ok_or("batch checksum mismatch")?;
         Ok(Batch {
             bytes,
             block: &batch[BATCH_HEADER_BYTES..items_at],
-            entries: entry_runs(items).ok_or("a write lists something unknown")?,
+            entries: entry_runs(items).ok_or("unknown item in batch")?,
         })
     }
 
-    fn block_is_whole(&self) -> bool {
-        self.block.is_empty() || checked(self.block, 0).is_some()
+    fn block_is_intact(&self) -> bool {
+        self.block.is_empty() || verify_checksum(self.block, 0).is_some()
     }
 
     fn last_index(&self) -> u64 {
@@ -342,46 +344,46 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// The bytes in front of a checksum, if they match it.
-fn checked(bytes: &[u8], signature: u32) -> Option<&[u8]> {
+/// Verifies and strips a trailing checksum.
+fn verify_checksum(bytes: &[u8], signature: u32) -> Option<&[u8]> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
     let matches = crc32fast::hash(body) == u32::from_le_bytes(*checksum) ^ signature;
     matches.then_some(body)
 }
 
-/// First and last index of each run of entries that a list of items names.
+/// Parses an item list and returns the index range of each run of entries.
 fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
     let mut reader = Reader(items);
     let mut runs = Vec::new();
-    for _ in 0..reader.number()? {
-        reader.number()?;
+    for _ in 0..reader.varint()? {
+        reader.varint()?;
         match reader.byte()? {
             // Entries: count, first index, end of each.
             1 => {
-                let count = reader.number()?;
+                let count = reader.varint()?;
                 if count > 0 {
-                    let first = reader.number()?;
+                    let first = reader.varint()?;
                     runs.push((first, first.checked_add(count - 1)?));
                 }
                 for _ in 0..count {
-                    reader.number()?;
+                    reader.varint()?;
                 }
             }
             // Commands: clean, or compact with an index.
             2 => match reader.byte()? {
                 1 => {}
                 2 => {
-                    reader.number()?;
+                    reader.varint()?;
                 }
                 _ => return None,
             },
             // A key that is put with a value, or deleted.
             3 => {
                 let put = reader.byte()? == 1;
-                let key_bytes = reader.number()?;
+                let key_bytes = reader.varint()?;
                 reader.skip(key_bytes)?;
                 if put {
-                    let value_bytes = reader.number()?;
+                    let value_bytes = reader.varint()?;
                     reader.skip(value_bytes)?;
                 }
             }
@@ -391,7 +393,7 @@ fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
     Some(runs)
 }
 
-/// Reads the numbers of a list of items.
+/// A cursor over an item list.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
@@ -401,8 +403,8 @@ impl Reader<'_> {
         Some(*byte)
     }
 
-    /// A number in groups of 7 bits, lowest first.
-    fn number(&mut self) -> Option<u64> {
+    /// Reads a varint.
+    fn varint(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -420,64 +422,64 @@ impl Reader<'_> {
     }
 }
 
-/// What was found in the log's files.
+/// The result of [`walk`].
 #[derive(Debug, Default)]
 pub struct Walk {
     pub files: u64,
     pub bytes: u64,
     /// Batches whose checksums match.
     pub batches: u64,
-    /// Broken places with readable data behind them, and missing files.
-    pub damages: Vec<Damage>,
-    /// A broken last batch: a write that was cut short, or damage to it.
-    pub unfinished: Vec<Damage>,
+    /// Missing files, and errors followed by readable data.
+    pub corruptions: Vec<Corruption>,
+    /// Errors in a final batch, which may be torn writes or corruption.
+    pub unfinished: Vec<Corruption>,
 }
 
-/// Broken places that are kept.
-const PLACES_MAX: usize = 1000;
+/// Maximum number of errors recorded.
+const ERRORS_MAX: usize = 1000;
 
 impl Walk {
-    fn damage(&mut self, damage: Damage) {
-        if self.damages.len() < PLACES_MAX {
-            self.damages.push(damage);
+    fn corruption(&mut self, corruption: Corruption) {
+        if self.corruptions.len() < ERRORS_MAX {
+            self.corruptions.push(corruption);
         }
     }
 }
 
-/// Walks all log files of `dir`. Holds one file in memory. `progress` is told the bytes done.
+/// Verifies all log files in `dir`, one at a time. Calls `progress` with the bytes read.
 pub fn walk(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Walk> {
-    let mut found = Walk::default();
+    let mut result = Walk::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;
         for (position, file) in files.iter().enumerate() {
             let content = std::fs::read(&file.path)?;
             let is_last = position + 1 == files.len();
-            walk_file(&content, file.number, &file.path, is_last, &mut found);
-            found.files += 1;
-            found.bytes += content.len() as u64;
-            progress(found.bytes);
+            walk_file(&content, file.number, &file.path, is_last, &mut result);
+            result.files += 1;
+            result.bytes += content.len() as u64;
+            progress(result.bytes);
             if files
                 .get(position + 1)
                 .is_some_and(|next| next.number != file.number + 1)
             {
-                found.damage(Damage {
-                    place: Place {
+                result.corruption(Corruption {
+                    location: Location {
                         file: file.path.clone(),
                         offset: content.len() as u64,
                     },
-                    reason: "the file behind this one is missing".into(),
+                    reason: "the next file is missing".into(),
                 });
             }
         }
     }
-    Ok(found)
+    Ok(result)
 }
 
-fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, found: &mut Walk) {
+fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &mut Walk) {
     let mut batches = Batches::new(content, number);
-    // The last thing in the file, if it is broken; what it is depends on whether anything follows.
-    let mut open: Option<Damage> = None;
-    let place = |offset: usize| Place {
+    // The latest error. It is corruption if anything readable follows.
+    let mut trailing: Option<Corruption> = None;
+    let location = |offset: usize| Location {
         file: path.to_owned(),
         offset: offset as u64,
     };
@@ -486,9 +488,9 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, found: &mu
         let reason = match batches.next() {
             Ok(None) => break,
             Ok(Some(batch)) => {
-                found.damages.extend(open.take());
-                found.batches += 1;
-                if batch.block_is_whole() {
+                result.corruptions.extend(trailing.take());
+                result.batches += 1;
+                if batch.block_is_intact() {
                     continue;
                 }
                 "entries do not match their checksum".to_owned()
@@ -501,16 +503,16 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, found: &mu
                 match next_readable(content, offset + 1, number, version) {
                     Some(next) => {
                         batches.resume(next);
-                        found.damage(Damage {
-                            place: place(offset),
+                        result.corruption(Corruption {
+                            location: location(offset),
                             reason,
                         });
                         continue;
                     }
                     None => {
-                        found.damages.extend(open.take());
-                        open = Some(Damage {
-                            place: place(offset),
+                        result.corruptions.extend(trailing.take());
+                        trailing = Some(Corruption {
+                            location: location(offset),
                             reason,
                         });
                         break;
@@ -518,21 +520,23 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, found: &mu
                 }
             }
         };
-        open = Some(Damage {
-            place: place(offset),
+        trailing = Some(Corruption {
+            location: location(offset),
             reason,
         });
     }
-    let header = place(0);
-    match open {
-        // The header of a file is never the end of a write.
-        Some(damage) if !is_last || damage.place == header => found.damage(damage),
-        Some(damage) => found.unfinished.push(damage),
+    let header = location(0);
+    match trailing {
+        // A bad file header is never a torn write.
+        Some(corruption) if !is_last || corruption.location == header => {
+            result.corruption(corruption)
+        }
+        Some(corruption) => result.unfinished.push(corruption),
         None => {}
     }
 }
 
-/// Whether nothing but reserved space follows.
+/// Returns true if only preallocated zeros follow.
 fn is_unwritten(content: &[u8], from: usize) -> bool {
     from > 0
         && content
@@ -540,7 +544,7 @@ fn is_unwritten(content: &[u8], from: usize) -> bool {
             .is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
 }
 
-/// Where the next readable batch begins.
+/// Finds the offset of the next readable batch.
 fn next_readable(content: &[u8], from: usize, number: u64, version: Option<u64>) -> Option<usize> {
     let signatures: Vec<u32> = match version {
         Some(version) => vec![signature(version, number)],
@@ -550,7 +554,7 @@ fn next_readable(content: &[u8], from: usize, number: u64, version: Option<u64>)
         .len()
         .checked_sub(BATCH_HEADER_BYTES + ITEMS_BYTES_MIN)?;
     (from..=last).find(|offset| {
-        // Reserved space holds nothing; its zeros need no closer look.
+        // Skip preallocated zeros without parsing.
         content[*offset..][..8].iter().any(|byte| *byte != 0)
             && signatures
                 .iter()

@@ -43,7 +43,7 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     }
 }
 
-/// A state directory with its engines, opened and closed at will.
+/// A state directory that tests can open repeatedly.
 struct Fixture {
     temp: tempfile::TempDir,
     options: EngineOptions,
@@ -67,7 +67,7 @@ impl Fixture {
             .log
     }
 
-    /// Lets the closed database say that this entry was applied.
+    /// Sets the applied index in the closed database.
     fn apply(&self, index: u64, term: u64) {
         let path = self.temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &self.options.db).unwrap();
@@ -78,7 +78,7 @@ impl Fixture {
         changes.commit().unwrap();
     }
 
-    /// A log of a member with entries 1 to `last` of term 1.
+    /// Creates a claimed log with entries 1 to `last` in term 1.
     fn claimed(&self, last: u64) -> RaftLog {
         let mut log = self.open();
         log.claim(identity(), &hard_state(1, 11, 0), &[]).unwrap();
@@ -97,7 +97,7 @@ fn assert_holds(log: &RaftLog, expected: &[Entry]) {
 }
 
 #[test]
-fn what_was_appended_is_there_after_a_reopen() {
+fn appends_survive_reopen() {
     let fixture = Fixture::new();
     let mut log = fixture.open();
     assert_eq!(log.identity(), None);
@@ -138,7 +138,7 @@ fn reads_are_limited_but_make_progress() {
 }
 
 #[test]
-fn a_commit_index_alone_is_not_written_until_the_next_batch_or_the_end() {
+fn commit_index_write_is_deferred() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
     let size = log.engine.get_used_size();
@@ -170,9 +170,8 @@ fn a_commit_index_alone_is_not_written_until_the_next_batch_or_the_end() {
     assert_eq!(fixture.open().hard_state().commit, 8);
 }
 
-/// Nothing is wrong with a log that is merely open, so nobody is told to give it up.
 #[test]
-fn a_log_that_is_open_is_not_called_damaged() {
+fn locked_log_is_not_reported_as_corrupt() {
     let fixture = Fixture::new();
     let log = fixture.claimed(1);
     let (dir, options) = (fixture.dir(), LogOptions::default());
@@ -183,9 +182,9 @@ fn a_log_that_is_open_is_not_called_damaged() {
     assert!(!error.contains("--accept-log-loss"), "{error}");
 }
 
-/// The engine would panic on these.
+/// raft-engine would panic on these.
 #[test]
-fn gaps_and_forgotten_places_are_refused_before_the_engine_sees_them() {
+fn gaps_and_compacted_indexes_are_rejected() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
     log.compact(4).unwrap();
@@ -213,7 +212,7 @@ fn gaps_and_forgotten_places_are_refused_before_the_engine_sees_them() {
 }
 
 #[test]
-fn a_lower_index_cuts_the_old_tail_off() {
+fn conflicting_append_truncates_suffix() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
     log.mark().unwrap();
@@ -221,7 +220,7 @@ fn a_lower_index_cuts_the_old_tail_off() {
         .unwrap();
     let expected = [entries(1..=5, 1), entries(6..=7, 2)].concat();
     assert_holds(&log, &expected);
-    // The mark of entry 9 must not make the shorter log look damaged.
+    // The old watermark at index 9 must not make the shorter log look corrupt.
     drop(log);
     let log = fixture.open();
     assert_holds(&log, &expected);
@@ -229,7 +228,7 @@ fn a_lower_index_cuts_the_old_tail_off() {
 }
 
 #[test]
-fn compaction_forgets_and_keeps_the_term_of_the_last_forgotten_entry() {
+fn compaction_keeps_last_compacted_term() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
     log.compact(4).unwrap();
@@ -254,7 +253,7 @@ fn compaction_forgets_and_keeps_the_term_of_the_last_forgotten_entry() {
 }
 
 #[test]
-fn a_wholly_compacted_log_goes_on() {
+fn fully_compacted_log_accepts_appends() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
     log.compact(9).unwrap();
@@ -268,7 +267,7 @@ fn a_wholly_compacted_log_goes_on() {
 }
 
 #[test]
-fn after_a_snapshot_the_log_begins_behind_it() {
+fn reset_restarts_log_after_snapshot() {
     for last in [0, 9, 60] {
         let fixture = Fixture::new();
         let mut log = fixture.claimed(last);
@@ -299,7 +298,7 @@ fn after_a_snapshot_the_log_begins_behind_it() {
 }
 
 #[test]
-fn an_entry_moved_to_another_index_or_term_does_not_open() {
+fn entry_moved_to_another_index_or_term_does_not_open() {
     let fixture = Fixture::new();
     let log = fixture.claimed(3);
     for (index, term) in [(4, 1), (3, 2)] {
@@ -310,11 +309,10 @@ fn an_entry_moved_to_another_index_or_term_does_not_open() {
             error.contains(&format!("entry {index} cannot be read")),
             "{error}"
         );
-        assert!(error.contains("seal is broken"), "{error}");
+        assert!(error.contains("authentication failed"), "{error}");
     }
 }
 
-/// Nothing of an entry's data can be read in the files.
 #[test]
 fn entries_are_sealed_on_disk() {
     let fixture = Fixture::new();
@@ -327,16 +325,16 @@ fn entries_are_sealed_on_disk() {
     }
 }
 
-/// A message to another member has room for so much, however little it takes on disk.
+/// Raft messages are limited by uncompressed size.
 #[test]
-fn entries_count_with_their_full_size() {
+fn read_limit_uses_uncompressed_size() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(1);
-    let alike = |index| Entry {
+    let compressible = |index| Entry {
         data: vec![1; 500_000].into(),
         ..entry(index, 1)
     };
-    let all: Vec<Entry> = (2..=20).map(alike).collect();
+    let all: Vec<Entry> = (2..=20).map(compressible).collect();
     log.append(&all, None).unwrap();
     for (bytes_max, count) in [(0, 1), (1 << 20, 2), (3 << 20, 6), (u64::MAX, 19)] {
         let found = log.entries(2, 21, bytes_max).unwrap();
@@ -382,9 +380,8 @@ fn purging_bounds_the_directory() {
     assert_eq!(log.identity(), Some(&identity()));
 }
 
-/// What nobody has forgotten is not written a second time, however long the log stays as it is.
 #[test]
-fn purging_leaves_the_entries_where_they_are() {
+fn purge_without_compaction_does_not_rewrite() {
     let mut fixture = Fixture::new();
     fixture.options.log = LogOptions {
         file_bytes: 16 << 10,
@@ -415,7 +412,7 @@ fn resident_bytes() -> u64 {
     kib.unwrap().parse::<u64>().unwrap() << 10
 }
 
-/// What the log keeps in memory counts entries, not only their bytes.
+/// Per-entry overhead must stay small even when entries carry almost no data.
 #[test]
 fn tiny_entries_need_little_memory() {
     let total = scaled(2_000_000);
@@ -450,7 +447,7 @@ mod failpoints {
     use super::*;
 
     #[test]
-    fn a_full_disk_refuses_writes_and_nothing_else() {
+    fn full_disk_rejects_appends_until_space_returns() {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.claimed(9);
@@ -474,7 +471,7 @@ mod failpoints {
     }
 
     #[test]
-    fn a_failed_sync_ends_the_thread_before_anything_is_acknowledged() {
+    fn failed_sync_panics_before_acknowledging() {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.claimed(9);

@@ -1,10 +1,9 @@
-//! The watermark: a small file that says how far the log is known to reach.
+//! The watermark file, a lower bound on the durable end of the log.
 //!
-//! The log engine can lose the end of the log to a single damaged byte and open as if nothing had
-//! happened. The mark is written and synced after the log itself, at most once a second and on an orderly
-//! stop; the next opening compares. Two slots are written in turn, so that a torn write leaves the
-//! previous mark. The mark never says more than the log holds: before the log is cut back, the mark is
-//! lowered first.
+//! raft-engine can silently lose the log's tail to one corrupt byte; comparing with the watermark
+//! at startup detects that. It is synced after the log, at most once a second and at shutdown, and
+//! is lowered before the log is truncated, so it never exceeds the log. Writes alternate between
+//! two slots, so a torn write leaves the previous value.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,22 +17,23 @@ use crate::storage::state_dir::{self, FILE_MODE, StateDirError};
 const SLOT_BYTES: usize = 64;
 const MAGIC: &[u8; 8] = b"SWARMRK1";
 
-/// What a mark says.
+/// The log state that is known to be durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Watermark {
-    /// The last entry known to be in the log, durably.
+    /// The last durable entry.
     pub last: LogPosition,
-    /// The term of the hard state known to be in the log, durably.
+    /// The term of the durable hard state.
     pub hard_state_term: u64,
 }
 
-/// Why the mark cannot be read or written.
+/// A watermark file error.
 #[derive(Debug, thiserror::Error)]
+//@ WatermarkError
 pub enum MarkError {
     #[error("{0} is missing")]
     Missing(String),
-    #[error("{0} is damaged in both of its halves")]
-    Damaged(String),
+    #[error("both slots of {0} are corrupt")]
+    Corrupt(String),
     #[error("cannot {attempt} {path}: {error}")]
     Io {
         attempt: &'static str,
@@ -44,8 +44,9 @@ pub enum MarkError {
     Files(#[from] StateDirError),
 }
 
-/// The open mark file.
+/// An open watermark file.
 #[derive(Debug)]
+//@ WatermarkFile
 pub struct MarkFile {
     path: PathBuf,
     file: File,
@@ -63,7 +64,7 @@ impl MarkFile {
         MarkFile::open(path, true)
     }
 
-    /// Opens an existing file and reads the newest mark.
+    /// Opens an existing file and reads the newest valid slot.
     pub fn open(path: &Path, writable: bool) -> Result<MarkFile, MarkError> {
         let name = || path.display().to_string();
         let file = OpenOptions::new()
@@ -78,12 +79,12 @@ impl MarkFile {
                     error,
                 },
             })?;
-        let mut newest = None;
+        let mut slots = Vec::new();
         for slot in 0..2 {
             let mut bytes = [0; SLOT_BYTES];
             let read = file.read_exact_at(&mut bytes, (slot * SLOT_BYTES) as u64);
             match read {
-                Ok(()) => newest = newest.max_by_sequence(decode(&bytes)),
+                Ok(()) => slots.extend(decode(&bytes)),
                 // A file that is too short lacks the slot.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => {
@@ -95,7 +96,8 @@ impl MarkFile {
                 }
             }
         }
-        let (sequence, mark) = newest.ok_or_else(|| MarkError::Damaged(name()))?;
+        let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
+        let (sequence, mark) = newest.ok_or_else(|| MarkError::Corrupt(name()))?;
         Ok(MarkFile {
             path: path.to_owned(),
             file,
@@ -104,23 +106,23 @@ impl MarkFile {
         })
     }
 
-    /// Number of slots that do not match their checksum: one after a write that was cut short.
+    /// Counts the slots that fail their checksum. One is expected after a torn write.
     pub fn broken_slots(path: &Path) -> io::Result<usize> {
         let content = std::fs::read(path)?;
         let slots = [0, 1].map(|slot| content.get(slot * SLOT_BYTES..));
-        let whole = slots
+        let intact = slots
             .into_iter()
             .flatten()
             .filter_map(|slot| decode(slot.first_chunk()?));
-        Ok(slots.len() - whole.count())
+        Ok(slots.len() - intact.count())
     }
 
-    /// The newest mark.
+    /// Returns the current watermark.
     pub fn mark(&self) -> Watermark {
         self.mark
     }
 
-    /// Writes a new mark, durably.
+    /// Durably writes a new watermark.
     pub fn write(&mut self, mark: Watermark) -> Result<(), MarkError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
@@ -135,20 +137,6 @@ impl MarkFile {
         self.sequence = sequence;
         self.mark = mark;
         Ok(())
-    }
-}
-
-trait Newest {
-    fn max_by_sequence(self, other: Self) -> Self;
-}
-
-impl Newest for Option<(u64, Watermark)> {
-    fn max_by_sequence(self, other: Self) -> Self {
-        match (self, other) {
-            (Some(one), Some(two)) if one.0 >= two.0 => Some(one),
-            (one, None) => one,
-            (_, two) => two,
-        }
     }
 }
 
@@ -195,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_mark_is_read_and_a_torn_write_leaves_the_previous() {
+    fn torn_write_leaves_previous_watermark() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
         let mut file = MarkFile::create(&path, mark(0)).unwrap();
@@ -203,11 +191,11 @@ mod tests {
             file.write(mark(index)).unwrap();
             assert_eq!(MarkFile::open(&path, false).unwrap().mark(), mark(index));
         }
-        let whole = std::fs::read(&path).unwrap();
-        assert_eq!(whole.len(), 128);
-        // Sequence 6 (the fifth write after 0 and 1) lies in slot 0: any damage there leaves 4.
+        let intact = std::fs::read(&path).unwrap();
+        assert_eq!(intact.len(), 128);
+        // The fifth write has sequence 6 and is in slot 0, so corrupting that slot leaves index 4.
         for at in 0..SLOT_BYTES {
-            let mut torn = whole.clone();
+            let mut torn = intact.clone();
             torn[at] ^= 0x10;
             std::fs::write(&path, &torn).unwrap();
             assert_eq!(MarkFile::open(&path, false).unwrap().mark(), mark(4));
@@ -215,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_wholly_damaged_mark_is_told_apart() {
+    fn missing_and_corrupt_files_are_distinguished() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
         assert!(matches!(
@@ -226,7 +214,7 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             assert!(matches!(
                 MarkFile::open(&path, false),
-                Err(MarkError::Damaged(_))
+                Err(MarkError::Corrupt(_))
             ));
         }
     }

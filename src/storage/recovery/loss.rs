@@ -1,5 +1,5 @@
-//! Starting on what is left of a damaged log: only on request, only for a manager that is alone, never
-//! without keeping the damaged files and saying what is lost.
+//! Recovery from a corrupt log with `--accept-log-loss`. Allowed only for a single manager. Corrupt
+//! files are copied before they are truncated, and the loss is reported.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -9,21 +9,21 @@ use raft::eraftpb::Entry;
 
 use super::{OpenError, ValidationError};
 use crate::storage::db::Applied;
-use crate::storage::log::scan::{self, Damage, Queue};
+use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
 use crate::storage::state_dir::{self, StateDirError};
 
-/// Names tried for the directory that keeps the damaged files.
-const KEPT_MAX: u32 = 10_000;
+/// Maximum number of preserved copies of corrupt logs.
+const COPIES_MAX: u32 = 10_000;
 
-/// What was given up.
+/// A report of discarded log entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogLoss {
-    /// What was wrong, in the order it was met.
+    /// The problems found, in order.
     pub reasons: Vec<String>,
-    /// First and last entry that are known to be lost; entries behind them may be lost as well.
+    /// The index range known to be lost. Later entries may be lost as well.
     pub entries: Option<(u64, u64)>,
-    /// Where the damaged log files were kept.
+    /// The directory that holds a copy of the corrupt log files.
     pub kept_in: Option<PathBuf>,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for LogLoss {
         }
         write!(f, ": {}", self.reasons.join("; "))?;
         match &self.kept_in {
-            Some(path) => write!(f, "; the damaged files are kept in {}", path.display()),
+            Some(path) => write!(f, "; the corrupt files are kept in {}", path.display()),
             None => Ok(()),
         }
     }
@@ -50,7 +50,7 @@ impl LogLoss {
         (!self.reasons.is_empty()).then_some(self)
     }
 
-    fn lose(&mut self, first: u64, last: u64) {
+    fn record_lost(&mut self, first: u64, last: u64) {
         if first > last {
             return;
         }
@@ -58,17 +58,21 @@ impl LogLoss {
         self.entries = Some((known_first.min(first), known_last.max(last)));
     }
 
-    /// Copies all log files away, then cuts the log at the damage, so that the log engine can open it.
-    pub(super) fn set_aside(&mut self, log_dir: &Path, damage: &Damage) -> Result<(), OpenError> {
-        // What was copied first is whole.
+    /// Copies the log files, then truncates the log at the corruption so that it can be opened.
+    pub(super) fn truncate_at(
+        &mut self,
+        log_dir: &Path,
+        corruption: &Corruption,
+    ) -> Result<(), OpenError> {
+        // Only the first copy has the untruncated files.
         if self.kept_in.is_none() {
-            self.kept_in = Some(keep_copies(log_dir)?);
+            self.kept_in = Some(copy_log_files(log_dir)?);
         }
         self.reasons
-            .push(ValidationError::Damage(damage.clone()).to_string());
-        cut(log_dir, damage).map_err(|error| {
+            .push(ValidationError::Corruption(corruption.clone()).to_string());
+        truncate_files(log_dir, corruption).map_err(|error| {
             OpenError::Log(LogError::Engine {
-                attempt: "cut the damaged end off",
+                attempt: "truncate",
                 dir: log_dir.display().to_string(),
                 reason: error.to_string(),
                 advice: "check the disk and the file permissions",
@@ -77,8 +81,8 @@ impl LogLoss {
         Ok(())
     }
 
-    /// Makes the log agree with what is left.
-    pub(super) fn give_up(
+    /// Resolves a validation error by resetting the log, hard state or watermark.
+    pub(super) fn repair(
         &mut self,
         log: &mut RaftLog,
         applied: Applied,
@@ -91,25 +95,27 @@ impl LogLoss {
         };
         match *refusal {
             ValidationError::TailLost { last, expected, .. } => {
-                self.lose(last.max(applied.index) + 1, expected);
+                self.record_lost(last.max(applied.index) + 1, expected);
                 if last < applied.index {
                     log.reset(at)?;
                 }
                 let state = log.hard_state();
                 log.force_hard_state(state.term, state.vote, state.commit.min(log.last_index()))?;
             }
-            ValidationError::OtherTerm { index, .. } if index == applied.index => log.reset(at)?,
+            ValidationError::TermMismatch { index, .. } if index == applied.index => {
+                log.reset(at)?
+            }
             ValidationError::TermLost { expected, .. } => {
                 log.force_hard_state(expected, 0, log.hard_state().commit)?;
             }
             _ => {}
         }
-        log.replace_mark()?;
+        log.replace_watermark()?;
         Ok(())
     }
 
-    /// Cuts off the entries from `index` on, of which the first cannot be read.
-    pub(super) fn cut_entries(
+    /// Discards the unreadable entry `index` and all later ones.
+    pub(super) fn discard_from(
         &mut self,
         log: &mut RaftLog,
         applied: Applied,
@@ -117,15 +123,15 @@ impl LogLoss {
         error: &LogError,
     ) -> Result<(), OpenError> {
         self.reasons.push(error.to_string());
-        self.lose(index, log.last_index());
+        self.record_lost(index, log.last_index());
         if index == applied.index + 1 {
-            // The entry in front of it may be as unreadable.
+            // The previous entry may be unreadable too.
             return Ok(log.reset(LogPosition {
                 index: applied.index,
                 term: applied.term,
             })?);
         }
-        // An empty entry in its place makes the engine forget it and all that follow.
+        // Overwriting it with an empty entry also truncates the later ones.
         let mut empty = Entry::default();
         (empty.index, empty.term) = (index, log.hard_state().term);
         log.append(&[empty], None)?;
@@ -135,21 +141,21 @@ impl LogLoss {
     }
 }
 
-/// Copies the log's files into a new directory beside it.
-fn keep_copies(log_dir: &Path) -> Result<PathBuf, OpenError> {
+/// Copies the log files to a new sibling directory.
+fn copy_log_files(log_dir: &Path) -> Result<PathBuf, OpenError> {
     let parent = log_dir.parent().unwrap_or(log_dir);
-    let kept = (1..KEPT_MAX)
+    let copy_dir = (1..COPIES_MAX)
         .map(|number| parent.join(format!("log-damaged-{number}")))
         .find(|path| !path.exists())
         .ok_or_else(|| StateDirError::Unsuitable {
             path: parent.display().to_string(),
-            reason: format!("already keeps {KEPT_MAX} damaged logs"),
+            reason: format!("already holds {COPIES_MAX} corrupt logs"),
         })?;
-    state_dir::create_dir(&kept)?;
+    state_dir::create_dir(&copy_dir)?;
     let copy = || -> io::Result<()> {
         for queue in [Queue::Append, Queue::Rewrite] {
             for file in scan::list(log_dir, queue)? {
-                let target = kept.join(file.path.file_name().unwrap_or_default());
+                let target = copy_dir.join(file.path.file_name().unwrap_or_default());
                 fs::copy(&file.path, &target)?;
                 File::open(&target)?.sync_all()?;
             }
@@ -157,26 +163,26 @@ fn keep_copies(log_dir: &Path) -> Result<PathBuf, OpenError> {
         Ok(())
     };
     copy().map_err(|error| StateDirError::copy(log_dir, error))?;
-    state_dir::sync_dir(&kept)?;
-    Ok(kept)
+    state_dir::sync_dir(&copy_dir)?;
+    Ok(copy_dir)
 }
 
-/// Cuts the damaged file at the damage and removes the files behind it.
-fn cut(log_dir: &Path, damage: &Damage) -> io::Result<()> {
-    let damaged = &damage.place.file;
-    let queue = match damaged.extension().and_then(|extension| extension.to_str()) {
+/// Truncates the corrupt file at the error and removes all later files.
+fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
+    let corrupt = &corruption.location.file;
+    let queue = match corrupt.extension().and_then(|extension| extension.to_str()) {
         Some("rewrite") => Queue::Rewrite,
         _ => Queue::Append,
     };
     for file in scan::list(log_dir, queue)? {
         // Names of one queue sort like their numbers.
-        if file.path > *damaged {
+        if file.path > *corrupt {
             fs::remove_file(&file.path)?;
         }
     }
-    match OpenOptions::new().write(true).open(damaged) {
+    match OpenOptions::new().write(true).open(corrupt) {
         Ok(file) => {
-            file.set_len(damage.place.offset)?;
+            file.set_len(corruption.location.offset)?;
             file.sync_all()?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

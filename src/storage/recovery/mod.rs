@@ -1,13 +1,11 @@
-//! Opens database and log of a manager together, and decides whether they may be used.
+//! Startup recovery: opens the database and the raft log and checks them against each other.
 //!
-//! Each engine can lose data in its own way and open as if nothing had happened; only together do they
-//! show it. Before raft starts, [`Engines::open`] therefore walks the log's files, compares what both
-//! engines and the watermark say, and reads and checks every entry that is not applied yet. What does not
-//! fit is refused with the file, the index and the way out. It never panics and never serves what it
-//! cannot vouch for.
+//! Either engine can lose data and still open cleanly. [`Engines::open`] therefore scans the log
+//! files, compares the database, log and watermark, and verifies every unapplied entry before raft
+//! starts. A mismatch is reported with the file, index and remedy; it never causes a panic.
 //!
-//! With `accept_log_loss` a manager that is alone can be started on what is left; the damaged files are
-//! kept beside it and the loss is reported ([`LogLoss`]).
+//! With `accept_log_loss`, a single manager starts from the intact part of the log and reports a
+//! [`LogLoss`].
 
 mod loss;
 mod read_only;
@@ -23,52 +21,51 @@ use raft_engine::env::FileSystem;
 
 use super::crypto::seal::DekRing;
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta, rows};
-use super::log::scan::{self, Damage, Place, Scan};
+use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
-    Disk, LogError, LogOptions, MarkFile, RENEW_BYTES_MAX, RESEALED_MARKER, RaftLog, Watermark,
+    Disk, LogError, LogOptions, MarkFile, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog, Watermark,
 };
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
-use validate::{RecoveryAction, Seen, judge};
+use validate::{DiskState, RecoveryAction, validate};
 
 pub use loss::LogLoss;
 pub use read_only::{ReadOnlyEngines, without_log};
 pub use validate::ValidationError;
 
-/// Text in front of the number in `FORMAT`.
+/// The text before the version number in `FORMAT`.
 const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
-/// Bytes that both engines together reserve and write when they open: a new write-ahead log of 9 MiB, a
-/// step of 2 MiB of the raft log, small files.
+/// Disk space needed to open both engines: a 9 MiB WAL, 2 MiB of raft log and small files.
 const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// Number of the first database; each installed snapshot takes the next.
 pub(super) const FIRST_NUMBER: u64 = 1;
-/// Layout of `raft/` that this program writes.
+/// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
-/// Rounds of giving up one thing after another; each kind of loss is met at most once.
+/// Bound on repair iterations. Each kind of loss occurs at most once.
 const LOSS_ROUNDS_MAX: usize = 8;
 
-/// How the engines are opened.
+/// Options for [`Engines::open`].
 #[derive(Debug, Clone, Default)]
 pub struct EngineOptions {
     pub db: DbOptions,
     pub log: LogOptions,
-    /// The cluster this node's certificate names; data of another cluster is refused.
+    /// The cluster ID from the node's certificate. Data from another cluster is rejected.
     pub cluster_id: Option<String>,
-    /// Start on what is left of a damaged log. Only for a manager that is alone in its group.
+    /// Start from the intact part of a corrupt log. Allowed only for a single manager.
     pub accept_log_loss: bool,
 }
 
-/// Both engines, ready for use.
+/// A validated database and raft log.
 pub struct Engines {
     pub db: Arc<Db>,
     pub log: RaftLog,
-    /// The last applied entry; raft goes on behind it.
+    /// The last applied entry. Raft resumes after it.
     pub applied: Applied,
-    /// What was given up, if `accept_log_loss` had anything to accept.
+    /// The entries discarded by `accept_log_loss`, if any.
     pub loss: Option<LogLoss>,
 }
 
-/// Why the engines were not opened.
+/// An error opening the engines.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -79,9 +76,9 @@ pub enum OpenError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The engines write when they open, and do not survive a disk that is full then.
+    /// Opening writes to disk, and the engines cannot handle running out of space then.
     #[error(
-        "the raft data in {dir} is not opened: {free_mib} MiB are free on its file system and \
+        "cannot open the raft data in {dir}: {free_mib} MiB are free on its file system and \
          {needed_mib} MiB are needed; nothing was changed, free some space and start again"
     )]
     NoSpace {
@@ -94,14 +91,14 @@ pub enum OpenError {
         dir: String,
         refusal: ValidationError,
     },
-    /// The error of one part, where it is repeated in a verdict about the whole.
+    /// A preformatted error from one of the engines.
     #[error("{0}")]
     Part(String),
 }
 
 impl Engines {
-    /// Opens what lies under `raft/`, or creates it. A new log belongs to no member until
-    /// [`RaftLog::claim`]. Takes longer the more the log holds that is not applied yet.
+    /// Opens or creates `raft/`, in time proportional to the log size. A new log has no identity
+    /// until [`RaftLog::claim`].
     pub fn open(
         dir: &StateDir,
         ring: &DekRing,
@@ -121,29 +118,29 @@ impl Engines {
             tracing::info!(
                 file = %torn.file.display(),
                 offset = torn.offset,
-                "the last write to the raft log was cut short and is dropped; it was not acknowledged"
+                "dropping torn, unacknowledged write at the end of the raft log"
             );
         }
-        if let Some(damage) = found.damage {
-            let refusal = ValidationError::Damage(damage.clone());
-            may_lose(dir, db.as_ref(), options, &refusal)?;
-            loss.set_aside(&dir.raft_log(), &damage)?;
+        if let Some(corruption) = found.corruption {
+            let refusal = ValidationError::Corruption(corruption.clone());
+            check_loss_allowed(dir, db.as_ref(), options, &refusal)?;
+            loss.truncate_at(&dir.raft_log(), &corruption)?;
         }
         let (mut log, mark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
         let db = match db {
             Some(db) => db,
             None => {
-                // Once there was a mark there was a database: its files may be all that is left.
+                // A watermark implies that a database existed. Its files must not be overwritten.
                 let is_used = log.identity().is_some() || dir.raft_mark().exists();
                 Arc::new(create_db(dir, ring, options, is_used)?)
             }
         };
         check_owner(dir, &db, &log, &mark, options)?;
         let applied = match log.identity() {
-            Some(_) => settle(dir, &db, &mut log, mark, options, &mut loss)?,
+            Some(_) => reconcile(dir, &db, &mut log, mark, options, &mut loss)?,
             None => Applied::default(),
         };
-        let log = leave_old_files(dir, log, ring, options)?;
+        let log = rewrite_files(dir, log, ring, options)?;
         Ok(Engines {
             db,
             log,
@@ -153,8 +150,8 @@ impl Engines {
     }
 }
 
-/// Opens the log and reads its mark. The newest entry has to be readable; if the loss is accepted, the log is cut
-/// until it is.
+/// Opens the log and its watermark. With `accept_log_loss`, truncates the log until its last entry
+/// is readable.
 fn open_log(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
@@ -169,14 +166,14 @@ fn open_log(
         };
         let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
         let opened = RaftLog::open_with(dir, &log_dir, files, mark_file, ring, &options.log);
-        let damage = match opened {
+        let corruption = match opened {
             Err(LogError::Damaged {
                 file,
                 offset,
                 reason,
                 ..
-            }) if options.accept_log_loss => Damage {
-                place: Place {
+            }) if options.accept_log_loss => Corruption {
+                location: Location {
                     file: file.into(),
                     offset,
                 },
@@ -184,16 +181,20 @@ fn open_log(
             },
             opened => return Ok((opened?, mark)),
         };
-        may_lose(dir, db, options, &ValidationError::Damage(damage.clone()))?;
-        loss.set_aside(&log_dir, &damage)?;
+        check_loss_allowed(
+            dir,
+            db,
+            options,
+            &ValidationError::Corruption(corruption.clone()),
+        )?;
+        loss.truncate_at(&log_dir, &corruption)?;
     }
 }
 
-/// Refuses to open on a file system that is all but full: what the database's own log holds becomes
-/// table files first.
+/// Checks that there is space to flush the database's WAL and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     let unflushed = match active_database(dir)? {
-        Some(path) => write_ahead_bytes(&path),
+        Some(path) => wal_bytes(&path),
         None => 0,
     };
     let needed = unflushed + snapshot::install_bytes(dir) + OPEN_BYTES_MIN;
@@ -208,42 +209,42 @@ fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// After an exchange of the data key the log moves into a new file, so that the old ones go with what they
-/// hold under the old key. Where there is no room for that it waits for another start.
-fn leave_old_files(
+/// Removes log files that still hold data under a rotated key. Deferred to a later start if disk
+/// space is short.
+fn rewrite_files(
     dir: &StateDir,
     mut log: RaftLog,
     ring: &DekRing,
     options: &EngineOptions,
 ) -> Result<RaftLog, OpenError> {
     let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older().is_empty();
-    if !is_due || dir.free_bytes()? < RENEW_BYTES_MAX + OPEN_BYTES_MIN {
+    if !is_due || dir.free_bytes()? < REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
-    // With the commit index that was settled.
+    // Persist the reconciled commit index.
     log.close()?;
     drop(log);
-    let left = RaftLog::leave_old_files(dir, ring)?;
+    let rewritten = RaftLog::rewrite_files(dir, ring)?;
     let mark = MarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
     let mut log = RaftLog::open_with(dir, &log_dir, files, Some(mark), ring, &options.log)?;
-    if left {
+    if rewritten {
         log.set_marker(RESEALED_MARKER, None)?;
-        tracing::info!("the log files from before the last exchange of the data key are gone");
+        tracing::info!("removed log files sealed with the previous data key");
     }
     Ok(log)
 }
 
-/// Bytes of the write-ahead logs of a database; 0 if they cannot be told.
-fn write_ahead_bytes(path: &Path) -> u64 {
+/// Returns the size of a database's WAL files, or 0 on error.
+fn wal_bytes(path: &Path) -> u64 {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let logs = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "log"));
     let sizes = logs.filter_map(|entry| Some(entry.metadata().ok()?.len()));
     sizes.sum()
 }
 
-/// Makes log and database agree, or refuses.
-fn settle(
+/// Validates the log against the database, repairing it where allowed.
+fn reconcile(
     dir: &StateDir,
     db: &Arc<Db>,
     log: &mut RaftLog,
@@ -251,37 +252,38 @@ fn settle(
     options: &EngineOptions,
     loss: &mut LogLoss,
 ) -> Result<Applied, OpenError> {
-    let mut seen = see(db, log, mark, options)?;
+    let mut disk = read_disk_state(db, log, mark, options)?;
     for _ in 0..LOSS_ROUNDS_MAX {
-        let applied = seen.applied;
-        match judge(&seen) {
+        let applied = disk.applied;
+        match validate(&disk) {
             RecoveryAction::Start { commit } => {
                 log.raise_commit(commit);
-                forget_installation(db, &seen)?;
+                clear_install_marker(db, &disk)?;
                 verify(dir, db, log, applied, options, loss)?;
                 return Ok(applied);
             }
             RecoveryAction::FinishInstall { at } => {
-                tracing::info!(index = at.index, "finishing the installation of a snapshot");
+                tracing::info!(index = at.index, "finishing snapshot install");
                 log.reset(at)?;
             }
             RecoveryAction::Refuse(refusal) => {
-                may_lose(dir, Some(db), options, &refusal)?;
-                loss.give_up(log, applied, &refusal)?;
+                check_loss_allowed(dir, Some(db), options, &refusal)?;
+                loss.repair(log, applied, &refusal)?;
             }
         }
         let mark = MarkFile::open(&dir.raft_mark(), false)
             .map(|file| file.mark())
             .map_err(|error| error.to_string());
-        seen = see(db, log, mark, options)?;
+        disk = read_disk_state(db, log, mark, options)?;
     }
     Err(OpenError::Part(format!(
-        "the raft data in {} cannot be made to agree; restore a backup with `swarm-db restore`",
+        "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
+         restore`",
         dir.raft().display()
     )))
 }
 
-/// Reads every entry that is not applied yet.
+/// Verifies every unapplied entry.
 fn verify(
     dir: &StateDir,
     db: &Arc<Db>,
@@ -293,15 +295,15 @@ fn verify(
     match log.verify(applied.index + 1) {
         Ok(()) => Ok(()),
         Err((index, error)) if options.accept_log_loss => {
-            require_alone(dir, db)?;
-            loss.cut_entries(log, applied, index, &error)
+            require_single_voter(dir, db)?;
+            loss.discard_from(log, applied, index, &error)
         }
         Err((_, error)) => Err(error.into()),
     }
 }
 
-/// Refuses, unless the loss of log entries was accepted and this manager is alone.
-fn may_lose(
+/// Returns the error unless log loss is accepted and this is the only voter.
+fn check_loss_allowed(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
     options: &EngineOptions,
@@ -311,24 +313,25 @@ fn may_lose(
         return Err(refused(dir, refusal.clone()));
     }
     match db {
-        Some(db) => require_alone(dir, db),
+        Some(db) => require_single_voter(dir, db),
         None => Ok(()),
     }
 }
 
-/// A member of a group that forgot what it promised could make the group lose acknowledged writes.
-fn require_alone(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
+/// Fails if there are other voters: a member that forgets acknowledged entries or votes could make
+/// the group lose committed writes.
+fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
     let membership =
         rows::read_membership(&db.view()).map_err(|error| OpenError::Part(error.to_string()))?;
     match membership.conf_state.voters.len() {
         0 | 1 => Ok(()),
-        voters => Err(refused(dir, ValidationError::NotAlone { voters })),
+        voters => Err(refused(dir, ValidationError::NotSingleVoter { voters })),
     }
 }
 
-/// Removes the marker of an installation that the log has followed.
-fn forget_installation(db: &Db, seen: &Seen) -> Result<(), OpenError> {
-    if seen.installing.is_some() {
+/// Clears the snapshot install marker once the log has been reset.
+fn clear_install_marker(db: &Db, disk: &DiskState) -> Result<(), OpenError> {
+    if disk.installing.is_some() {
         let mut changes = db.changes();
         changes.delete(ColumnFamily::Meta, meta::INSTALLING);
         changes.commit_synced()?;
@@ -336,24 +339,24 @@ fn forget_installation(db: &Db, seen: &Seen) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Gathers what [`judge()`] needs.
-fn see<F: FileSystem>(
+/// Reads the inputs for validation.
+fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
     mark: Result<Watermark, String>,
     options: &EngineOptions,
-) -> Result<Seen, OpenError> {
+) -> Result<DiskState, OpenError> {
     let applied = db.applied()?;
     let term_at = |index: u64| {
         let known = (log.truncated().index..=log.last_index()).contains(&index);
         match known.then(|| log.term(index)).transpose() {
-            // It proves nothing then, and is cut off if it is not applied.
+            // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
             term => term,
         }
     };
     let hard_state = log.hard_state();
-    Ok(Seen {
+    Ok(DiskState {
         applied,
         installing: db.record(meta::INSTALLING)?,
         truncated: log.truncated(),
@@ -369,7 +372,7 @@ fn see<F: FileSystem>(
     })
 }
 
-/// Refuses data that belongs to nobody or to another cluster.
+/// Rejects data that has no identity or belongs to another cluster.
 fn check_owner<F: FileSystem>(
     dir: &StateDir,
     db: &Db,
@@ -407,7 +410,7 @@ fn scan_log(dir: &StateDir) -> Result<Scan, OpenError> {
     scan::scan(&dir.raft_log()).map_err(|error| StateDirError::read(&dir.raft_log(), error).into())
 }
 
-/// Creates what is missing of an empty `raft/` and checks the format of an existing one.
+/// Initializes an empty `raft/`, or checks the format of an existing one.
 fn prepare(dir: &StateDir) -> Result<(), OpenError> {
     for path in [dir.raft_log(), dir.raft_db(), dir.raft_incoming()] {
         state_dir::create_dir(&path)?;
@@ -428,12 +431,12 @@ fn prepare(dir: &StateDir) -> Result<(), OpenError> {
     )?)
 }
 
-/// What `FORMAT` says of data that this program writes.
+/// Returns the contents of `FORMAT`.
 pub(super) fn format_text() -> String {
     format!("{FORMAT_TEXT}{FORMAT_VERSION}\n")
 }
 
-/// Refuses a layout that this program does not know.
+/// Rejects an unsupported format version.
 fn read_format(dir: &StateDir) -> Result<(), OpenError> {
     let path = dir.raft_format();
     let text = fs::read(&path).map_err(|error| StateDirError::read(&path, error))?;
@@ -457,12 +460,12 @@ fn is_empty(path: &Path) -> Result<bool, OpenError> {
     Ok(entries.next().is_none())
 }
 
-/// Where the database of a number lies.
+/// Returns the directory of the database with this number.
 pub(super) fn database_path(dir: &StateDir, number: u64) -> PathBuf {
     dir.raft_db().join(number.to_string())
 }
 
-/// Makes a database the one that the next opening uses, durably.
+/// Durably selects the active database.
 pub(super) fn set_active(dir: &StateDir, number: u64) -> Result<(), StateDirError> {
     state_dir::write_atomic(
         &dir.raft_active(),
@@ -471,12 +474,12 @@ pub(super) fn set_active(dir: &StateDir, number: u64) -> Result<(), StateDirErro
     )
 }
 
-/// What `ACTIVE` says of the database with this number.
+/// Returns the contents of `ACTIVE` for a database number.
 pub(super) fn active_text(number: u64) -> String {
     format!("{number}\n")
 }
 
-/// The database that `ACTIVE` names; `None` if there is no such file.
+/// Returns the path of the active database, or `None` if `ACTIVE` is missing.
 pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenError> {
     let number = active_number(dir)?;
     Ok(number.map(|number| database_path(dir, number)))
@@ -495,7 +498,7 @@ pub(super) fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
     Ok(Some(number))
 }
 
-/// Puts a snapshot in place that was received and accepted before the last stop.
+/// Installs a snapshot that was accepted before the restart.
 fn install_snapshot(
     dir: &StateDir,
     ring: &DekRing,
@@ -513,7 +516,7 @@ fn install_snapshot(
     Ok(())
 }
 
-/// Opens the active database and removes what an interrupted installation left.
+/// Opens the active database and removes any others left by an interrupted install.
 fn open_db(
     dir: &StateDir,
     path: &Path,
@@ -525,7 +528,7 @@ fn open_db(
     Ok(db)
 }
 
-/// Creates the first database, beside a log that belongs to nobody yet; what an interrupted attempt left goes.
+/// Creates the first database, removing partial attempts. Fails if the log is already in use.
 fn create_db(
     dir: &StateDir,
     ring: &DekRing,

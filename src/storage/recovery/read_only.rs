@@ -1,9 +1,8 @@
-//! Looks at the raft data of a stopped node without changing a byte.
+//! Read-only access to a stopped node's raft data, even on a read-only mount.
 //!
-//! RocksDB is opened read-only, with its own messages in a temporary directory. The log engine has no
-//! such mode; it works in a temporary directory of links, through a file system that keeps every change
-//! in memory. Both work on a read-only mount. What one of them cannot open is an error of that part only:
-//! the other is still there to be looked at.
+//! RocksDB has a read-only mode. raft-engine does not, so it runs on a temporary directory of links
+//! through a file system that keeps writes in memory. The engines open independently: if one fails,
+//! the other can still be inspected.
 
 use std::io;
 use std::os::unix::fs::symlink;
@@ -11,9 +10,10 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::validate::{RecoveryAction, judge};
+use super::validate::{RecoveryAction, validate};
 use super::{
-    EngineOptions, OpenError, ValidationError, active_database, read_format, refused, see,
+    EngineOptions, OpenError, ValidationError, active_database, read_disk_state, read_format,
+    refused,
 };
 use crate::storage::backup::BACKUP_FILE;
 use crate::storage::backup::checkpoints::is_checkpoint;
@@ -23,13 +23,14 @@ use crate::storage::log::scan::{self, Queue};
 use crate::storage::log::{MarkFile, Overlay, RaftLog};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
-/// What could be opened, and what a start of the node would say.
+/// The read-only engines, and the predicted outcome of starting the node.
 pub struct ReadOnlyEngines {
     pub db: Result<Arc<Db>, OpenError>,
     pub log: Result<RaftLog<Overlay>, OpenError>,
-    /// The last applied entry if the node would start, else why it would not.
+    /// The last applied entry if the node would start, or the error if it would not.
+    //@ status
     pub verdict: Result<Applied, OpenError>,
-    /// Holds links and messages of the engines while they are open.
+    /// Holds the log links and RocksDB's info log.
     _scratch: TempDir,
 }
 
@@ -52,10 +53,10 @@ impl ReadOnlyEngines {
             .map_err(|error| StateDirError::copy(&std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options, &scratch);
         let (log, verdict) = match without_log(dir) {
-            Some(what) => verdict_of_tables(what, &db),
+            Some(what) => check_without_log(what, &db),
             None => {
                 let mut log = open_log(dir, ring, options, &scratch);
-                let verdict = verdict(dir, &db, &mut log, options);
+                let verdict = check_startup(dir, &db, &mut log, options);
                 (log, verdict)
             }
         };
@@ -111,19 +112,19 @@ fn open_log(
     )?)
 }
 
-/// What a directory is that is laid out as a state directory, but has no log; `None` if it should have one.
+/// Describes the directory if it is a backup or checkpoint, which have no log.
 pub fn without_log(dir: &StateDir) -> Option<&'static str> {
     if dir.path().join(BACKUP_FILE).exists() {
         return Some(
-            "a backup, which has no log; `swarm-db restore` makes a state directory of it",
+            "a backup, which has no log; use `swarm-db restore` to create a state directory",
         );
     }
     is_checkpoint(dir.path()).then_some(
-        "a checkpoint, which has no log; `swarm-db backup` makes a backup of it, which can be restored",
+        "a checkpoint, which has no log; use `swarm-db backup` to create a restorable backup",
     )
 }
 
-fn verdict_of_tables(
+fn check_without_log(
     no_log: &'static str,
     db: &Result<Arc<Db>, OpenError>,
 ) -> (
@@ -137,16 +138,16 @@ fn verdict_of_tables(
     (Err(OpenError::Part(no_log.into())), verdict)
 }
 
-/// What a start would say. Shows the log as it would be then.
-fn verdict(
+/// Runs the startup checks and applies any resulting log reset in memory.
+fn check_startup(
     dir: &StateDir,
     db: &Result<Arc<Db>, OpenError>,
     log: &mut Result<RaftLog<Overlay>, OpenError>,
     options: &EngineOptions,
 ) -> Result<Applied, OpenError> {
     let found = super::scan_log(dir)?;
-    if let Some(damage) = found.damage {
-        return Err(refused(dir, ValidationError::Damage(damage)));
+    if let Some(corruption) = found.corruption {
+        return Err(refused(dir, ValidationError::Corruption(corruption)));
     }
     let part = |error: &OpenError| OpenError::Part(error.to_string());
     let log = log.as_mut().map_err(|error| part(error))?;
@@ -155,14 +156,14 @@ fn verdict(
         .map(|file| file.mark())
         .map_err(|error| error.to_string());
     super::check_owner(dir, db, log, &mark, options)?;
-    let seen = see(db, log, mark, options)?;
-    match judge(&seen) {
+    let disk = read_disk_state(db, log, mark, options)?;
+    match validate(&disk) {
         RecoveryAction::Start { .. } => {}
-        // What it holds belongs to the state that was replaced.
-        RecoveryAction::FinishInstall { at } => log.show_reset(at),
+        // The existing entries belong to the replaced state.
+        RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
         RecoveryAction::Refuse(refusal) => return Err(refused(dir, refusal)),
     }
-    log.verify(seen.applied.index + 1)
+    log.verify(disk.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;
-    Ok(seen.applied)
+    Ok(disk.applied)
 }

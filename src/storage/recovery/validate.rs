@@ -1,23 +1,22 @@
-//! Whether what database, log and watermark say fits together: a pure function of what was read.
+//! The pure consistency check between the database, log and watermark.
 //!
-//! With A = applied index, T = truncated state, L = last entry, C = commit index (spec 03 section 20.2,
-//! R6, as settled in S9):
+//! With A = applied index, T = truncated index, L = last index and C = commit index:
 //!
-//! | condition | verdict |
+//! | Condition | Result |
 //! |---|---|
-//! | A < T | the database lost what the log has forgotten: refuse |
-//! | A is the place of an unfinished snapshot installation | finish it: the log begins anew behind A |
-//! | L < max(A, C, mark) | the log lost its end: refuse |
-//! | the term at A or at the mark differs | the log is not the one that was applied: refuse |
-//! | else | start; commit := max(C, A), because an unsynced commit index may lag |
+//! | A < T | error: the database lost compacted entries |
+//! | A is an unfinished snapshot install | reset the log to A |
+//! | L < max(A, C, watermark) | error: the log lost its tail |
+//! | the term at A or at the watermark differs | error: the log has a different history |
+//! | otherwise | start with commit = max(C, A), since C is persisted lazily |
 
 use crate::storage::db::Applied;
-use crate::storage::log::scan::Damage;
+use crate::storage::log::scan::Corruption;
 use crate::storage::log::{LogPosition, Watermark};
 
-/// What was read.
+/// The persisted state to validate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct DiskState {
     pub applied: Applied,
     /// A snapshot installation that had not reached the log.
     pub installing: Option<Applied>,
@@ -32,44 +31,45 @@ pub struct Seen {
     pub term_at_mark: Option<u64>,
 }
 
-/// What to do.
+/// The action to take at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecoveryAction {
     /// Start with this commit index.
     Start {
         commit: u64,
     },
-    /// Begin the log anew behind this place, then start.
+    /// Reset the log to this position, then start.
     FinishInstall {
         at: LogPosition,
     },
     Refuse(ValidationError),
 }
 
-const REJOIN: &str = "a member of a group gets a fresh copy with `swarmd --rejoin`";
-const RESTORE: &str = "restore a backup with `swarm-db restore`, or let the member join its group again with `swarmd --rejoin`";
+const REJOIN: &str = "run `swarmd --rejoin` to resync from the other managers";
+const RESTORE: &str = "restore a backup with `swarm-db restore`, or resync with `swarmd --rejoin`";
 const ACCEPT: &str =
-    "a manager that is alone starts with `--accept-log-loss`, which prints how much is lost";
+    "a single manager can start with `--accept-log-loss`, which reports the lost entries";
 
-/// Why raft data is not used.
+/// The reason raft data failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
-    #[error("log file {}, offset {}: {}; {REJOIN}; {ACCEPT}", .0.place.file.display(), .0.place.offset, .0.reason)]
-    Damage(Damage),
+    #[error("log file {}, offset {}: {}; {REJOIN}; {ACCEPT}", .0.location.file.display(), .0.location.offset, .0.reason)]
+    Corruption(Corruption),
     #[error(
-        "the log ends at entry {last}, but entry {expected} was {proof}: its end is lost; {REJOIN}; {ACCEPT}"
+        "the log has lost its tail: it ends at entry {last}, but entry {expected} was \
+         {proof}; {REJOIN}; {ACCEPT}"
     )]
     TailLost {
         last: u64,
-        /// The highest entry that is known to have been there.
+        /// The highest index known to have existed.
         expected: u64,
-        /// How that is known.
+        /// The evidence for `expected`.
         proof: &'static str,
     },
     #[error(
         "the log holds entry {index} of term {log_term}, but {proof} says term {expected_term}; {REJOIN}; {ACCEPT}"
     )]
-    OtherTerm {
+    TermMismatch {
         index: u64,
         log_term: u64,
         expected_term: u64,
@@ -79,13 +79,14 @@ pub enum ValidationError {
         "the log's term is {term}, but term {expected} was reached: its newest records are lost; {REJOIN}; {ACCEPT}"
     )]
     TermLost { term: u64, expected: u64 },
-    #[error("the watermark that proves the log complete is unusable ({0}); {REJOIN}; {ACCEPT}")]
-    NoMark(String),
+    #[error("cannot read the log watermark ({0}); {REJOIN}; {ACCEPT}")]
+    NoWatermark(String),
     #[error(
-        "the database ends at entry {applied}, but the log begins behind entry {truncated}; {RESTORE}"
+        "the database ends at entry {applied}, but the log is compacted up to entry \
+         {truncated}; {RESTORE}"
     )]
     StateBehind { applied: u64, truncated: u64 },
-    #[error("the log does not say which member it belongs to, but data is present; {RESTORE}")]
+    #[error("the log has no member identity, but data is present; {RESTORE}")]
     NoIdentity,
     #[error("raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use; {RESTORE}")]
     NoDatabase(String),
@@ -94,80 +95,80 @@ pub enum ValidationError {
     )]
     OtherCluster { found: String, expected: String },
     #[error(
-        "log entries may only be given up by a manager that is alone, and this one has {} fellow managers; {REJOIN}",
+        "--accept-log-loss requires a single manager, but there are {} other managers; {REJOIN}",
         .voters - 1
     )]
-    NotAlone { voters: usize },
+    NotSingleVoter { voters: usize },
     #[error("raft/FORMAT {0}; start the release that wrote it")]
     Format(String),
 }
 
 impl ValidationError {
-    /// True if `--accept-log-loss` can go on from here.
+    /// Returns true if `--accept-log-loss` can recover from this error.
     pub fn is_log_loss(&self) -> bool {
         matches!(
             self,
-            ValidationError::Damage(_)
+            ValidationError::Corruption(_)
                 | ValidationError::TailLost { .. }
-                | ValidationError::OtherTerm { .. }
+                | ValidationError::TermMismatch { .. }
                 | ValidationError::TermLost { .. }
-                | ValidationError::NoMark(_)
+                | ValidationError::NoWatermark(_)
         )
     }
 }
 
-/// Decides.
-pub fn judge(seen: &Seen) -> RecoveryAction {
+/// Chooses the startup action.
+pub fn validate(disk: &DiskState) -> RecoveryAction {
     let applied = LogPosition {
-        index: seen.applied.index,
-        term: seen.applied.term,
+        index: disk.applied.index,
+        term: disk.applied.term,
     };
-    if seen.applied.index < seen.truncated.index {
+    if disk.applied.index < disk.truncated.index {
         return RecoveryAction::Refuse(ValidationError::StateBehind {
-            applied: seen.applied.index,
-            truncated: seen.truncated.index,
+            applied: disk.applied.index,
+            truncated: disk.truncated.index,
         });
     }
-    if seen.installing == Some(seen.applied) && seen.truncated != applied {
+    if disk.installing == Some(disk.applied) && disk.truncated != applied {
         return RecoveryAction::FinishInstall { at: applied };
     }
-    match find_loss(seen) {
+    match find_loss(disk) {
         Some(refusal) => RecoveryAction::Refuse(refusal),
         None => RecoveryAction::Start {
-            commit: seen.commit.max(seen.applied.index),
+            commit: disk.commit.max(disk.applied.index),
         },
     }
 }
 
-/// What shows that the log is not whole.
-fn find_loss(seen: &Seen) -> Option<ValidationError> {
-    let mark = match &seen.mark {
+/// Returns the first evidence that the log is incomplete.
+fn find_loss(disk: &DiskState) -> Option<ValidationError> {
+    let mark = match &disk.mark {
         Ok(mark) => mark,
-        Err(reason) => return Some(ValidationError::NoMark(reason.clone())),
+        Err(reason) => return Some(ValidationError::NoWatermark(reason.clone())),
     };
     let (expected, proof) = [
-        (seen.applied.index, "applied"),
-        (seen.commit, "committed"),
+        (disk.applied.index, "applied"),
+        (disk.commit, "committed"),
         (mark.last.index, "written and synced"),
     ]
     .into_iter()
     .max_by_key(|(index, _)| *index)?;
-    if seen.last.index < expected {
+    if disk.last.index < expected {
         return Some(ValidationError::TailLost {
-            last: seen.last.index,
+            last: disk.last.index,
             expected,
             proof,
         });
     }
     let comparisons = [
         (
-            seen.term_at_applied,
-            seen.applied.index,
-            seen.applied.term,
+            disk.term_at_applied,
+            disk.applied.index,
+            disk.applied.term,
             "the database",
         ),
         (
-            seen.term_at_mark,
+            disk.term_at_mark,
             mark.last.index,
             mark.last.term,
             "the watermark",
@@ -177,7 +178,7 @@ fn find_loss(seen: &Seen) -> Option<ValidationError> {
         if let Some(log_term) = log_term
             && log_term != expected_term
         {
-            return Some(ValidationError::OtherTerm {
+            return Some(ValidationError::TermMismatch {
                 index,
                 log_term,
                 expected_term,
@@ -185,9 +186,9 @@ fn find_loss(seen: &Seen) -> Option<ValidationError> {
             });
         }
     }
-    let expected = mark.hard_state_term.max(seen.last.term);
-    (seen.hard_state_term < expected).then_some(ValidationError::TermLost {
-        term: seen.hard_state_term,
+    let expected = mark.hard_state_term.max(disk.last.term);
+    (disk.hard_state_term < expected).then_some(ValidationError::TermLost {
+        term: disk.hard_state_term,
         expected,
     })
 }
@@ -201,8 +202,8 @@ mod tests {
     }
 
     /// Log of entries 11..=20 of term 2, applied up to 15, committed 18, marked 19.
-    fn healthy() -> Seen {
-        Seen {
+    fn healthy() -> DiskState {
+        DiskState {
             applied: Applied { index: 15, term: 2 },
             installing: None,
             truncated: position(10, 1),
@@ -218,39 +219,39 @@ mod tests {
         }
     }
 
-    fn refusal(change: impl FnOnce(&mut Seen)) -> ValidationError {
-        let mut seen = healthy();
-        change(&mut seen);
-        match judge(&seen) {
+    fn refusal(change: impl FnOnce(&mut DiskState)) -> ValidationError {
+        let mut disk = healthy();
+        change(&mut disk);
+        match validate(&disk) {
             RecoveryAction::Refuse(refusal) => refusal,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_lagging_commit_index_is_raised_to_the_applied_one() {
-        assert_eq!(judge(&healthy()), RecoveryAction::Start { commit: 18 });
-        let lagging = Seen {
+    fn lagging_commit_index_is_raised_to_the_applied_one() {
+        assert_eq!(validate(&healthy()), RecoveryAction::Start { commit: 18 });
+        let lagging = DiskState {
             commit: 3,
             ..healthy()
         };
-        assert_eq!(judge(&lagging), RecoveryAction::Start { commit: 15 });
+        assert_eq!(validate(&lagging), RecoveryAction::Start { commit: 15 });
     }
 
     #[test]
-    fn a_log_that_ends_too_early_is_refused_whatever_proves_it() {
+    fn lost_tail_is_detected_from_any_source() {
         let expected = |expected, proof| ValidationError::TailLost {
             last: 20,
             expected,
             proof,
         };
         assert_eq!(
-            refusal(|seen| seen.applied.index = 21),
+            refusal(|disk| disk.applied.index = 21),
             expected(21, "applied")
         );
-        assert_eq!(refusal(|seen| seen.commit = 22), expected(22, "committed"));
-        let marked = refusal(|seen| {
-            seen.mark = Ok(Watermark {
+        assert_eq!(refusal(|disk| disk.commit = 22), expected(22, "committed"));
+        let marked = refusal(|disk| {
+            disk.mark = Ok(Watermark {
                 last: position(23, 2),
                 hard_state_term: 3,
             });
@@ -261,10 +262,10 @@ mod tests {
     }
 
     #[test]
-    fn another_history_is_refused() {
+    fn term_mismatch_is_rejected() {
         assert!(matches!(
-            refusal(|seen| seen.term_at_applied = Some(1)),
-            ValidationError::OtherTerm {
+            refusal(|disk| disk.term_at_applied = Some(1)),
+            ValidationError::TermMismatch {
                 index: 15,
                 log_term: 1,
                 expected_term: 2,
@@ -272,29 +273,29 @@ mod tests {
             }
         ));
         assert!(matches!(
-            refusal(|seen| seen.term_at_mark = Some(3)),
-            ValidationError::OtherTerm {
+            refusal(|disk| disk.term_at_mark = Some(3)),
+            ValidationError::TermMismatch {
                 index: 19,
                 log_term: 3,
                 ..
             }
         ));
         assert!(matches!(
-            refusal(|seen| seen.hard_state_term = 2),
+            refusal(|disk| disk.hard_state_term = 2),
             ValidationError::TermLost {
                 term: 2,
                 expected: 3
             }
         ));
         assert!(matches!(
-            refusal(|seen| seen.mark = Err("gone".into())),
-            ValidationError::NoMark(_)
+            refusal(|disk| disk.mark = Err("gone".into())),
+            ValidationError::NoWatermark(_)
         ));
     }
 
     #[test]
-    fn a_database_behind_the_log_is_refused_for_good() {
-        let refusal = refusal(|seen| seen.applied = Applied { index: 9, term: 1 });
+    fn database_behind_compacted_log_is_unrecoverable() {
+        let refusal = refusal(|disk| disk.applied = Applied { index: 9, term: 1 });
         assert_eq!(
             refusal,
             ValidationError::StateBehind {
@@ -305,43 +306,42 @@ mod tests {
         assert!(!refusal.is_log_loss());
     }
 
-    // The log side of 04-A37, an interrupted snapshot installation
     #[test]
-    fn only_an_announced_installation_resets_the_log() {
+    fn log_is_reset_only_with_install_marker() {
         let snapshot = Applied { index: 50, term: 4 };
-        let mut seen = Seen {
+        let mut disk = DiskState {
             applied: snapshot,
             installing: Some(snapshot),
             term_at_applied: None,
             ..healthy()
         };
         assert_eq!(
-            judge(&seen),
+            validate(&disk),
             RecoveryAction::FinishInstall {
                 at: position(50, 4)
             }
         );
-        seen.installing = Some(Applied { index: 49, term: 4 });
+        disk.installing = Some(Applied { index: 49, term: 4 });
         assert!(matches!(
-            judge(&seen),
+            validate(&disk),
             RecoveryAction::Refuse(ValidationError::TailLost { .. })
         ));
         // Once the log has been reset there is nothing left to finish.
-        seen.installing = Some(snapshot);
-        (seen.truncated, seen.last) = (position(50, 4), position(50, 4));
-        (seen.hard_state_term, seen.term_at_applied) = (4, Some(4));
-        assert_eq!(judge(&seen), RecoveryAction::Start { commit: 50 });
+        disk.installing = Some(snapshot);
+        (disk.truncated, disk.last) = (position(50, 4), position(50, 4));
+        (disk.hard_state_term, disk.term_at_applied) = (4, Some(4));
+        assert_eq!(validate(&disk), RecoveryAction::Start { commit: 50 });
     }
 
     #[test]
-    fn an_empty_log_behind_a_compaction_starts() {
-        let seen = Seen {
+    fn fully_compacted_log_is_valid() {
+        let disk = DiskState {
             applied: Applied { index: 20, term: 2 },
             truncated: position(20, 2),
             term_at_applied: Some(2),
             term_at_mark: None,
             ..healthy()
         };
-        assert_eq!(judge(&seen), RecoveryAction::Start { commit: 20 });
+        assert_eq!(validate(&disk), RecoveryAction::Start { commit: 20 });
     }
 }

@@ -1,50 +1,49 @@
-//! Takes a `Snapshot` message apart while it arrives.
+//! A streaming decoder for `Snapshot` messages.
 //!
-//! Pieces of our own are whole messages, but the peer cuts its message wherever a piece is full: through an
-//! object, or through a length. What is incomplete waits for the next piece, so at most one object and one
-//! piece are in memory.
+//! Our chunks are complete messages, but SwarmKit splits at arbitrary offsets, even inside a
+//! varint. Incomplete data is buffered, so at most one object and one chunk are in memory.
 
 use prost::Message as _;
 use prost::bytes::{Buf as _, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::{
-    FIELD_MEMBERSHIP, FIELD_STORE, FIELD_VERSION, PIECE_BYTES_MAX, SnapshotError, damaged, field_of,
+    CHUNK_BYTES_MAX, FIELD_MEMBERSHIP, FIELD_STORE, FIELD_VERSION, SnapshotError, corrupt, field_of,
 };
 use crate::api::types::ClusterSnapshot;
 use crate::storage::tables::object::Table;
 
-/// Longest key and length of a field: two varints.
+/// Maximum size of a field's key and length: two varints.
 const HEADER_BYTES_MAX: usize = 20;
 
-/// The state between two pieces.
+/// The decoder state between chunks.
 #[derive(Default)]
-pub(super) struct Parts {
-    /// What has not been understood yet.
+pub(super) struct Decoder {
+    /// Input that has not been decoded yet.
     rest: BytesMut,
-    /// Bytes of the store's message that are still to come.
-    store_left: u64,
-    /// What was said of the members.
+    /// Bytes remaining in the current `StoreSnapshot` message.
+    store_remaining: u64,
+    /// The membership decoded so far.
     cluster: ClusterSnapshot,
 }
 
-/// The beginning of a field.
+/// A field's key and first varint.
 struct Header {
     field: u32,
     kind: WireType,
-    /// A length, or the number itself.
+    /// The length, or the value of a varint field.
     value: u64,
     bytes: usize,
 }
 
-impl Parts {
-    /// The objects that are complete with this piece.
-    pub fn take(&mut self, piece: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
-        self.rest.extend_from_slice(piece);
+impl Decoder {
+    /// Consumes a chunk and returns the objects that it completes.
+    pub fn take(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
+        self.rest.extend_from_slice(chunk);
         let mut objects = Vec::new();
         while let Some(header) = header_of(&self.rest)? {
-            let done = match self.store_left {
-                0 => self.outer(&header)?,
+            let done = match self.store_remaining {
+                0 => self.top_level_field(&header)?,
                 _ => match self.object(&header)? {
                     Some(object) => {
                         objects.push(object);
@@ -60,39 +59,40 @@ impl Parts {
         Ok(objects)
     }
 
-    /// What was said of the members, once everything has arrived.
+    /// Checks that the input is complete and returns the membership.
     pub fn finish(self) -> Result<ClusterSnapshot, SnapshotError> {
-        match self.rest.is_empty() && self.store_left == 0 {
-            true => Ok(self.cluster),
-            false => Err(damaged("it ends in the middle of an object")),
+        if self.rest.is_empty() && self.store_remaining == 0 {
+            Ok(self.cluster)
+        } else {
+            Err(corrupt("truncated object"))
         }
     }
 
-    /// Takes a field of the whole; false if it is not complete.
-    fn outer(&mut self, header: &Header) -> Result<bool, SnapshotError> {
+    /// Consumes a top-level field. Returns false if more input is needed.
+    fn top_level_field(&mut self, header: &Header) -> Result<bool, SnapshotError> {
         match (header.field, header.kind) {
             (FIELD_MEMBERSHIP, WireType::LengthDelimited) => {
-                let Some(part) = self.part(header)? else {
+                let Some(payload) = self.payload(header)? else {
                     return Ok(false);
                 };
-                self.cluster.merge(part).map_err(damaged)?;
+                self.cluster.merge(payload).map_err(corrupt)?;
             }
             (FIELD_STORE, WireType::LengthDelimited) => {
                 self.rest.advance(header.bytes);
-                self.store_left = header.value;
+                self.store_remaining = header.value;
             }
             (FIELD_VERSION, WireType::Varint) if header.value == 0 => {
                 self.rest.advance(header.bytes);
             }
             (FIELD_VERSION, WireType::Varint) => {
-                return Err(damaged(format!("unknown version {}", header.value)));
+                return Err(corrupt(format!("unknown version {}", header.value)));
             }
-            (field, _) => return Err(damaged(format!("unknown field {field}"))),
+            (field, _) => return Err(corrupt(format!("unknown field {field}"))),
         }
         Ok(true)
     }
 
-    /// Takes an object of the store, if it is complete.
+    /// Consumes a store object. Returns `None` if more input is needed.
     fn object(&mut self, header: &Header) -> Result<Option<(Table, Bytes)>, SnapshotError> {
         let table = Table::ALL
             .into_iter()
@@ -102,23 +102,23 @@ impl Parts {
             _ => None,
         };
         let table =
-            table.ok_or_else(|| damaged(format!("objects of an unknown kind {}", header.field)))?;
+            table.ok_or_else(|| corrupt(format!("unknown object kind {}", header.field)))?;
         let bytes = header.value.saturating_add(header.bytes as u64);
-        if bytes > self.store_left {
-            return Err(damaged("an object reaches beyond the end of the store"));
+        if bytes > self.store_remaining {
+            return Err(corrupt("object extends past the end of the store"));
         }
-        let Some(object) = self.part(header)? else {
+        let Some(object) = self.payload(header)? else {
             return Ok(None);
         };
-        self.store_left -= bytes;
+        self.store_remaining -= bytes;
         Ok(Some((table, object)))
     }
 
-    fn part(&mut self, header: &Header) -> Result<Option<Bytes>, SnapshotError> {
+    fn payload(&mut self, header: &Header) -> Result<Option<Bytes>, SnapshotError> {
         let length = usize::try_from(header.value)
             .ok()
-            .filter(|length| *length <= PIECE_BYTES_MAX)
-            .ok_or_else(|| damaged(format!("an object of {} bytes", header.value)))?;
+            .filter(|length| *length <= CHUNK_BYTES_MAX)
+            .ok_or_else(|| corrupt(format!("object too large: {} bytes", header.value)))?;
         if self.rest.len() < header.bytes + length {
             return Ok(None);
         }
@@ -127,7 +127,7 @@ impl Parts {
     }
 }
 
-/// Reads the beginning of a field; `None` if more bytes are needed.
+/// Parses a field header. Returns `None` if more input is needed.
 fn header_of(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
     let mut rest = bytes;
     let read = decode_key(&mut rest).and_then(|(field, kind)| {
@@ -142,6 +142,6 @@ fn header_of(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
             bytes: bytes.len() - rest.len(),
         })),
         Err(_) if bytes.len() < HEADER_BYTES_MAX => Ok(None),
-        Err(error) => Err(damaged(error)),
+        Err(error) => Err(corrupt(error)),
     }
 }

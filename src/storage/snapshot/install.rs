@@ -1,13 +1,13 @@
-//! Puts a received state in the place of the one that a running store shows.
+//! Snapshot install on a running store.
 //!
-//! Readers keep the state that they hold; the database below it is removed when the last of them has gone.
-//! Subscribers get the difference between both as the changes of one entry. If those are more than a
-//! subscriber's queue takes, everybody is told to look anew instead.
+//! Existing views keep the old database, which is removed when the last one is dropped. Subscribers
+//! receive the difference as one event batch, or are told to resynchronize if it exceeds their
+//! queue limit.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::{SnapshotError, build_accepted, clear, unless_damaged};
+use super::{SnapshotError, build_accepted, clear, discard_if_corrupt};
 use crate::storage::db::{ColumnFamily, meta, rows};
 use crate::storage::inspect::{Difference, diff_table};
 use crate::storage::state_dir::StateDir;
@@ -18,20 +18,20 @@ use crate::storage::watch::events::{Change, QUEUE_CHANGES_MAX};
 use crate::storage::{Membership, Store, StoreError, recovery};
 
 impl Store {
-    /// Makes the accepted snapshot the state that everybody sees, durably; returns the membership in it.
-    /// `None` if it cannot be used: then nothing has changed, and it is forgotten. To be called by the applier
-    /// only. Blocks for as long as it takes to write the whole state, unless `go_on` says no.
+    /// Durably installs the accepted snapshot and returns its membership. A corrupt snapshot is
+    /// discarded and yields `None`. Only the applier may call this. Blocks until done or until
+    /// `should_continue` returns false.
     ///
-    /// The log has to follow, and then [`Store::forget_installation`]; if the process ends before that, the
-    /// next opening makes the log follow.
-    pub(super) fn exchange(
+    /// The caller must then reset the log and call [`Store::forget_installation`]. After a crash,
+    /// startup recovery does both.
+    pub(super) fn install_snapshot(
         &self,
         dir: &StateDir,
-        go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<Membership>, SnapshotError> {
         let _applier = self.inner.applier.lock();
         let old = self.inner.state.load_full();
-        let number = recovery::active_number(dir).map_err(super::damaged)?;
+        let number = recovery::active_number(dir).map_err(super::corrupt)?;
         let old_db = old.view.db();
         let built = build_accepted(
             dir,
@@ -39,14 +39,14 @@ impl Store {
             old_db.sealer(),
             &old_db.sealer().keys(),
             old_db.options(),
-            go_on,
+            should_continue,
         );
-        let Some(db) = unless_damaged(built, &dir.raft_incoming())? else {
+        let Some(db) = discard_if_corrupt(built, &dir.raft_incoming())? else {
             return Ok(None);
         };
         let new = Arc::new(State::load(&db, self.inner.cache_bytes)?);
         let membership = rows::read_membership(&new.view)?;
-        // A member that takes in somebody else's state leads nothing.
+        // Only followers install snapshots.
         self.fail_pending(ProposeError::LostLeadership, None);
         *self.inner.membership.write() = membership.clone();
         self.inner.state.store(new.clone());
@@ -54,7 +54,7 @@ impl Store {
             Ok(Some(changes)) => self.inner.events.publish(new.applied, changes.iter()),
             Ok(None) => self.inner.events.lose_track(new.applied),
             Err(error) => {
-                tracing::warn!(%error, "the state that was replaced cannot be read in full");
+                tracing::warn!(%error, "cannot diff snapshot against previous state");
                 self.inner.events.lose_track(new.applied);
             }
         }
@@ -63,7 +63,8 @@ impl Store {
         Ok(Some(membership))
     }
 
-    /// The log begins behind the installed state now, durably.
+    /// Clears the install marker. Call it once the log has been durably reset.
+    //@ finish_install
     pub fn forget_installation(&self) -> Result<(), StoreError> {
         let state = self.inner.state.load_full();
         let mut changes = state.view.db().changes();
@@ -72,8 +73,8 @@ impl Store {
     }
 }
 
-/// What leads from one state to another: table by table the updates, the creates, the removals. `None` if it is
-/// more than a subscriber's queue takes.
+/// Computes the changes between two states: per table, updates, then creates, then removals.
+/// Returns `None` if they exceed a subscriber's queue limit.
 fn difference(old: &State, new: &State) -> Result<Option<Vec<Arc<Change>>>, StoreError> {
     let mut found = Vec::new();
     for table in Table::ALL {
@@ -95,9 +96,10 @@ fn difference(old: &State, new: &State) -> Result<Option<Vec<Arc<Change>>>, Stor
                 old,
             }));
             let count = found.len() + updated.len() + created.len() + removed.len();
-            match count > QUEUE_CHANGES_MAX {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if count > QUEUE_CHANGES_MAX {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         })?;
         if let Some(reason) = unreadable {

@@ -1,14 +1,11 @@
-//! The whole state as a stream: out of a consistent view of the database, and into a new database.
+//! Streaming raft snapshots.
 //!
-//! The form is the peer's `Snapshot` message, cut into pieces that are each a message of their own: protobuf
-//! merges them, so all pieces after each other are the whole, and neither side ever holds more than one
-//! piece in memory.
+//! The format is SwarmKit's `Snapshot` message, sent as chunks that are each a valid message.
+//! Protobuf merges concatenated messages, so neither side needs more than one chunk in memory.
 //!
-//! An incoming snapshot is first spooled below `raft/incoming`, sealed like everything else. It becomes the
-//! state of this member in one step: a new database is built beside the old one and then becomes the active
-//! one by replacing one small file. That happens while the member runs ([`Incoming::install`]);
-//! what a kill has cut short the next start does again or removes ([`install`]). At any point there is the old
-//! state or the new one.
+//! An incoming snapshot is spooled, sealed, under `raft/incoming`. [`Incoming::install`] builds a
+//! new database from it and switches over by replacing the `ACTIVE` file, so a crash leaves either
+//! the old or the new state. At startup, [`install()`] repeats an interrupted install.
 
 mod decode;
 pub(super) mod install;
@@ -37,26 +34,26 @@ use super::tables::object::{Action, Table};
 use super::{Membership, Store, StoreError, files, recovery};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
-use decode::Parts;
+use decode::Decoder;
 
-/// Bytes of objects gathered into one piece; a single larger object is a piece of its own.
-const PIECE_BYTES: usize = 256 * 1024;
-/// Largest piece that is taken in: an object is part of one log entry, which has at most 1.5 MiB.
-const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Free space that a spooled snapshot must leave.
+/// Target chunk size. A larger object gets a chunk of its own.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum accepted chunk size. An object fits in a log entry, so it is at most 1.5 MiB.
+const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Free space to preserve while spooling.
 const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
 /// Fields of `Snapshot`.
 const FIELD_VERSION: u32 = 1;
 const FIELD_MEMBERSHIP: u32 = 2;
 const FIELD_STORE: u32 = 3;
-/// Name of the spool while it is written, when it is complete, and when it is to become the state.
+/// Spool file names while receiving, once complete and once accepted by raft.
 const PART: &str = "part";
 const RECEIVED: &str = "received";
 const ACCEPTED: &str = "accepted";
-/// Context under which pieces are sealed.
+/// The associated data of spooled chunks.
 const CONTEXT: &[&[u8]] = &[b"incoming snapshot"];
 
-/// Why a snapshot could not be taken in.
+/// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error("cannot {attempt} the incoming snapshot {path}: {error}", path = .path.display())]
@@ -65,11 +62,12 @@ pub enum SnapshotError {
         path: PathBuf,
         error: io::Error,
     },
-    #[error("the disk has no room for the incoming snapshot")]
+    #[error("not enough disk space for the incoming snapshot")]
     Full,
-    #[error("the incoming snapshot is damaged: {0}")]
+    #[error("the incoming snapshot is corrupt: {0}")]
+    //@ Corrupt
     Damaged(String),
-    #[error("the installation of a snapshot was interrupted; it goes on at the next start")]
+    #[error("snapshot install was interrupted; it will resume at the next start")]
     Interrupted,
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -79,11 +77,11 @@ pub enum SnapshotError {
     Dir(#[from] StateDirError),
 }
 
-fn damaged(reason: impl ToString) -> SnapshotError {
+fn corrupt(reason: impl ToString) -> SnapshotError {
     SnapshotError::Damaged(reason.to_string())
 }
 
-/// The field of `StoreSnapshot` that holds objects of a table.
+/// Returns the `StoreSnapshot` field number for a table's objects.
 fn field_of(table: Table) -> u32 {
     match table {
         Table::Node => 1,
@@ -99,25 +97,21 @@ fn field_of(table: Table) -> u32 {
     }
 }
 
-// ---------------------------------------------------------------------------------------------------
-// Out
-
-/// The state at one log entry.
+/// A consistent snapshot to send or export.
 pub struct OutgoingSnapshot {
     source: Source,
-    /// The entry.
     at: Applied,
     membership: Membership,
 }
 
-/// Whose rows are written out.
+/// The owner of the underlying RocksDB snapshot.
 enum Source {
     Store(Arc<State>),
     Database(View),
 }
 
 impl Store {
-    /// The state as it is now, to be written out.
+    /// Takes a snapshot of the current state.
     pub fn outgoing_snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
         let state = self.inner.state.load_full();
         let membership = rows::read_membership(&state.view)?;
@@ -133,7 +127,8 @@ impl Store {
 }
 
 impl OutgoingSnapshot {
-    /// The state that a database holds which nobody changes, such as one opened for reading.
+    /// Takes a snapshot of a database that has no store, such as one opened read-only.
+    //@ from_database
     pub fn of_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
         let view = db.view();
         Ok(OutgoingSnapshot {
@@ -150,7 +145,7 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// What the consensus library has to know of it.
+    /// Returns the raft snapshot metadata.
     pub fn metadata(&self) -> raftpb::SnapshotMetadata {
         raftpb::SnapshotMetadata {
             conf_state: Some(self.membership.conf_state.clone()),
@@ -159,9 +154,9 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Hands the pieces out one after another, until `take` says no; whether it took all. Blocks on the
-    /// disk.
-    pub fn write(&self, mut take: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
+    /// Passes each chunk to `sink` until it returns false. Returns true if all chunks were
+    /// accepted. Blocks on disk I/O.
+    pub fn write(&self, mut sink: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
         let head = Snapshot {
             membership: Some(ClusterSnapshot {
                 members: self.membership.members.clone(),
@@ -169,21 +164,22 @@ impl OutgoingSnapshot {
             }),
             ..Snapshot::default()
         };
-        if !take(head.encode_to_vec()) {
+        if !sink(head.encode_to_vec()) {
             return Ok(false);
         }
         let view = self.view();
-        let mut objects = Vec::with_capacity(PIECE_BYTES);
+        let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
             let mut found = view.all_rows(family)?;
             while let Some((key, sealed)) = found.next_row()? {
-                let table = rows::table_of(key)
-                    .ok_or_else(|| StoreError::Disk("a row of an unknown table".to_owned()))?;
+                let table = rows::table_of(key).ok_or_else(|| {
+                    StoreError::Disk("row belongs to an unknown table".to_owned())
+                })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
                 let bytes = payload.len() + encoded_len_varint(payload.len() as u64) + 2;
                 if !objects.is_empty()
-                    && objects.len() + bytes > PIECE_BYTES
-                    && !take(piece_of(&std::mem::take(&mut objects)))
+                    && objects.len() + bytes > CHUNK_BYTES
+                    && !sink(wrap_chunk(&std::mem::take(&mut objects)))
                 {
                     return Ok(false);
                 }
@@ -192,36 +188,33 @@ impl OutgoingSnapshot {
                 objects.put_slice(&payload);
             }
         }
-        Ok(objects.is_empty() || take(piece_of(&objects)))
+        Ok(objects.is_empty() || sink(wrap_chunk(&objects)))
     }
 }
 
-/// A `Snapshot` message whose store has these objects.
-fn piece_of(objects: &[u8]) -> Vec<u8> {
-    let mut piece = Vec::with_capacity(objects.len() + 8);
-    encode_key(FIELD_STORE, WireType::LengthDelimited, &mut piece);
-    encode_varint(objects.len() as u64, &mut piece);
-    piece.put_slice(objects);
-    piece
+/// Wraps encoded objects in a `Snapshot` message.
+fn wrap_chunk(objects: &[u8]) -> Vec<u8> {
+    let mut chunk = Vec::with_capacity(objects.len() + 8);
+    encode_key(FIELD_STORE, WireType::LengthDelimited, &mut chunk);
+    encode_varint(objects.len() as u64, &mut chunk);
+    chunk.put_slice(objects);
+    chunk
 }
 
-// ---------------------------------------------------------------------------------------------------
-// In
-
-/// Takes in one snapshot at a time, below `raft/incoming`.
+/// The receiver for snapshots, one at a time.
 pub struct Incoming {
     dir: PathBuf,
     state_dir: Arc<StateDir>,
     store: Store,
     received: Received,
-    /// Rises while something comes in or is put in place.
+    /// Incremented for each chunk received or installed.
     progress: Arc<AtomicU64>,
 }
 
-/// Index and term of the snapshot that lies complete in the directory. Held while files are renamed.
+/// The index and term of the fully received snapshot. Locked while spool files are renamed.
 type Received = Arc<Mutex<Option<(u64, u64)>>>;
 
-/// A snapshot on its way in. If it breaks off nothing stays on the disk.
+/// A snapshot being received. Dropping it unfinished removes its file.
 pub struct Spool {
     dir: PathBuf,
     state_dir: Arc<StateDir>,
@@ -234,7 +227,7 @@ pub struct Spool {
 }
 
 impl Incoming {
-    /// The snapshots are to take the place of what `store` shows.
+    /// Creates a receiver that installs into `store`.
     pub fn new(state_dir: Arc<StateDir>, store: Store) -> Incoming {
         Incoming {
             dir: state_dir.raft_incoming(),
@@ -245,12 +238,12 @@ impl Incoming {
         }
     }
 
-    /// A number that differs from the one before if something has happened in between.
+    /// Returns a counter that increases while a transfer or install makes progress.
     pub fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
 
-    /// Begins to spool a snapshot; what an earlier attempt has left is forgotten.
+    /// Starts spooling a snapshot, replacing any partial one.
     pub fn begin(&self, metadata: &raftpb::SnapshotMetadata) -> Result<Spool, SnapshotError> {
         state_dir::create_dir(&self.dir)?;
         let path = self.dir.join(PART);
@@ -275,8 +268,8 @@ impl Incoming {
         Ok(spool)
     }
 
-    /// The snapshot of this place in the log becomes the state of this member at its next start. False if
-    /// another one has been received since: then nothing changes, and the leader sends again.
+    /// Durably marks the received snapshot for install. Returns false, without changes, if it is
+    /// not the one at `index` and `term`; the leader then sends it again.
     pub fn accept(&self, index: u64, term: u64) -> Result<bool, SnapshotError> {
         let mut received = self.received.lock();
         if *received != Some((index, term)) {
@@ -289,46 +282,52 @@ impl Incoming {
         Ok(true)
     }
 
-    /// Puts the accepted snapshot in place while everybody reads on; returns the membership in it, or `None` if
-    /// it cannot be used. Blocks for long, unless `go_on` says no. See [`Store::forget_installation`].
-    pub fn install(&self, go_on: &dyn Fn() -> bool) -> Result<Option<Membership>, SnapshotError> {
+    /// Installs the accepted snapshot while reads continue. Returns its membership, or `None` if it
+    /// is corrupt. Blocks until done or until `should_continue` returns false. Afterwards, reset
+    /// the log and call [`Store::forget_installation`].
+    pub fn install(
+        &self,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<Option<Membership>, SnapshotError> {
         if self.state_dir.free_bytes()? < install_bytes(&self.state_dir) + RESERVE_BYTES {
             return Err(SnapshotError::Full);
         }
-        let go_on = || {
+        let should_continue = || {
             self.progress.fetch_add(1, Ordering::Relaxed);
-            go_on()
+            should_continue()
         };
-        let installed = self.store.exchange(&self.state_dir, &go_on);
-        // What has arrived meanwhile went with the files of this one.
+        let installed = self
+            .store
+            .install_snapshot(&self.state_dir, &should_continue);
+        // The install also removed any snapshot received in the meantime.
         *self.received.lock() = None;
         installed
     }
 }
 
 impl Spool {
-    /// Takes a piece.
-    pub fn push(&mut self, piece: &[u8]) -> Result<(), SnapshotError> {
+    /// Seals and appends a chunk.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let path = self.dir.join(PART);
-        if piece.len() > PIECE_BYTES_MAX {
-            return Err(damaged(format!("a piece of {} bytes", piece.len())));
+        if chunk.len() > CHUNK_BYTES_MAX {
+            return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
         }
-        if self.state_dir.free_bytes()? < RESERVE_BYTES + piece.len() as u64 {
+        if self.state_dir.free_bytes()? < RESERVE_BYTES + chunk.len() as u64 {
             return Err(SnapshotError::Full);
         }
         self.progress.fetch_add(1, Ordering::Relaxed);
-        let sealed = self.sealer.seal(CONTEXT, &[], piece);
-        let sealed = sealed.map_err(damaged)?;
-        let [length, plain] = [sealed.len(), piece.len()].map(u32::try_from);
-        let length = length.map_err(damaged)?.to_be_bytes();
-        let plain = plain.map_err(damaged)?.to_be_bytes();
+        let sealed = self.sealer.seal(CONTEXT, &[], chunk);
+        let sealed = sealed.map_err(corrupt)?;
+        let [length, plain] = [sealed.len(), chunk.len()].map(u32::try_from);
+        let length = length.map_err(corrupt)?.to_be_bytes();
+        let plain = plain.map_err(corrupt)?.to_be_bytes();
         self.file
             .write_all([length, plain].as_flattened())
             .and_then(|()| self.file.write_all(&sealed))
             .map_err(failed("write", &path))
     }
 
-    /// The snapshot is complete.
+    /// Syncs the spool and marks the snapshot as received.
     pub fn finish(mut self) -> Result<(), SnapshotError> {
         let path = self.dir.join(PART);
         self.file
@@ -347,7 +346,7 @@ impl Spool {
 impl Drop for Spool {
     fn drop(&mut self) {
         if !self.is_complete {
-            // The next one begins anew in any case.
+            // On failure, the next transfer truncates the file.
             let _ = fs::remove_file(self.dir.join(PART));
         }
     }
@@ -370,8 +369,8 @@ fn rename(dir: &Path, from: &str, to: &str) -> Result<(), SnapshotError> {
     Ok(state_dir::sync_dir(dir)?)
 }
 
-/// Bytes that are needed to put an accepted snapshot in place: its objects go into write-ahead logs first and
-/// into table files then, each by itself, where they hardly compress. 0 if there is none.
+/// Estimates the disk space needed to install the accepted snapshot, or 0 if there is none. Objects
+/// are written twice, to the WAL and to SST files, and barely compress individually.
 pub(super) fn install_bytes(dir: &StateDir) -> u64 {
     let Ok(file) = File::open(dir.raft_incoming().join(ACCEPTED)) else {
         return 0;
@@ -380,13 +379,12 @@ pub(super) fn install_bytes(dir: &StateDir) -> u64 {
     while let Ok(Some((length, plain))) = next_lengths(&mut file)
         && file.seek_relative(i64::from(length)).is_ok()
     {
-        bytes += u64::from(plain).min(PIECE_BYTES_MAX as u64);
+        bytes += u64::from(plain).min(CHUNK_BYTES_MAX as u64);
     }
     2 * bytes
 }
 
-/// What stands in front of a piece in the spool: its length there, and the one it had before it was sealed.
-/// `None` at the end.
+/// Reads a spooled chunk's sealed and plain lengths. Returns `None` at the end of the file.
 fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
     let mut lengths = [0; 8];
     match file.read_exact(&mut lengths) {
@@ -398,8 +396,8 @@ fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
     Ok(Some(((lengths >> 32) as u32, lengths as u32)))
 }
 
-/// Makes an accepted snapshot the state, if there is one; returns its place in the log. To be called before
-/// the engines are opened, which then begin the log anew behind it. Blocks.
+/// Installs the accepted snapshot, if any, and returns its index. Call it before opening the
+/// engines, which then reset the log. Blocks.
 pub fn install(
     dir: &StateDir,
     active: impl FnOnce() -> Result<Option<(u64, Db)>, SnapshotError>,
@@ -413,36 +411,29 @@ pub fn install(
         return Ok(None);
     }
     let built = active().and_then(|active| {
-        let (number, old) = active.ok_or_else(|| damaged("there is no database beside it"))?;
+        let (number, old) = active.ok_or_else(|| corrupt("no active database"))?;
         let sealer = old.sealer().clone();
         drop(old);
         let db = build_accepted(dir, number, &sealer, ring, *options, &|| true)?;
         Ok(db.applied()?.index)
     });
-    let Some(at) = unless_damaged(built, &incoming)? else {
+    let Some(at) = discard_if_corrupt(built, &incoming)? else {
         return Ok(None);
     };
     clear(&incoming)?;
-    tracing::info!(
-        index = at,
-        "the state that another manager sent is in place"
-    );
+    tracing::info!(index = at, "installed snapshot");
     Ok(Some(at))
 }
 
-/// Forgets a received snapshot that cannot be used: `None`. What was there before is still in place; the leader
-/// sends again.
-fn unless_damaged<T>(
+/// Discards a corrupt snapshot and returns `None`. The old state remains and the leader resends.
+fn discard_if_corrupt<T>(
     built: Result<T, SnapshotError>,
     incoming: &Path,
 ) -> Result<Option<T>, SnapshotError> {
     match built {
         Ok(built) => Ok(Some(built)),
         Err(SnapshotError::Damaged(reason)) => {
-            tracing::error!(
-                reason,
-                "a received snapshot cannot be used and is forgotten"
-            );
+            tracing::error!(reason, "discarding corrupt snapshot");
             clear(incoming)?;
             Ok(None)
         }
@@ -450,20 +441,20 @@ fn unless_damaged<T>(
     }
 }
 
-/// Builds a database from the accepted snapshot beside the one with this number, whose sealer has sealed the
-/// snapshot, and makes it the active one, durably. After an error nothing has changed, unless only the last sync
-/// failed: then the next start may already use the new database.
+/// Builds database `number + 1` from the accepted snapshot and durably activates it. `sealer` is
+/// the old database's, which sealed the spool. On error the old database stays active, unless only
+/// the final sync failed.
 fn build_accepted(
     dir: &StateDir,
     number: u64,
     sealer: &Arc<Sealer>,
     ring: &DekRing,
     options: DbOptions,
-    go_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
 ) -> Result<Arc<Db>, SnapshotError> {
     let accepted = dir.raft_incoming().join(ACCEPTED);
     let file = File::open(&accepted).map_err(failed("open", &accepted))?;
-    let mut pieces = Pieces {
+    let mut chunks = SpoolReader {
         file: BufReader::new(file),
         path: accepted,
         sealer: sealer.clone(),
@@ -475,7 +466,7 @@ fn build_accepted(
         .map_err(SnapshotError::from)
         .and_then(|db| {
             fail::fail_point!("snapshot::before_build");
-            build(&mut pieces, &db, go_on)?;
+            build(&mut chunks, &db, should_continue)?;
             // The database has no other user: the store that built it is gone.
             db.flush()?;
             fail::fail_point!("snapshot::before_active");
@@ -486,16 +477,17 @@ fn build_accepted(
             });
             Ok(db)
         });
-    // What was built may have filled the disk, and goes unless `ACTIVE` names it: that is so if only the sync
-    // after replacing `ACTIVE` failed, and without this database the next start would be refused.
-    let is_unnamed = || recovery::active_number(dir).is_ok_and(|active| active != Some(number + 1));
-    if built.is_err() && is_unnamed() {
+    // Remove a failed build, which may have filled the disk. Keep it if `ACTIVE` already names it
+    // (only the sync failed), because the next start needs it.
+    let is_inactive =
+        || recovery::active_number(dir).is_ok_and(|active| active != Some(number + 1));
+    if built.is_err() && is_inactive() {
         remove(&path)?;
     }
     built
 }
 
-/// Forgets whatever was received.
+/// Removes all spool files.
 fn clear(incoming: &Path) -> Result<(), SnapshotError> {
     remove(incoming)?;
     Ok(state_dir::create_dir(incoming)?)
@@ -505,43 +497,46 @@ fn remove(path: &Path) -> Result<(), SnapshotError> {
     files::remove_directory(path).map_err(failed("remove", path))
 }
 
-/// The pieces of a spooled snapshot.
-struct Pieces {
+/// A reader for a spooled snapshot.
+struct SpoolReader {
     file: BufReader<File>,
     path: PathBuf,
-    /// Opens what it has sealed.
     sealer: Arc<Sealer>,
 }
 
-impl Pieces {
+impl SpoolReader {
     fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         let lengths = next_lengths(&mut self.file).map_err(failed("read", &self.path))?;
         let Some((length, _)) = lengths else {
             return Ok(None);
         };
         let length = length as usize;
-        if length > 2 * PIECE_BYTES_MAX {
-            return Err(damaged(format!("a piece of {length} bytes")));
+        if length > 2 * CHUNK_BYTES_MAX {
+            return Err(corrupt(format!("chunk too large: {length} bytes")));
         }
         let mut sealed = vec![0; length];
         self.file
             .read_exact(&mut sealed)
             .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => damaged("it ends in the middle of a piece"),
+                io::ErrorKind::UnexpectedEof => corrupt("truncated chunk"),
                 _ => failed("read", &self.path)(error),
             })?;
         let opened = self.sealer.open(CONTEXT, 0, &sealed);
-        Ok(Some(Bytes::from(opened.map_err(damaged)?.body)))
+        Ok(Some(Bytes::from(opened.map_err(corrupt)?.body)))
     }
 }
 
-/// Fills an empty database from the pieces.
-fn build(pieces: &mut Pieces, db: &Arc<Db>, go_on: &dyn Fn() -> bool) -> Result<(), SnapshotError> {
-    let first = pieces.next()?.ok_or_else(|| damaged("it is empty"))?;
-    let metadata = raftpb::SnapshotMetadata::decode(first).map_err(damaged)?;
+/// Populates an empty database from a spooled snapshot.
+fn build(
+    chunks: &mut SpoolReader,
+    db: &Arc<Db>,
+    should_continue: &dyn Fn() -> bool,
+) -> Result<(), SnapshotError> {
+    let first = chunks.next()?.ok_or_else(|| corrupt("no data"))?;
+    let metadata = raftpb::SnapshotMetadata::decode(first).map_err(corrupt)?;
     let (index, term) = (metadata.index(), metadata.term());
     let store = Store::open(db.clone())?;
-    let mut runs = 0;
+    let mut batches = 0;
     let mut put = |objects: &[(Table, Bytes)]| -> Result<(), SnapshotError> {
         if objects.is_empty() {
             return Ok(());
@@ -554,28 +549,28 @@ fn build(pieces: &mut Pieces, db: &Arc<Db>, go_on: &dyn Fn() -> bool) -> Result<
             .iter()
             .map(|(table, payload)| (Action::Create, *table, payload));
         let data = proposal::encode(0, bytes, changes);
-        runs += 1;
+        batches += 1;
         Ok(store.apply(vec![CommittedEntry {
-            index: runs,
+            index: batches,
             term,
             payload: Payload::Request(data.into()),
         }])?)
     };
-    let mut parts = Parts::default();
-    // A resource needs the extension of its kind, which the peer sends behind it. There are few.
+    let mut decoder = Decoder::default();
+    // SwarmKit sends resources before the extensions that they need, so defer them. There are few.
     let mut resources = Vec::new();
-    while let Some(piece) = pieces.next()? {
-        if !go_on() {
+    while let Some(chunk) = chunks.next()? {
+        if !should_continue() {
             return Err(SnapshotError::Interrupted);
         }
-        let mut objects = parts.take(&piece)?;
+        let mut objects = decoder.take(&chunk)?;
         resources.extend(objects.extract_if(.., |(table, _)| *table == Table::Resource));
         put(&objects)?;
     }
     put(&resources)?;
-    let cluster = parts.finish()?;
+    let cluster = decoder.finish()?;
     if store.apply_errors().count() > 0 {
-        return Err(damaged("its objects contradict each other"));
+        return Err(corrupt("its objects violate store constraints"));
     }
     let membership = Membership {
         conf_state: metadata.conf_state.unwrap_or_default(),
@@ -583,7 +578,7 @@ fn build(pieces: &mut Pieces, db: &Arc<Db>, go_on: &dyn Fn() -> bool) -> Result<
         removed: cluster.removed,
     };
     store.close();
-    // Few entries can hold much, so the runs may have got further than the log.
+    // Overwrite the synthetic applied index, which may exceed the snapshot's.
     let at = Applied { index, term };
     let mut changes = db.changes();
     rows::put_membership(&mut changes, db, &membership)?;

@@ -1,4 +1,4 @@
-//! A store's state goes out, comes in below another state directory, and is the same there.
+//! Snapshot round trips between state directories.
 
 use tempfile::TempDir;
 
@@ -27,7 +27,7 @@ fn config(id: &str, bytes: usize) -> Config {
     }
 }
 
-/// A store with configs, one of them larger than a piece, and tasks.
+/// Creates a store with tasks and configs, one of them larger than a chunk.
 async fn source() -> TestStore {
     let store = TestStore::new();
     for round in 0..20 {
@@ -54,7 +54,7 @@ async fn source() -> TestStore {
     store
 }
 
-/// A member's state directory with an empty database and a claimed log.
+/// Creates a state directory with an empty database and a claimed log.
 fn member() -> (TempDir, Arc<StateDir>) {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = Arc::new(StateDir::open(dir.path().join("state")).unwrap());
@@ -79,8 +79,8 @@ fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     outgoing
-        .write(|piece| {
-            spool.push(&piece).unwrap();
+        .write(|chunk| {
+            spool.push(&chunk).unwrap();
             true
         })
         .unwrap();
@@ -88,9 +88,9 @@ fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
     incoming
 }
 
-// Its sender has gone, and the next leader may have everything in its log.
+// No later transfer may come to overwrite it.
 #[test]
-fn what_breaks_off_takes_no_space() {
+fn aborted_transfer_removes_spool() {
     let (_dir, state_dir) = member();
     let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db).unwrap());
@@ -100,7 +100,7 @@ fn what_breaks_off_takes_no_space() {
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
 
-/// A member that has received and accepted the state of a store.
+/// Creates a member that has received and accepted a snapshot.
 async fn accepted() -> (TempDir, Arc<StateDir>) {
     let store = source().await;
     with_membership(&store);
@@ -111,17 +111,17 @@ async fn accepted() -> (TempDir, Arc<StateDir>) {
     (dir, state_dir)
 }
 
-/// All pieces after each other, and how many they are.
-fn whole_of(outgoing: &OutgoingSnapshot) -> (Vec<u8>, usize) {
-    let (mut whole, mut count) = (Vec::new(), 0);
+/// Returns the concatenated chunks and their count.
+fn concat_chunks(outgoing: &OutgoingSnapshot) -> (Vec<u8>, usize) {
+    let (mut encoded, mut count) = (Vec::new(), 0);
     outgoing
-        .write(|piece| {
+        .write(|chunk| {
             count += 1;
-            whole.extend(piece);
+            encoded.extend(chunk);
             true
         })
         .unwrap();
-    (whole, count)
+    (encoded, count)
 }
 
 fn objects_of(store: &Store) -> (Vec<Arc<Config>>, Vec<Arc<Task>>) {
@@ -156,24 +156,24 @@ fn with_membership(store: &TestStore) -> Membership {
 }
 
 #[tokio::test]
-async fn the_state_arrives_as_it_was() {
+async fn snapshot_round_trips() {
     let store = source().await;
     let membership = with_membership(&store);
     let outgoing = store.outgoing_snapshot().unwrap();
     let metadata = outgoing.metadata();
     assert_eq!((metadata.index(), metadata.term()), (1000, 3));
 
-    // All pieces together are one message, as the peer reads it.
-    let (whole, count) = whole_of(&outgoing);
+    // The concatenated chunks form one message, as SwarmKit reads it.
+    let (encoded, count) = concat_chunks(&outgoing);
     assert!(count > 3, "{count}");
-    let message = Snapshot::decode(whole.as_slice()).unwrap();
+    let message = Snapshot::decode(encoded.as_slice()).unwrap();
     let objects = message.store.unwrap();
     assert_eq!((objects.configs.len(), objects.tasks.len()), (400, 400));
     assert_eq!(message.membership.unwrap().removed, [3, 4]);
 
     let (_dir, state_dir) = member();
     drop(receive(&state_dir, &outgoing));
-    // Received is not yet accepted: the next start knows nothing of it.
+    // A snapshot that was received but not accepted is ignored at startup.
     let incoming = {
         let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 0);
@@ -198,14 +198,14 @@ async fn the_state_arrives_as_it_was() {
     let by_node = installed.view(|tx| tx.find::<Task>(By::NodeId("n7".into())));
     assert_eq!(by_node.unwrap().len(), 20);
     drop((installed, engines));
-    // And again from there, as after any stop.
+    // The installed state survives another restart.
     let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 1000);
 }
 
 /// A new cluster with one large service has few entries and many tasks.
 #[tokio::test]
-async fn a_state_may_have_more_pieces_than_the_log_had_entries() {
+async fn snapshot_may_have_more_chunks_than_its_index() {
     let store = TestStore::new();
     let create = |tx: &mut Tx| -> Result<(), StoreError> {
         for at in 0..3 {
@@ -228,9 +228,8 @@ async fn a_state_may_have_more_pieces_than_the_log_had_entries() {
     assert!(installed.check().unwrap().is_clean());
 }
 
-/// A member that runs takes the state over: readers and subscribers see what leads from the old one to the new.
 #[tokio::test]
-async fn a_running_store_takes_the_state_over_with_events() {
+async fn online_install_publishes_the_difference() {
     let node = |id: &str, data: &str| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
@@ -262,7 +261,7 @@ async fn a_running_store_takes_the_state_over_with_events() {
     create(&store, 5, old);
 
     let source = TestStore::new();
-    // A name goes from an object that is gone to a new one.
+    // A name moves from a removed object to a new one.
     let new = vec![
         node("same", "same"),
         node("other", "changed"),
@@ -273,7 +272,7 @@ async fn a_running_store_takes_the_state_over_with_events() {
     let incoming = Incoming::new(state_dir.clone(), store.clone());
     let spool = |outgoing: &OutgoingSnapshot| {
         let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-        let pushed = outgoing.write(|piece| spool.push(&piece).is_ok());
+        let pushed = outgoing.write(|chunk| spool.push(&chunk).is_ok());
         assert!(pushed.unwrap());
         spool.finish().unwrap();
     };
@@ -285,7 +284,7 @@ async fn a_running_store_takes_the_state_over_with_events() {
     assert!(matches!(interrupted, Err(SnapshotError::Interrupted)));
     store.view(|before| {
         assert_eq!(incoming.install(&|| true).unwrap(), Some(membership));
-        // Whoever was reading reads on.
+        // The existing view still reads the old database.
         let gone = before.get::<Config>("gone").unwrap();
         assert_eq!(gone.unwrap().id, "gone");
         assert!(first.exists());
@@ -311,10 +310,10 @@ async fn a_running_store_takes_the_state_over_with_events() {
     assert_eq!(named.unwrap()[0].id, "new");
     assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
     assert!(store.check().unwrap().is_clean());
-    assert!(!first.exists(), "nobody reads the old database any more");
+    assert!(!first.exists(), "the old database should be removed");
     store.forget_installation().unwrap();
 
-    // More changes than can be told: everybody has to look anew.
+    // Too many changes to queue, so subscribers must resynchronize.
     let many = (0..QUEUE_CHANGES_MAX as u64 + 1).map(|n| node(&format!("n{n}"), &format!("n{n}")));
     create(&source, 1001, many.collect());
     let entry = CommittedEntry {
@@ -330,9 +329,8 @@ async fn a_running_store_takes_the_state_over_with_events() {
     assert_eq!(store.len(Table::Config), 3 + QUEUE_CHANGES_MAX as u64 + 1);
 }
 
-/// The leader may send another one while a snapshot is put in place.
 #[tokio::test]
-async fn what_arrives_during_an_installation_is_not_accepted() {
+async fn snapshot_received_during_install_is_not_accepted() {
     let source = TestStore::new();
     with_membership(&source);
     let (_dir, state_dir) = member();
@@ -341,7 +339,7 @@ async fn what_arrives_during_an_installation_is_not_accepted() {
     let receive = || {
         let outgoing = source.outgoing_snapshot().unwrap();
         let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-        let pushed = outgoing.write(|piece| spool.push(&piece).is_ok());
+        let pushed = outgoing.write(|chunk| spool.push(&chunk).is_ok());
         assert!(pushed.unwrap());
         spool.finish().unwrap();
     };
@@ -359,7 +357,7 @@ async fn what_arrives_during_an_installation_is_not_accepted() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_changes_nothing() {
+async fn corrupt_snapshot_changes_nothing() {
     let (_dir, state_dir) = accepted().await;
     let path = state_dir.raft_incoming().join(ACCEPTED);
     let mut bytes = fs::read(&path).unwrap();
@@ -372,18 +370,18 @@ async fn a_damaged_snapshot_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_lost_its_end_changes_nothing() {
+async fn truncated_snapshot_changes_nothing() {
     let (_dir, state_dir) = accepted().await;
     let path = state_dir.raft_incoming().join(ACCEPTED);
-    let whole = fs::read(&path).unwrap();
-    fs::write(&path, &whole[..whole.len() - 1]).unwrap();
+    let encoded = fs::read(&path).unwrap();
+    fs::write(&path, &encoded[..encoded.len() - 1]).unwrap();
     let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 0);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn an_interrupted_installation_is_done_again() {
+async fn interrupted_install_is_repeated() {
     let (_dir, state_dir) = accepted().await;
     // Killed while the new database was built.
     fs::create_dir(state_dir.raft_db().join("2")).unwrap();
@@ -392,51 +390,56 @@ async fn an_interrupted_installation_is_done_again() {
     assert_eq!(engines.applied.index, 1000);
 }
 
-/// Spools a whole message in pieces of the given size.
-fn receive_cut(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot, whole: &[u8], bytes: usize) {
+/// Spools an encoded snapshot in chunks of the given size.
+fn receive_in_chunks(
+    state_dir: &Arc<StateDir>,
+    outgoing: &OutgoingSnapshot,
+    encoded: &[u8],
+    bytes: usize,
+) {
     let engines = Engines::open(state_dir, &ring(), &EngineOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-    for piece in whole.chunks(bytes) {
-        spool.push(piece).unwrap();
+    for chunk in encoded.chunks(bytes) {
+        spool.push(chunk).unwrap();
     }
     spool.finish().unwrap();
     assert!(incoming.accept(1000, 3).unwrap());
 }
 
-// The peer encodes the whole and cuts it by size, through objects and lengths.
+// SwarmKit splits by size, even inside objects and varints.
 #[tokio::test]
-async fn pieces_may_be_cut_anywhere() {
+async fn chunks_may_be_split_anywhere() {
     let store = source().await;
     let membership = with_membership(&store);
     let outgoing = store.outgoing_snapshot().unwrap();
-    let (bytes, _) = whole_of(&outgoing);
-    // As the peer encodes it: one message, one store.
-    let whole = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
+    let (bytes, _) = concat_chunks(&outgoing);
+    // Re-encode as SwarmKit does, with a single store field.
+    let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
     for size in [997, 100_003, 4 * 1024 * 1024] {
         let (_dir, state_dir) = member();
-        receive_cut(&state_dir, &outgoing, &whole, size);
+        receive_in_chunks(&state_dir, &outgoing, &encoded, size);
         let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 1000, "pieces of {size}");
+        assert_eq!(engines.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(engines.db.clone()).unwrap();
         assert_eq!(installed.membership(), membership);
         assert_eq!(
             objects_of(&installed),
             objects_of(&store.store()),
-            "pieces of {size}"
+            "chunk size {size}"
         );
     }
-    // What ends too early is no state.
+    // A truncated snapshot is not installed.
     for missing in [1, 50_000] {
         let (_dir, state_dir) = member();
-        let short = &whole[..whole.len() - missing];
-        receive_cut(&state_dir, &outgoing, short, 100_003);
+        let short = &encoded[..encoded.len() - missing];
+        receive_in_chunks(&state_dir, &outgoing, short, 100_003);
         let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 0, "{missing} bytes missing");
     }
 }
 
-/// The peer encodes resources in front of the extensions that register their kinds.
+/// SwarmKit encodes resources before the extensions that register their kinds.
 #[tokio::test]
 async fn resources_may_come_before_their_extension() {
     let store = TestStore::new();
@@ -463,13 +466,13 @@ async fn resources_may_come_before_their_extension() {
     store.update(create).await.unwrap();
     with_membership(&store);
     let outgoing = store.outgoing_snapshot().unwrap();
-    let (bytes, _) = whole_of(&outgoing);
-    let whole = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
-    for size in [20, whole.len()] {
+    let (bytes, _) = concat_chunks(&outgoing);
+    let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
+    for size in [20, encoded.len()] {
         let (_dir, state_dir) = member();
-        receive_cut(&state_dir, &outgoing, &whole, size);
+        receive_in_chunks(&state_dir, &outgoing, &encoded, size);
         let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 1000, "pieces of {size}");
+        assert_eq!(engines.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(engines.db.clone()).unwrap();
         let resource = installed.view(|tx| tx.get::<Resource>("r")).unwrap();
         assert_eq!(resource.unwrap().kind, "kind");
@@ -477,7 +480,7 @@ async fn resources_may_come_before_their_extension() {
 }
 
 #[tokio::test]
-async fn only_the_snapshot_that_was_meant_is_accepted() {
+async fn accept_requires_matching_index_and_term() {
     let store = source().await;
     with_membership(&store);
     let outgoing = store.outgoing_snapshot().unwrap();
@@ -486,13 +489,13 @@ async fn only_the_snapshot_that_was_meant_is_accepted() {
     assert!(!incoming.accept(999, 3).unwrap());
     assert!(!incoming.accept(1000, 2).unwrap());
     assert!(!state_dir.raft_incoming().join(ACCEPTED).exists());
-    // An attempt that was given up takes nothing away.
+    // An aborted transfer does not affect the received snapshot.
     drop(incoming.begin(&outgoing.metadata()).unwrap());
     assert!(incoming.accept(1000, 3).unwrap());
     assert!(!incoming.accept(1000, 3).unwrap(), "only once");
 }
 
-/// The opened bytes of every row.
+/// Returns the key and decrypted payload of every row.
 fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let view = db.view();
     let mut found = Vec::new();
@@ -505,7 +508,7 @@ fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
     found
 }
 
-/// A field that no release knows, as a newer one would write it.
+/// Appends unknown fields, as a newer release might write them.
 fn put_unknown(message: &mut Vec<u8>) {
     encode_key(15_999, WireType::LengthDelimited, message);
     encode_varint(6, message);
@@ -514,9 +517,8 @@ fn put_unknown(message: &mut Vec<u8>) {
     encode_varint(77, message);
 }
 
-/// A config and a task with unknown fields, at the top and inside a known message, in an order that no
-/// encoder of ours has.
-fn of_the_future() -> [(Table, Bytes); 2] {
+/// Encodes a config and a task with top-level and nested unknown fields, in non-canonical order.
+fn objects_with_unknown_fields() -> [(Table, Bytes); 2] {
     let mut spec = ConfigSpec {
         data: b"data".to_vec(),
         ..Default::default()
@@ -548,8 +550,8 @@ fn of_the_future() -> [(Table, Bytes); 2] {
 #[tokio::test]
 async fn unknown_fields_survive_byte_for_byte() {
     let store = source().await;
-    let objects = of_the_future();
-    // As another manager's entry: created, and updated once more.
+    let objects = objects_with_unknown_fields();
+    // Apply a create and an update, as if proposed by another manager.
     for (index, action) in [(900, Action::Create), (901, Action::Update)] {
         let bytes = objects
             .iter()
@@ -581,24 +583,24 @@ async fn unknown_fields_survive_byte_for_byte() {
     assert_eq!(config.spec.as_ref().unwrap().data, b"data");
 
     let outgoing = store.outgoing_snapshot().unwrap();
-    let (sent, _) = whole_of(&outgoing);
+    let (sent, _) = concat_chunks(&outgoing);
     let (_dir, state_dir) = member();
     assert!(receive(&state_dir, &outgoing).accept(1000, 3).unwrap());
     let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 1000);
     assert!(payloads(&engines.db) == applied, "rows differ");
-    // And out again.
+    // Sending it on yields the same bytes.
     let again = OutgoingSnapshot::of_database(&engines.db).unwrap();
-    assert!(whole_of(&again).0 == sent, "what is sent differs");
+    assert!(concat_chunks(&again).0 == sent, "what is sent differs");
 }
 
 #[cfg(feature = "failpoints")]
 mod failpoints {
     use super::*;
 
-    /// The rename of `ACTIVE` is on its way to the disk, whether or not the sync behind it could tell.
+    /// The rename of `ACTIVE` may reach the disk even if the following sync fails.
     #[tokio::test]
-    async fn a_database_that_is_named_as_active_stays() {
+    async fn active_database_is_kept_after_failed_sync() {
         let (_dir, state_dir) = accepted().await;
         let open = || Engines::open(&state_dir, &ring(), &EngineOptions::default());
         let scenario = fail::FailScenario::setup();

@@ -1,12 +1,12 @@
-//! Committed entries: one write batch per run of entries, then events, then the waiting writers.
+//! Application of committed log entries.
 //!
-//! This is the only code that writes the database. A run of entries becomes one atomic batch of rows,
-//! index entries and the position in the log; once it is written the new state is published, its events
-//! go out in order, the speculative head drops what is now real, and the writers are told.
+//! A batch of entries becomes one atomic RocksDB write of rows, index entries and the applied
+//! index. The applier then publishes the new state, emits events in order, retires the applied
+//! transactions from the pipeline and wakes their callers.
 //!
-//! An entry that was proposed here takes its prepared changes from the head. Any other entry is decoded
-//! and played through the rules of the replicated state machine. If one of its actions breaks a rule the
-//! whole entry is discarded, as on every other manager, and counted here.
+//! A locally proposed entry reuses the changes prepared by its transaction. Any other entry is
+//! decoded and replayed. If one of its actions violates a rule, every manager discards the entire
+//! entry.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,23 +14,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prost::bytes::Bytes;
 
-use super::Store;
 use super::overlay::{Overlay, TxChange};
-use super::pipeline::Others;
+use super::pipeline::WakeList;
 use super::proposal::{self, ProposeError, RawRequest};
 use super::read::State;
 use super::summary::{Dirty, Summary};
 use super::tx::{Mode, ReplayError, Tx};
+use super::{MarkedState, Store};
 use crate::storage::StoreError;
 use crate::storage::db::keys::{Id, IndexKey};
 use crate::storage::db::{Applied, ColumnFamily, Db, meta, records, rows};
 use crate::storage::membership::Membership;
 use crate::storage::tables::object::Table;
 
-/// What an entry carries.
+/// The contents of a committed entry.
 #[derive(Debug, Clone)]
 pub enum Payload {
-    /// Nothing: a leader's first entry, a mark, or a refused change of the membership.
+    /// No change: a new leader's entry, a consistency check marker or a rejected membership change.
     Empty,
     /// A plain, encoded `InternalRaftRequest`.
     Request(Bytes),
@@ -46,7 +46,7 @@ pub struct CommittedEntry {
     pub payload: Payload,
 }
 
-/// Entries that were committed but discarded because an action broke a rule.
+/// Counters for committed entries that were discarded for violating a rule.
 #[derive(Debug, Default)]
 pub struct ApplyErrors {
     count: AtomicU64,
@@ -54,12 +54,12 @@ pub struct ApplyErrors {
 }
 
 impl ApplyErrors {
-    /// How many there were since the store was opened.
+    /// Returns the number of entries discarded since the store was opened.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// The index of the last one; 0 if there was none.
+    /// Returns the index of the last discarded entry, or 0.
     pub fn last_index(&self) -> u64 {
         self.last_index.load(Ordering::Relaxed)
     }
@@ -70,9 +70,9 @@ impl ApplyErrors {
     }
 }
 
-/// What a run changes in the end.
+/// The net effect of a batch.
 #[derive(Default)]
-struct Net<'a> {
+struct NetChanges<'a> {
     rows: Vec<(u64, &'a TxChange)>,
     index: Vec<(&'a IndexKey, Option<&'a Id>)>,
 }
@@ -83,28 +83,28 @@ struct Commit {
     changes: Arc<[TxChange]>,
 }
 
-/// A run of entries on its way into the database.
-struct Run {
+/// Consecutive entries that are written together.
+struct ApplyBatch {
     base: Arc<State>,
     /// Entries with changes, in order.
     commits: Vec<Commit>,
-    /// Net changes of the first `overlaid` commits, for entries that are played on top of them.
+    /// The changes of the first `overlaid` commits, visible to replayed entries.
     overlay: Overlay,
     overlaid: usize,
     summary: Summary,
-    /// What else has to be written because of the changes.
+    /// Auxiliary records that must be written with the changes.
     dirty: Dirty,
     discarded: Vec<u64>,
     applied: u64,
     term: u64,
     membership: Option<Membership>,
-    /// Transactions of this member are among them.
-    has_own: bool,
+    /// True if the batch includes locally proposed transactions.
+    has_local: bool,
 }
 
-impl Run {
-    fn new(base: Arc<State>) -> Run {
-        Run {
+impl ApplyBatch {
+    fn new(base: Arc<State>) -> ApplyBatch {
+        ApplyBatch {
             commits: Vec::new(),
             overlay: Overlay::default(),
             overlaid: 0,
@@ -114,12 +114,12 @@ impl Run {
             applied: base.applied,
             term: base.applied_term,
             membership: None,
-            has_own: false,
+            has_local: false,
             base,
         }
     }
 
-    /// Takes the changes of an entry in.
+    /// Adds an entry's changes to the batch.
     fn commit(&mut self, index: u64, changes: Arc<[TxChange]>) {
         for change in changes.iter() {
             self.summary.apply(change, &mut self.dirty);
@@ -129,7 +129,7 @@ impl Run {
         }
     }
 
-    /// Plays an entry that was not prepared here. On an error nothing of it remains.
+    /// Replays an entry that was not proposed locally. Has no effect on error.
     fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
         for commit in &self.commits[self.overlaid..] {
             self.overlay.apply_all(&commit.changes, commit.index);
@@ -146,10 +146,10 @@ impl Run {
         Ok(())
     }
 
-    /// The last change of every object, with its entry, and the last change of every index entry, both in the
-    /// order of their keys: neighbours are written in a fraction of the time.
-    fn net(&self) -> Net<'_> {
-        let mut net = Net::default();
+    /// Returns the last change to each row and index entry, sorted by key because RocksDB inserts
+    /// adjacent keys much faster.
+    fn net(&self) -> NetChanges<'_> {
+        let mut net = NetChanges::default();
         let changes = self.commits.iter().map(|commit| commit.changes.len()).sum();
         let mut rows = HashSet::with_capacity(changes);
         let mut entries = HashSet::with_capacity(2 * changes);
@@ -173,7 +173,7 @@ impl Run {
     }
 
     /// Writes everything as one batch.
-    fn write(&self, net: &Net<'_>, db: &Db) -> Result<(), StoreError> {
+    fn write(&self, net: &NetChanges<'_>, db: &Db) -> Result<(), StoreError> {
         let mut changes = db.changes();
         for (index, change) in &net.rows {
             let row = &change.row;
@@ -224,133 +224,138 @@ impl Run {
 }
 
 impl Store {
-    /// Applies committed entries, in order, as one write. To be called by the applier only. Entries up
-    /// to the applied index are skipped. An error means that the database cannot be written or read:
-    /// nothing has happened then, and the same entries may be tried again, also after a term has ended.
+    /// Applies committed entries in order, skipping those already applied. Only the applier may
+    /// call this.
+    ///
+    /// An error means that the database could not be read or written. The same entries may then be
+    /// retried, even after the term has ended.
     pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
         let _applier = self.inner.applier.lock();
-        let applied = self.apply_run(entries);
+        let applied = self.apply_entries(entries);
         if applied.is_err() {
-            self.inner.head.lock().uncommit();
+            self.inner.pipeline.lock().uncommit();
         }
         applied
     }
 
-    fn apply_run(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
-        let mut run = Run::new(self.inner.state.load_full());
+    fn apply_entries(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
+        let mut batch = ApplyBatch::new(self.inner.state.load_full());
         for entry in entries {
-            if entry.index <= run.applied {
+            if entry.index <= batch.applied {
                 continue;
             }
-            let mut is_mark = false;
+            let mut is_marker = false;
             match entry.payload {
-                Payload::Membership(membership) => run.membership = Some(membership),
+                Payload::Membership(membership) => batch.membership = Some(membership),
                 Payload::Request(data) if !data.is_empty() => {
-                    self.apply_request(&mut run, entry.index, entry.term, data)?;
+                    self.apply_request(&mut batch, entry.index, entry.term, data)?;
                 }
-                Payload::Empty | Payload::Request(_) => is_mark = entry.term == run.term,
+                Payload::Empty | Payload::Request(_) => is_marker = entry.term == batch.term,
             }
-            run.applied = entry.index;
-            run.term = entry.term;
-            if is_mark {
-                self.finish(run)?;
-                self.marked();
-                run = Run::new(self.inner.state.load_full());
+            batch.applied = entry.index;
+            batch.term = entry.term;
+            if is_marker {
+                self.finish(batch)?;
+                if let Some(marks) = &*self.inner.marks.lock() {
+                    // Skip this marker if the previous one is still queued.
+                    let _ = marks.try_send(MarkedState(self.inner.state.load_full()));
+                }
+                batch = ApplyBatch::new(self.inner.state.load_full());
             }
         }
-        self.finish(run)
+        self.finish(batch)
     }
 
     /// Applies changes without a log, for a store that has no proposer.
     pub(super) fn apply_directly(&self, changes: Vec<TxChange>) -> Result<(), StoreError> {
         let _applier = self.inner.applier.lock();
-        let mut run = Run::new(self.inner.state.load_full());
-        run.applied += 1;
-        run.commit(run.applied, changes.into());
-        self.finish(run)
+        let mut batch = ApplyBatch::new(self.inner.state.load_full());
+        batch.applied += 1;
+        batch.commit(batch.applied, changes.into());
+        self.finish(batch)
     }
 
     fn apply_request(
         &self,
-        run: &mut Run,
+        batch: &mut ApplyBatch,
         index: u64,
         term: u64,
         data: Bytes,
     ) -> Result<(), StoreError> {
         let id = proposal::id_of(&data).unwrap_or_default();
-        let own = self.inner.head.lock().commit(id, term);
-        if let Some(changes) = own {
-            run.commit(index, changes);
-            run.has_own = true;
+        let prepared = self.inner.pipeline.lock().commit(id, term);
+        if let Some(changes) = prepared {
+            batch.commit(index, changes);
+            batch.has_local = true;
             return Ok(());
         }
         let request = match proposal::decode(data) {
             Ok(request) => request,
             Err(error) => {
-                Store::discard(run, index, &error);
+                Store::discard(batch, index, &error);
                 return Ok(());
             }
         };
-        // Somebody else's entry: what waits here was built on a state without it.
-        if self.inner.head.lock().is_waiting() {
+        // Another leader's entry invalidates the pending transactions, which did not see it.
+        if self.inner.pipeline.lock().is_waiting() {
             self.fail_pending(ProposeError::LostLeadership, None);
         }
-        match run.replay(index, request) {
+        match batch.replay(index, request) {
             Ok(()) => Ok(()),
             Err(ReplayError::Store(error @ StoreError::Disk(_))) => Err(error),
             Err(error) => {
-                Store::discard(run, index, &error);
+                Store::discard(batch, index, &error);
                 Ok(())
             }
         }
     }
 
-    /// Notes an entry that has no effect, here and on every other manager.
-    fn discard(run: &mut Run, index: u64, error: &dyn std::error::Error) {
-        run.discarded.push(index);
-        tracing::error!(index, %error, "a committed entry cannot be applied and was discarded");
+    /// Records an entry that every manager discards.
+    fn discard(batch: &mut ApplyBatch, index: u64, error: &dyn std::error::Error) {
+        batch.discarded.push(index);
+        tracing::error!(index, %error, "discarded invalid committed entry");
     }
 
-    /// Writes a run, publishes its state and its events, and tells the waiting writers.
-    fn finish(&self, run: Run) -> Result<(), StoreError> {
-        let db = run.base.view.db().clone();
-        let net = run.net();
-        run.write(&net, &db)?;
-        for index in &run.discarded {
+    /// Writes a batch, publishes its state and events, and wakes the waiting callers.
+    fn finish(&self, batch: ApplyBatch) -> Result<(), StoreError> {
+        let db = batch.base.view.db().clone();
+        let net = batch.net();
+        batch.write(&net, &db)?;
+        for index in &batch.discarded {
             self.inner.apply_errors.note(*index);
         }
-        if let Some(membership) = &run.membership {
+        if let Some(membership) = &batch.membership {
             *self.inner.membership.write() = membership.clone();
         }
         for (index, change) in net.rows {
             let object = change.stored().map(|object| (object, change.payload.len()));
-            run.base.cache.change(&change.row, object, index);
+            batch.base.cache.change(&change.row, object, index);
         }
         self.inner.state.store(Arc::new(State {
             view: db.view(),
-            applied: run.applied,
-            applied_term: run.term,
-            summary: run.summary,
-            cache: run.base.cache.clone(),
+            applied: batch.applied,
+            applied_term: batch.term,
+            summary: batch.summary,
+            cache: batch.base.cache.clone(),
         }));
-        for commit in &run.commits {
+        for commit in &batch.commits {
             let changes = commit.changes.iter().map(|change| &change.change);
             self.inner.events.publish(commit.index, changes);
         }
-        if run.has_own {
-            let settled = self.inner.head.lock().settle();
-            self.inner.room.notify_one();
-            Others::tell(settled);
+        if batch.has_local {
+            let settled = self.inner.pipeline.lock().retire();
+            self.inner.capacity.notify_one();
+            WakeList::wake(settled);
         }
         Ok(())
     }
 
-    /// The membership as of the last applied entry that changed it.
+    /// Returns the membership at the applied index.
     pub fn membership(&self) -> Membership {
         self.inner.membership.read().clone()
     }
 
-    /// Entries that were discarded while they were applied.
+    /// Returns the counters of discarded entries.
     pub fn apply_errors(&self) -> &ApplyErrors {
         &self.inner.apply_errors
     }

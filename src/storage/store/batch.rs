@@ -1,9 +1,8 @@
-//! Batches: long series of small changes in few entries.
+//! Batches: many small transactions packed into few log entries.
 //!
-//! The changes of one inner call stay together. They collect in an open transaction, which is proposed
-//! when it has grown large, when the batch is committed, or when another writer comes: its transaction
-//! has to follow in the log, and no lock is held between the calls of a batch. One proposed part may be
-//! under way while the next one is filled.
+//! Each call's changes stay in one entry. They accumulate in an open transaction, which is proposed
+//! when it is full, when the batch commits or when another writer needs to go next; no lock is held
+//! between calls. One proposed part may be in flight while the next is filled.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,44 +11,44 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::Store;
-use super::pipeline::{Origin, Outcome, Writer};
+use super::pipeline::{Outcome, TxStart, Writer};
 use super::proposal::{MAX_REQUEST_BYTES, ProposeError, REQUEST_ID_BYTES};
 use super::tx::{Savepoint, Tx};
 use crate::storage::StoreError;
 
-/// Changes after which an open transaction is proposed.
+/// Number of changes at which the open transaction is proposed.
 pub const BATCH_CHANGES_MAX: usize = 200;
-/// Encoded bytes after which an open transaction is proposed: three quarters of the largest request.
+/// Encoded size at which the open transaction is proposed.
 pub const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;
-/// Proposed parts that may be under way when the next inner call begins.
-const PARTS_UNDER_WAY_MAX: usize = 1;
+/// Maximum number of parts in flight when the next call begins.
+const PARTS_IN_FLIGHT_MAX: usize = 1;
 
-/// How long [`Batch::update_each`] keeps other writers waiting: a fraction of the time that a write takes anyway,
-/// and long enough for dozens of changes.
-const TURN_MAX: Duration = Duration::from_micros(500);
+/// Maximum time for which [`Batch::update_each`] blocks other writers. Enough for dozens of
+/// changes, yet small compared with a commit.
+const LOCK_HOLD_MAX: Duration = Duration::from_micros(500);
 
 /// A long series of small changes, split into entries of at most 200 changes or 1,179,648 bytes.
 pub struct Batch {
     store: Store,
     shared: Arc<Mutex<Shared>>,
-    under_way: VecDeque<Outcome>,
+    in_flight: VecDeque<Outcome>,
 }
 
-/// What a batch shares with the writers that propose its open part for it.
+/// State shared between a batch and other writers, which may propose its open part.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Parts proposed since the batch last looked.
+    /// Proposed parts that the batch has not collected yet.
     proposed: VecDeque<Outcome>,
     failed: Option<StoreError>,
-    /// The batch is gone; its open part is not to be written.
+    /// True if the batch was dropped, so its open part must be discarded.
     dropped: bool,
 }
 
-/// The part of a batch that is not proposed yet. Lives under the writer lock.
+/// The unproposed part of a batch. Guarded by the writer lock.
 pub(crate) struct OpenBatch {
     owner: Arc<Mutex<Shared>>,
     tx: Tx,
-    origin: Origin,
+    tx_start: TxStart,
 }
 
 impl Batch {
@@ -57,13 +56,14 @@ impl Batch {
         Batch {
             store,
             shared: Arc::default(),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
         }
     }
 
-    /// One inner transaction: all of it lands in one entry, or, on an error, none of it. Commits what
-    /// is open when it has grown large. After a failed commit every later call returns that error.
-    /// Transactions of others may come in between two calls: read again what the call depends on.
+    /// Runs `f` atomically within the batch, and proposes the open part if it is full.
+    ///
+    /// Other transactions may run between calls, so `f` must re-read what it depends on. Once a
+    /// part fails to commit, every later call returns that error.
     pub async fn update<R, E>(
         &mut self,
         f: impl FnOnce(&mut Tx) -> Result<R, E> + Send,
@@ -72,13 +72,13 @@ impl Batch {
         R: Send,
         E: From<StoreError> + Send,
     {
-        self.settle(PARTS_UNDER_WAY_MAX).await?;
+        self.wait_in_flight(PARTS_IN_FLIGHT_MAX).await?;
         let store = self.store.clone();
-        store.in_turn(|writer| self.call(writer, f)).await?
+        store.with_writer(|writer| self.call(writer, f)).await?
     }
 
-    /// One inner transaction per item, as by [`Batch::update`], in the order of the items. Others get their turn
-    /// only now and then: writers that alternate after every change would make each of them an entry of its own.
+    /// Runs [`Batch::update`] for each item in order. Holds the writer lock across several items,
+    /// because alternating with other writers would put each change in its own entry.
     pub async fn update_each<I, R, E>(
         &mut self,
         items: &[I],
@@ -92,28 +92,28 @@ impl Batch {
         let store = self.store.clone();
         let mut results = Vec::with_capacity(items.len());
         while results.len() < items.len() {
-            self.settle(PARTS_UNDER_WAY_MAX).await?;
-            let turn = |writer: &mut Writer| {
+            self.wait_in_flight(PARTS_IN_FLIGHT_MAX).await?;
+            let run_items = |writer: &mut Writer| {
                 let begin = Instant::now();
                 for item in &items[results.len()..] {
                     results.push(self.call(writer, |tx| f(tx, item)));
-                    if begin.elapsed() > TURN_MAX || self.has_proposed() {
+                    if begin.elapsed() > LOCK_HOLD_MAX || self.has_proposed() {
                         break;
                     }
                 }
             };
-            store.in_turn(turn).await?;
+            store.with_writer(run_items).await?;
         }
         Ok(results)
     }
 
-    /// Whether a part was proposed, or has failed to be, since the batch last looked.
+    /// Returns true if there is an uncollected proposal or an error.
     fn has_proposed(&self) -> bool {
         let shared = self.shared.lock();
         shared.failed.is_some() || !shared.proposed.is_empty()
     }
 
-    /// One inner transaction. The caller holds the writer lock.
+    /// Runs one call. The caller holds the writer lock.
     fn call<R, E>(
         &self,
         writer: &mut Writer,
@@ -125,12 +125,12 @@ impl Batch {
         let store = &self.store;
         store.flush_open(writer, Some(&self.shared));
         self.check()?;
-        let (mut tx, mut origin) = match writer.open.take() {
-            Some(open) => (open.tx, open.origin),
+        let (mut tx, mut tx_start) = match writer.open.take() {
+            Some(open) => (open.tx, open.tx_start),
             None => store.begin(),
         };
-        // Should the closure panic, what it was given is lost: say so instead of going on without it.
-        self.shared.lock().failed = Some(StoreError::Rule("a call of the batch was interrupted"));
+        // A panic in `f` loses the open transaction, so poison the batch until it returns.
+        self.shared.lock().failed = Some(StoreError::Rule("a batch update panicked"));
         let before = tx.savepoint();
         let result = f(&mut tx);
         self.shared.lock().failed = None;
@@ -138,10 +138,10 @@ impl Batch {
         let result = match result {
             Ok(value) if tx.request_bytes() > MAX_REQUEST_BYTES => {
                 let bytes = tx.request_bytes();
-                match self.split(&mut tx, &before, origin) {
+                match self.split(&mut tx, &before, tx_start) {
                     Some(rest) => {
-                        store.propose_open(self.open(tx, origin));
-                        (tx, origin) = rest;
+                        store.propose_open(self.open(tx, tx_start));
+                        (tx, tx_start) = rest;
                         Ok(value)
                     }
                     None => Err(E::from(ProposeError::TooLarge(bytes).into())),
@@ -153,55 +153,54 @@ impl Batch {
             tx.roll_back(before);
         }
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
-        writer.open = Some(self.open(tx, origin));
+        writer.open = Some(self.open(tx, tx_start));
         if full {
             store.flush_open(writer, None);
         }
         result
     }
 
-    fn open(&self, tx: Tx, origin: Origin) -> OpenBatch {
+    fn open(&self, tx: Tx, tx_start: TxStart) -> OpenBatch {
         OpenBatch {
             owner: self.shared.clone(),
             tx,
-            origin,
+            tx_start,
         }
     }
 
-    /// Cuts the last call off an open transaction that has become too large with it. `None` if that is
-    /// not possible: the call is too large alone, or touches what an earlier one touched.
-    fn split(&self, tx: &mut Tx, before: &Savepoint, origin: Origin) -> Option<(Tx, Origin)> {
-        let alone = tx.request_bytes() - before.bytes + REQUEST_ID_BYTES;
-        if alone > MAX_REQUEST_BYTES {
+    /// Moves the last call of an oversized transaction into a new one. Returns `None` if the call
+    /// is too large by itself or touches an object that an earlier call changed.
+    fn split(&self, tx: &mut Tx, before: &Savepoint, tx_start: TxStart) -> Option<(Tx, TxStart)> {
+        let call_bytes = tx.request_bytes() - before.bytes + REQUEST_ID_BYTES;
+        if call_bytes > MAX_REQUEST_BYTES {
             return None;
         }
         let rest = tx.split_off(before)?;
-        let origin = Origin {
-            stamp: origin.stamp.map(|stamp| stamp + 1),
-            ..origin
+        let tx_start = TxStart {
+            stamp: tx_start.stamp.map(|stamp| stamp + 1),
+            ..tx_start
         };
-        Some((rest, origin))
+        Some((rest, tx_start))
     }
 
-    /// Commits what is still open. A batch that is dropped instead leaves it unwritten.
+    /// Commits the open part and waits for all parts. Dropping the batch discards the open part.
     pub async fn commit(mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
         let flush = |writer: &mut Writer| store.flush_open(writer, None);
-        store.in_turn(flush).await?;
-        self.settle(0).await
+        store.with_writer(flush).await?;
+        self.wait_in_flight(0).await
     }
 
-    /// Waits until at most `under_way` proposed parts are not yet applied. Returns the error of the
-    /// first part that failed.
-    async fn settle(&mut self, under_way: usize) -> Result<(), StoreError> {
-        self.under_way.append(&mut self.shared.lock().proposed);
+    /// Waits until at most `in_flight` parts are unapplied. Returns the first error.
+    async fn wait_in_flight(&mut self, in_flight: usize) -> Result<(), StoreError> {
+        self.in_flight.append(&mut self.shared.lock().proposed);
         self.check()?;
-        while self.under_way.len() > under_way {
-            let Some(oldest) = self.under_way.front_mut() else {
+        while self.in_flight.len() > in_flight {
+            let Some(oldest) = self.in_flight.front_mut() else {
                 break;
             };
             let outcome = oldest.ready().await;
-            self.under_way.pop_front();
+            self.in_flight.pop_front();
             if let Err(error) = outcome {
                 self.shared.lock().failed = Some(error);
                 break;
@@ -221,7 +220,7 @@ impl Batch {
 impl Drop for Batch {
     fn drop(&mut self) {
         self.shared.lock().dropped = true;
-        // If somebody is writing right now, the open part has been dealt with or will be discarded.
+        // If another writer holds the lock, it has handled the open part or will discard it.
         if let Some(mut writer) = self.store.inner.writer.try_lock()
             && let Some(open) = &writer.open
             && Arc::ptr_eq(&open.owner, &self.shared)
@@ -232,8 +231,8 @@ impl Drop for Batch {
 }
 
 impl Store {
-    /// Proposes the open part of a batch, unless it belongs to `except`. The caller holds the writer
-    /// lock. Its outcome is the business of the batch.
+    /// Proposes the open batch part unless it belongs to `except`. The outcome goes to its batch.
+    /// The caller holds the writer lock.
     pub(super) fn flush_open(&self, writer: &mut Writer, except: Option<&Arc<Mutex<Shared>>>) {
         match &writer.open {
             Some(open) if except.is_some_and(|own| Arc::ptr_eq(own, &open.owner)) => {}
@@ -251,7 +250,7 @@ impl Store {
         if shared.dropped || shared.failed.is_some() {
             return;
         }
-        match self.submit(open.tx, open.origin, true) {
+        match self.submit(open.tx, open.tx_start, true) {
             Ok(outcome) => shared.proposed.push_back(outcome),
             Err(error) => shared.failed = Some(error),
         }

@@ -1,20 +1,4 @@
-//! Decoded objects, shared by all views, within a budget of bytes.
-//!
-//! The cache holds the newest version of an object with the index of the entry that wrote it. A view of
-//! entry S may use it if that index is at most S: then nothing has changed the object since, or the
-//! cache would hold the change. A view may put in what it read only if no change of that part of the
-//! cache is newer than the view. The applier puts its changes in *before* it publishes the new state, so
-//! no view ever finds something older than itself.
-//!
-//! Tasks and all other objects have half of the budget each: a scan of tasks must not push out the few
-//! objects that everything else needs all the time. Large payloads (secrets, configs) are not kept.
-//!
-//! Which objects a store certainly does not hold.
-//!
-//! Nearly every new object has a new ID, and the rules of a create want to know that. To ask the database for what
-//! is not there costs more than all other rules together; a Bloom filter in memory answers at once. It is filled
-//! from the records of names when a store is opened, so it knows the tables in which every object has a name of
-//! its own. It never forgets: what was removed may still seem to be there, and the database is asked after all.
+//! The decoded object cache and the ID Bloom filter, both shared by all views.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;
@@ -26,11 +10,11 @@ use parking_lot::Mutex;
 use crate::storage::db::keys::Key;
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Independent parts of each half, so that readers seldom meet.
+/// Number of shards per half, to reduce lock contention.
 const SHARDS: usize = 16;
-/// Objects with a larger payload are read from the database each time, 64 KiB.
+/// Larger objects, typically secrets and configs, are not cached.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// Estimated bytes of an entry beside the object: the key, its place in the map, the links of the list.
+/// Estimated per-entry overhead: key, map slot and list links.
 const ENTRY_BYTES: usize = 256;
 
 struct Entry {
@@ -47,7 +31,13 @@ struct Shard {
     changed: u64,
 }
 
-/// See the module's comment.
+/// An LRU cache of the latest version of each object, with a byte budget.
+///
+/// A view at index S may use an entry written at or before S, since any later change would have
+/// replaced it. A view may insert what it read only if the shard has not changed after S. The
+/// applier updates the cache *before* publishing a state, so no view sees a stale object.
+///
+/// Tasks get half of the budget, so that scanning them cannot evict other objects.
 pub(crate) struct ObjectCache {
     hasher: RandomState,
     /// First the shards of tasks, then those of everything else.
@@ -80,15 +70,15 @@ impl ObjectCache {
         &self.shards[half + part]
     }
 
-    /// The object as a view of entry `applied` sees it, if it is here.
+    /// Returns the cached object if it is valid for a view at `applied`.
     pub fn get(&self, row: &[u8], applied: u64) -> Option<AnyObject> {
         let mut shard = self.shard(row).lock();
         let entry = shard.entries.get(row)?;
         (entry.index <= applied).then(|| entry.object.clone())
     }
 
-    /// Keeps what a view of entry `applied` read.
-    pub fn keep(
+    /// Caches an object read by a view at `applied`, unless it may be stale.
+    pub fn fill(
         &self,
         row: &[u8],
         object: &AnyObject,
@@ -102,7 +92,7 @@ impl ObjectCache {
         }
     }
 
-    /// Takes a change of the entry `index` in, before it is published. `None`: the object is gone.
+    /// Applies a change from entry `index` before it is published. `None` removes the object.
     pub fn change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
         let mut shard = self.shard(row).lock();
         shard.changed = index;
@@ -110,7 +100,7 @@ impl ObjectCache {
             Some((object, payload_bytes)) => {
                 self.insert(&mut shard, row.clone(), object, payload_bytes, index);
             }
-            None => forget(&mut shard, row),
+            None => evict(&mut shard, row),
         }
     }
 
@@ -123,7 +113,7 @@ impl ObjectCache {
         index: u64,
     ) {
         if payload_bytes > PAYLOAD_BYTES_MAX {
-            forget(shard, &row);
+            evict(shard, &row);
             return;
         }
         let bytes = entry_bytes(object, payload_bytes);
@@ -143,7 +133,7 @@ impl ObjectCache {
         }
     }
 
-    /// Objects and estimated bytes in the cache.
+    /// Returns the number of objects and their estimated size in bytes.
     pub fn usage(&self) -> (usize, usize) {
         self.shards.iter().fold((0, 0), |(objects, bytes), shard| {
             let shard = shard.lock();
@@ -152,55 +142,60 @@ impl ObjectCache {
     }
 }
 
-/// What an entry takes, about. Texts are as long as encoded, but each is an allocation of its own.
+/// Estimates an entry's memory. The payload is doubled to cover per-string allocation overhead.
 fn entry_bytes(object: &AnyObject, payload_bytes: usize) -> usize {
     ENTRY_BYTES + object.inline_bytes() + 2 * payload_bytes
 }
 
-fn forget(shard: &mut Shard, row: &[u8]) {
+fn evict(shard: &mut Shard, row: &[u8]) {
     if let Some(old) = shard.entries.pop(row) {
         shard.bytes -= old.bytes;
     }
 }
 
-/// Words of a piece, which is taken when it is first needed: an idle manager has few objects.
+/// Words per block. Blocks are allocated lazily to keep an idle manager small.
 const WORDS: usize = 512;
-/// Pieces, 1 MiB altogether: one answer in a hundred is wrong with half a million objects.
-const PIECES: usize = 256;
-/// Bits that stand for an object, all in one word.
+/// Number of blocks, 1 MiB in total: 1% false positives at 500,000 objects.
+const BLOCKS: usize = 256;
+/// Bits set per object, all in one word.
 const BITS: u32 = 4;
 
-type Piece = Box<[AtomicU64; WORDS]>;
+type Block = Box<[AtomicU64; WORDS]>;
 
-pub struct IdBloomFilter(Box<[OnceLock<Piece>]>);
+/// A Bloom filter of row keys that lets a create skip the database lookup for a new ID, which would
+/// otherwise dominate its cost.
+///
+/// It is loaded from the name records, so it covers only tables with unique names. Removed objects
+/// stay in it as false positives.
+pub struct IdBloomFilter(Box<[OnceLock<Block>]>);
 
 impl Default for IdBloomFilter {
     fn default() -> IdBloomFilter {
-        IdBloomFilter((0..PIECES).map(|_| OnceLock::new()).collect())
+        IdBloomFilter((0..BLOCKS).map(|_| OnceLock::new()).collect())
     }
 }
 
 impl IdBloomFilter {
-    /// Piece, word and bits of the object with this row key.
-    fn place(row: &[u8]) -> (usize, usize, u64) {
+    /// Returns the block, word and bit mask for a row key.
+    fn locate(row: &[u8]) -> (usize, usize, u64) {
         let hash = twox_hash::XxHash3_64::oneshot(row);
         let bits = (0..BITS).fold(0, |bits, bit| bits | 1u64 << ((hash >> (6 * bit)) & 63));
         let word = (hash >> 32) as usize;
-        (word / WORDS % PIECES, word % WORDS, bits)
+        (word / WORDS % BLOCKS, word % WORDS, bits)
     }
 
-    /// Takes an object in, before the state that holds it is published.
+    /// Adds a row key. Must be called before the state that contains it is published.
     pub fn add(&self, row: &[u8]) {
-        let (piece, word, bits) = IdBloomFilter::place(row);
-        let piece = self.0[piece].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS]));
-        piece[word].fetch_or(bits, Ordering::Relaxed);
+        let (block, word, bits) = IdBloomFilter::locate(row);
+        let block = self.0[block].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS]));
+        block[word].fetch_or(bits, Ordering::Relaxed);
     }
 
-    /// Whether there may be an object with this row key.
-    pub fn may_hold(&self, row: &[u8]) -> bool {
-        let (piece, word, bits) = IdBloomFilter::place(row);
-        let piece = self.0[piece].get();
-        piece.is_some_and(|piece| piece[word].load(Ordering::Relaxed) & bits == bits)
+    /// Returns false if the row key is definitely absent.
+    pub fn may_contain(&self, row: &[u8]) -> bool {
+        let (block, word, bits) = IdBloomFilter::locate(row);
+        let block = self.0[block].get();
+        block.is_some_and(|block| block[word].load(Ordering::Relaxed) & bits == bits)
     }
 }
 
@@ -221,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_never_finds_what_is_newer_or_outdated() {
+    fn view_sees_neither_newer_nor_stale_objects() {
         let cache = ObjectCache::new(1 << 20);
         let (row, object) = node("a");
         cache.change(&row, Some((&object, 10)), 5);
@@ -230,9 +225,9 @@ mod tests {
 
         // A view of entry 5 that reads late must not put the removed object back.
         cache.change(&row, None, 6);
-        cache.keep(&row, &object, 10, 5, 5);
+        cache.fill(&row, &object, 10, 5, 5);
         assert!(cache.get(&row, 6).is_none());
-        cache.keep(&row, &object, 10, 5, 6);
+        cache.fill(&row, &object, 10, 5, 6);
         assert!(cache.get(&row, 6).is_some());
     }
 
@@ -257,12 +252,12 @@ mod tests {
     }
 
     #[test]
-    fn finds_all_that_was_added_and_little_else() {
+    fn bloom_filter_has_no_false_negatives_and_few_false_positives() {
         let known = IdBloomFilter::default();
         let row = |number: u32| format!("\u{2}{number:025}").into_bytes();
         (0..100_000).for_each(|number| known.add(&row(number)));
-        assert!((0..100_000).all(|number| known.may_hold(&row(number))));
-        let wrong = (100_000..200_000).filter(|number| known.may_hold(&row(*number)));
-        assert!(wrong.count() < 200);
+        assert!((0..100_000).all(|number| known.may_contain(&row(number))));
+        let false_positives = (100_000..200_000).filter(|number| known.may_contain(&row(*number)));
+        assert!(false_positives.count() < 200);
     }
 }

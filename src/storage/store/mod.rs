@@ -1,8 +1,9 @@
-//! `view`, `update` and `watch`: the store as services see it.
+//! The transactional object store.
 //!
-//! Reads never wait: the applier publishes an immutable [`State`] after every run of entries, and a view
-//! holds on to one. Writers take turns only for their closure and for queueing the proposal; the next
-//! transaction builds on those that are still waiting for their commit (see `head`).
+//! Reads never block: the applier publishes an immutable state after each batch of entries, and a
+//! view holds a reference to one. Writers are serialized only while their closure runs and the
+//! proposal is queued. The next transaction runs on top of the uncommitted ones (see
+//! `pipeline.rs`), so many transactions share one log sync.
 
 pub mod apply;
 pub(super) mod batch;
@@ -25,8 +26,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::db::keys::Id;
 use super::db::{Db, rows};
-use super::inspect::check::{self, Report};
-use super::inspect::state_hash::Marked;
+
 use super::membership::Membership;
 use super::tables::object::{StoreObject, Table};
 use super::watch::events::{Interest, Registry, Subscription};
@@ -34,7 +34,7 @@ use super::{StoreError, metrics};
 use crate::api::types::{NodeRole, TaskState};
 use apply::ApplyErrors;
 use overlay::Overlay;
-use pipeline::{Head, Outcome, Writer};
+use pipeline::{Outcome, Pipeline, Writer};
 use proposal::{ProposeError, Proposer};
 use read::{Reader, State};
 use summary::{TaskCounts, TaskDigest};
@@ -42,7 +42,7 @@ use summary::{TaskCounts, TaskDigest};
 pub use batch::Batch;
 pub use tx::Tx;
 
-/// A selector. Tables that do not support it answer `InvalidFindBy`.
+/// A selector. Using it on a table that does not support it fails with `InvalidFindBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum By {
     All,
@@ -81,10 +81,10 @@ pub enum By {
     Driver(String),
 }
 
-/// Ceilings of the store's memory.
+/// The store's memory limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// Decoded objects that are kept for reading, estimated.
+    /// Approximate capacity of the decoded object cache.
     pub object_cache_bytes: usize,
 }
 
@@ -102,23 +102,26 @@ pub struct Store {
     pub(super) inner: Arc<Inner>,
 }
 
-/// What all clones of a [`Store`] share.
+/// The state at a consistency check marker.
+pub struct MarkedState(pub(super) Arc<State>);
+
+/// The state shared by all clones of a [`Store`].
 pub(super) struct Inner {
     /// The newest applied state. Readers take it without a lock.
     pub state: ArcSwap<State>,
-    pub head: Mutex<Head>,
-    /// Held while a closure runs and its proposal is queued, never while anybody waits for the disk.
+    pub pipeline: Mutex<Pipeline>,
+    /// Held while a closure runs and its proposal is queued, but never while awaiting a commit.
     pub writer: Mutex<Writer>,
-    /// Wakes the writer that waits for room among the pending transactions.
-    pub room: Notify,
-    /// Held by that writer.
+    /// Wakes the writer that is waiting for pipeline capacity.
+    pub capacity: Notify,
+    /// Held by that writer, so that others queue behind it.
     pub queue: tokio::sync::Mutex<()>,
     /// Budget of the cache of decoded objects.
     pub cache_bytes: usize,
     pub proposer: RwLock<Option<Arc<dyn Proposer>>>,
     pub events: Arc<Registry>,
-    /// Who wants to see the state after each mark.
-    pub marks: Mutex<Option<mpsc::Sender<Marked>>>,
+    /// Receives the state at each consistency check marker.
+    pub marks: Mutex<Option<mpsc::Sender<MarkedState>>>,
     /// Held while entries are applied.
     pub applier: Mutex<()>,
     pub apply_errors: ApplyErrors,
@@ -129,11 +132,11 @@ pub(super) struct Inner {
     pub closed: AtomicBool,
 }
 
-/// What became of a closure.
-enum Ran<R, E> {
+/// The result of running a transaction closure.
+enum TxResult<R, E> {
     /// Its changes are proposed.
     Proposed(R, Outcome),
-    /// It changed nothing, or failed; what it saw may still have to be committed.
+    /// It failed or changed nothing, but may have read uncommitted changes.
     Unchanged(Result<R, E>, Outcome),
 }
 
@@ -163,13 +166,12 @@ impl ReadTx {
         self.reader().get_as(id)
     }
 
-    /// Matching objects in index-key order, each once.
+    /// Returns the matching objects in index order, without duplicates.
     pub fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         self.reader().find(&by)
     }
 
-    /// Calls `f` with every object that [`ReadTx::find`] would return, in that order, one at a time: for
-    /// walks over tables that need not fit into memory.
+    /// Streams the results of [`ReadTx::find`] to `f` without collecting them in memory.
     pub fn each<T: StoreObject>(
         &self,
         by: By,
@@ -183,17 +185,17 @@ impl ReadTx {
         })
     }
 
-    /// Number of matching objects; of a whole table from a counter.
+    /// Counts the matching objects. Constant time for [`By::All`].
     pub fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
         self.reader().count(T::TABLE, &by)
     }
 
-    /// ID and digest of the matching tasks, without reading the tasks themselves.
+    /// Returns the IDs and digests of the matching tasks without reading their rows.
     pub fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
         self.reader().task_digests(&by)
     }
 
-    /// Numbers of a service's tasks by state, from counters.
+    /// Returns a service's task counts by state.
     pub fn tasks_of_service(&self, service_id: &str) -> TaskCounts {
         self.state.summary.tasks_of(service_id)
     }
@@ -203,33 +205,33 @@ impl ReadTx {
         self.state.summary.task_service_ids()
     }
 
-    /// Numbers of all tasks by state, from counters.
+    /// Returns the cluster's task counts by state.
     pub fn task_totals(&self) -> &TaskCounts {
         self.state.summary.task_totals()
     }
 
-    /// The entry index this view shows.
+    /// Returns the applied index of this view.
     pub fn applied(&self) -> u64 {
         self.state.applied
     }
 }
 
 impl Store {
-    /// The store in an open database, with the usual ceilings.
+    /// Opens a store with the default options.
     pub fn open(db: Arc<Db>) -> Result<Store, StoreError> {
         Store::open_with(db, &StoreOptions::default())
     }
 
-    /// The store in an open database. Reads names and counts, but no objects.
+    /// Opens a store. Loads names and counts, but no objects.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         let state = State::load(&db, options.object_cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
         Ok(Store {
             inner: Arc::new(Inner {
                 state: ArcSwap::from_pointee(state),
-                head: Mutex::new(Head::new()),
+                pipeline: Mutex::new(Pipeline::new()),
                 writer: Mutex::default(),
-                room: Notify::new(),
+                capacity: Notify::new(),
                 queue: tokio::sync::Mutex::default(),
                 cache_bytes: options.object_cache_bytes,
                 proposer: RwLock::new(None),
@@ -249,41 +251,43 @@ impl Store {
         f(&ReadTx::new(self.inner.state.load_full()))
     }
 
-    /// Runs `f` as one transaction and returns once it is committed and applied here. An error of `f`
-    /// is returned unchanged and nothing is written; like a value without changes it is returned once all
-    /// that `f` saw is committed. `f` may not do I/O. Dropping the future does not withdraw a proposal.
+    /// Runs `f` as a transaction and waits until it is committed and applied locally.
+    ///
+    /// If `f` fails or changes nothing, nothing is written, and its result is returned once all
+    /// changes that it could see are committed. `f` must not perform I/O. Dropping the future does
+    /// not withdraw the proposal.
     pub async fn update<R, E>(&self, f: impl FnOnce(&mut Tx) -> Result<R, E> + Send) -> Result<R, E>
     where
         R: Send,
         E: From<StoreError> + Send,
     {
         let begin = Instant::now();
-        match self.in_turn(|writer| self.run(writer, f)).await?? {
-            Ran::Proposed(value, outcome) => {
+        match self.with_writer(|writer| self.run(writer, f)).await?? {
+            TxResult::Proposed(value, outcome) => {
                 outcome.wait().await?;
                 metrics::observe(&metrics::TRANSACTIONS, begin.elapsed());
                 Ok(value)
             }
-            Ran::Unchanged(result, below) => {
-                below.wait_below().await?;
+            TxResult::Unchanged(result, dependencies) => {
+                dependencies.wait_read_only().await?;
                 result
             }
         }
     }
 
-    /// Runs a closure in its turn and proposes what it changed.
+    /// Runs a closure under the writer lock and proposes its changes.
     fn run<R, E: From<StoreError>>(
         &self,
         writer: &mut Writer,
         f: impl FnOnce(&mut Tx) -> Result<R, E>,
-    ) -> Result<Ran<R, E>, StoreError> {
+    ) -> Result<TxResult<R, E>, StoreError> {
         self.flush_open(writer, None);
-        let (mut tx, origin) = self.begin();
+        let (mut tx, tx_start) = self.begin();
         match f(&mut tx) {
             Ok(value) if !tx.changes().is_empty() => {
-                Ok(Ran::Proposed(value, self.submit(tx, origin, false)?))
+                Ok(TxResult::Proposed(value, self.submit(tx, tx_start, false)?))
             }
-            result => Ok(Ran::Unchanged(result, self.below(origin)?)),
+            result => Ok(TxResult::Unchanged(result, self.dependencies(tx_start)?)),
         }
     }
 
@@ -292,42 +296,35 @@ impl Store {
         Batch::new(self.clone())
     }
 
+    /// Subscribes to future changes that match any of `interests`.
     pub fn watch(&self, interests: &[Interest]) -> Subscription {
         self.inner.events.subscribe(interests)
     }
 
-    /// Runs `f` on a state S; the subscription delivers exactly what leads from S onwards.
+    /// Runs `f` on a view and subscribes to exactly the changes that follow it.
     pub fn view_and_watch<R>(
         &self,
         interests: &[Interest],
         f: impl FnOnce(&ReadTx) -> R,
     ) -> (R, Subscription) {
-        // Events are published after their state: what the state does not hold is still to come.
+        // Events are published after their state, so subscribing first misses nothing.
         let mut subscription = self.watch(interests);
         let view = ReadTx::new(self.inner.state.load_full());
         subscription.skip_through(view.applied());
         (f(&view), subscription)
     }
 
-    /// Recounts all indexes and records of the present state from its objects; see [`check`]. Takes long
-    /// with many objects: call it from a blocking context.
-    ///
-    /// [`check`]: super::inspect::check
-    pub fn check(&self) -> Result<Report, StoreError> {
-        check::check(&self.inner.state.load_full().view)
-    }
-
-    /// Number of objects of a table, from a counter.
+    /// Returns the number of objects in a table, in constant time.
     pub fn len(&self, table: Table) -> u64 {
         self.inner.state.load().summary.count(table)
     }
 
-    /// Number and estimated bytes of the decoded objects that are kept for reading.
+    /// Returns the number and estimated total size of cached objects.
     pub fn cached_objects(&self) -> (usize, usize) {
         self.inner.state.load().cache.usage()
     }
 
-    /// Index of the last applied entry.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.inner.state.load().applied
     }
@@ -344,18 +341,18 @@ impl Store {
         Ok(db.reclaim_space(cancelled)?)
     }
 
-    /// Term of the last applied entry.
+    /// Returns the term of the last applied entry.
     pub fn applied_term(&self) -> u64 {
         self.inner.state.load().applied_term
     }
 
-    /// Sets who replicates transactions. Without one (offline tools, plain unit tests) transactions are
-    /// applied directly, and objects are neither stamped nor compared.
+    /// Sets the proposer. Without one, as in offline tools, transactions are applied directly and
+    /// object versions are neither set nor checked.
     pub fn set_proposer(&self, proposer: Arc<dyn Proposer>) {
         *self.inner.proposer.write() = Some(proposer);
     }
 
-    /// Ends all subscriptions and refuses further transactions. Those that wait are failed.
+    /// Ends all subscriptions, fails pending transactions and rejects new ones.
     pub fn close(&self) {
         self.inner.closed.store(true, Ordering::Release);
         self.end_term(ProposeError::Stopped);

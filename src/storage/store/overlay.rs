@@ -1,8 +1,8 @@
-//! Changes that are not yet in the database, laid over it.
+//! An in-memory layer of changes that are not yet in the database.
 //!
-//! The tree is persistent: a transaction starts from a copy of the head's overlay, which costs nothing,
-//! and a savepoint is another copy. Each entry remembers which transaction wrote it last, so that the
-//! entries of an applied transaction can be taken out unless a later one has replaced them.
+//! The maps are persistent, so cloning an overlay for a transaction or savepoint is O(1). Each
+//! entry records its last writer, so an applied transaction's entries can be pruned without
+//! removing later overwrites.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use crate::storage::db::keys::{self, Id, IndexKey, Key};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::watch::events::Change;
 
-/// A row in the overlay; `None` hides the row below.
+/// A row in the overlay. `None` is a tombstone.
 #[derive(Debug, Clone)]
 pub struct RowState {
-    /// The transaction that wrote it (in an apply run: the entry).
+    /// The writing transaction's sequence number or, during apply, the entry index.
     pub writer: u64,
     pub stored: Option<AnyObject>,
 }
 
-/// An index entry in the overlay; without an owner it hides the entry below.
+/// An index entry in the overlay. One without an owner is a tombstone.
 #[derive(Debug, Clone)]
 pub struct IndexState {
     pub writer: u64,
     pub owner: Option<Id>,
 }
 
-/// What one call of a transaction changes.
+/// One create, update or delete, with its index changes.
 #[derive(Debug, Clone)]
 pub struct TxChange {
     pub change: Arc<Change>,
     pub row: Key,
-    /// The object as it stands in the request.
+    /// The encoded object, exactly as in the request.
     pub payload: Bytes,
     /// Index entries to put (with their owner) and to remove.
     pub index: Vec<(IndexKey, Option<Id>)>,
@@ -45,7 +45,7 @@ impl TxChange {
         self.change.object.table()
     }
 
-    /// The object as it is stored from here on; `None` after a removal.
+    /// Returns the object after the change, or `None` for a removal.
     pub fn stored(&self) -> Option<&AnyObject> {
         (self.change.action != Action::Remove).then_some(&self.change.object)
     }
@@ -82,7 +82,7 @@ impl Overlay {
         }
     }
 
-    /// Takes out what `writer` changed last.
+    /// Removes the entries whose last writer is `writer`.
     pub fn prune(&mut self, changes: &[TxChange], writer: u64) {
         for change in changes {
             if self
@@ -112,7 +112,7 @@ impl Overlay {
     }
 }
 
-/// A prefix range in the form that the ordered maps take.
+/// Borrows a key range for use with an ordered map.
 pub fn range(bounds: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (
         bounds.0.as_ref().map(Vec::as_slice),

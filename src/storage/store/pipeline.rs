@@ -1,15 +1,13 @@
-//! The speculative head: transactions that are proposed but not yet applied, and their writers.
+//! Transaction pipelining: the transactions that are proposed but not yet applied.
 //!
-//! A transaction runs on top of everything proposed before it, without waiting for the disk: it sees the
-//! overlays of all pending transactions. That is sound because the log keeps the order of the proposals
-//! and because they live and die together: when leadership ends, all of them fail at once
-//! ([`Store::end_term`]), and whatever of them was committed nevertheless arrives through the ordinary
-//! apply path, exactly once. A transaction that found out something and wrote nothing (a refusal, for
-//! example) waits for those below it as well: they may never come to be.
+//! A transaction sees the changes of all pending ones without waiting for their commit. This is
+//! sound because the log preserves proposal order and all pending transactions fail together when
+//! leadership ends ([`Store::end_term`]). Any that commit anyway are applied exactly once through
+//! the normal replay path. A read-only or failed transaction also waits for the pending ones, since
+//! its result may depend on changes that never commit.
 //!
-//! Lock order: `writer` before `applier` before `head`. `head` is held for a few map operations only,
-//! never across a closure, a proposal or the disk. A waiting or cancelled writer holds nothing: a pending
-//! transaction belongs to the head alone.
+//! Lock order: `writer`, `applier`, `pipeline`. The last is never held across a closure, a proposal
+//! or I/O. The pipeline owns pending transactions, so a waiting or cancelled caller holds no locks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,39 +25,38 @@ use crate::api::time;
 use crate::storage::StoreError;
 use crate::storage::tables::object::Action;
 
-/// Transactions that may be pending at once. Far more than one disk flush can take in, so that the limit
-/// shows only when the disk stands still.
+/// Maximum number of pending transactions. Reached only when the disk stalls.
 pub const PENDING_MAX: usize = 4096;
-/// Encoded bytes that may be pending at once, 14 MiB: bounds the memory of a standing disk, and leaves
-/// the queue of the raft thread room for one more of the largest.
+/// Maximum encoded size of pending transactions. Bounds memory during a disk stall and leaves
+/// capacity in the raft thread's queue for one more maximum-size request.
 pub const PENDING_BYTES_MAX: usize = 14 << 20;
-/// How long a task that waits for the writer lock may block its thread.
+/// Maximum time that an async task blocks its thread on the writer lock.
 const BLOCK_MAX: Duration = Duration::from_millis(1);
 
-/// What the writer lock protects.
+/// The state guarded by the writer lock.
 #[derive(Default)]
 pub(crate) struct Writer {
     /// The part of a batch that is not proposed yet.
     pub open: Option<OpenBatch>,
 }
 
-/// Pending transactions and what they add up to.
-pub(crate) struct Head {
-    /// The term of leadership, while this member is the signalled leader.
+/// The pending transactions and their combined changes.
+pub(crate) struct Pipeline {
+    /// The current term, while this member is the ready leader.
     pub term: Option<u64>,
-    /// Rises whenever a term begins or ends. The same one may begin again, after a full disk for example, but
-    /// not everything that was pending comes with it.
-    reign: u64,
-    /// Why there is none, or why the one before has ended.
-    ended: ProposeError,
+    /// Incremented whenever a term begins or ends. The term alone is not enough: it can resume, for
+    /// example after a full disk, without its pending transactions.
+    generation: u64,
+    /// The reason the last term ended.
+    end_reason: ProposeError,
     /// The changes of all pending transactions, and of those in `applied`.
     overlay: Overlay,
-    /// What was applied since the last transaction began, with its writer. Taken out of the overlay when the next
-    /// one does: until then somebody may be reading a copy, which would have to be kept apart.
+    /// Applied transactions still in the overlay. They are pruned when the next transaction begins,
+    /// because pruning while a clone is in use would force a copy.
     applied: Vec<(u64, Arc<[TxChange]>)>,
-    /// In the order of the log.
+    /// In log order.
     pending: VecDeque<Pending>,
-    /// How many of them, from the oldest on, are committed and being applied.
+    /// The number of leading `pending` entries that are committed and being applied.
     committed: usize,
     pending_bytes: usize,
     next_writer: u64,
@@ -67,78 +64,77 @@ pub(crate) struct Head {
 
 /// One pending transaction.
 struct Pending {
-    /// Identifies it in the overlay.
+    /// The sequence number that identifies its overlay entries.
     writer: u64,
     stamp: u64,
     request_id: u64,
     term: u64,
     bytes: usize,
-    since: Instant,
+    started_at: Instant,
     changes: Arc<[TxChange]>,
     reply: oneshot::Sender<Reply>,
-    /// Part of a batch, whose owner may be busy with something else when it is applied.
-    is_part: bool,
-    /// Others that wait for the same: what they found out rests on this transaction.
-    followers: Vec<oneshot::Sender<Reply>>,
+    /// True for a batch part, whose owner may not be polling when it is applied.
+    is_batch_part: bool,
+    /// Read-only or failed transactions whose result depends on this one.
+    dependents: Vec<oneshot::Sender<Reply>>,
 }
 
 impl Pending {
     fn into_replies(self) -> impl Iterator<Item = oneshot::Sender<Reply>> {
-        std::iter::once(self.reply).chain(self.followers)
+        std::iter::once(self.reply).chain(self.dependents)
     }
 }
 
-/// Where a transaction began.
+/// The leadership state and object version with which a transaction began.
 #[derive(Clone, Copy)]
-pub(super) struct Origin {
+pub(super) struct TxStart {
     pub term: Option<u64>,
-    pub reign: u64,
+    pub generation: u64,
     pub stamp: Option<u64>,
 }
 
-/// Tells the writer what became of its transaction, and whom to tell next.
+/// A transaction's outcome, with further callers to wake when it is dropped.
 pub(crate) struct Reply {
     outcome: Result<(), ProposeError>,
-    _others: Others,
+    _wake: WakeList,
 }
 
 impl From<Result<(), ProposeError>> for Reply {
     fn from(outcome: Result<(), ProposeError>) -> Reply {
-        let _others = Others::default();
-        Reply { outcome, _others }
+        let _wake = WakeList::default();
+        Reply { outcome, _wake }
     }
 }
 
-/// Writers whose transactions are applied. Whoever drops this tells them.
+/// Callers whose transactions are applied. Dropping the list wakes them.
 ///
-/// The applier wakes only the first writer of a run, and that one the others: a task that is woken by a
-/// worker of the runtime goes into that worker's own queue, while each wake-up from outside takes a lock
-/// and often a call of the system.
+/// The applier wakes only the first caller, which wakes the rest. A wakeup from a runtime worker
+/// uses its local queue, while one from another thread takes a lock and often a system call.
 #[derive(Default)]
-pub(super) struct Others(Vec<oneshot::Sender<Reply>>);
+pub(super) struct WakeList(Vec<oneshot::Sender<Reply>>);
 
-impl Others {
-    /// Tells all of them, those that wait through the first of them. A batch may look much later, so that nobody
-    /// may depend on it.
-    pub fn tell([mut waiting, parts]: [Vec<oneshot::Sender<Reply>>; 2]) {
-        drop(Others(parts));
+impl WakeList {
+    /// Wakes all callers. Batch parts are woken directly, because a batch may not poll until much
+    /// later and must not delay others.
+    pub fn wake([mut waiting, parts]: [Vec<oneshot::Sender<Reply>>; 2]) {
+        drop(WakeList(parts));
         let others = waiting.split_off(waiting.len().min(1));
         let Some(first) = waiting.pop() else {
             return;
         };
         let reply = Reply {
             outcome: Ok(()),
-            _others: Others(others),
+            _wake: WakeList(others),
         };
-        // If nobody listens any more, dropping the reply tells the others.
+        // If the receiver is gone, dropping the reply wakes the rest.
         let _ = first.send(reply);
     }
 }
 
-impl Drop for Others {
+impl Drop for WakeList {
     fn drop(&mut self) {
         for other in self.0.drain(..) {
-            // Nobody listens any more if the caller gave up.
+            // The caller may have been cancelled.
             let _ = other.send(Ok(()).into());
         }
     }
@@ -153,14 +149,14 @@ impl Outcome {
         Outcome(None)
     }
 
-    /// Waits until the transaction is applied or has failed. May be cancelled and called again.
+    /// Waits until the transaction is applied or fails. Cancel-safe.
     pub async fn ready(&mut self) -> Result<(), StoreError> {
         let Some(reply) = &mut self.0 else {
             return Ok(());
         };
         let outcome = match reply.await {
             Ok(reply) => reply.outcome,
-            // The applier gave up, which ends the process.
+            // The applier has stopped, which terminates the process.
             Err(_) => Err(ProposeError::Stopped),
         };
         self.0 = None;
@@ -171,34 +167,34 @@ impl Outcome {
         self.ready().await
     }
 
-    /// Waits for what something rests on that wrote nothing itself: if that fails, nothing was done.
-    pub async fn wait_below(mut self) -> Result<(), StoreError> {
+    /// Waits on behalf of a transaction that wrote nothing, so a failure is safe to retry.
+    pub async fn wait_read_only(mut self) -> Result<(), StoreError> {
         match self.ready().await {
-            Err(StoreError::Propose(error)) => Err(not_begun(error).into()),
+            Err(StoreError::Propose(error)) => Err(not_proposed(error).into()),
             outcome => outcome,
         }
     }
 }
 
-/// The error of a transaction that has not become a proposal: nothing of it can ever happen.
-fn not_begun(error: ProposeError) -> ProposeError {
+/// Maps an error for a transaction that was never proposed and so definitely had no effect.
+fn not_proposed(error: ProposeError) -> ProposeError {
     match error {
         ProposeError::LostLeadership => ProposeError::NotLeader,
         error => error,
     }
 }
 
-impl Head {
-    /// Why there are no transactions at present.
-    fn refusal(&self) -> ProposeError {
-        not_begun(self.ended.clone())
+impl Pipeline {
+    /// Returns the error with which new transactions are rejected.
+    fn rejection(&self) -> ProposeError {
+        not_proposed(self.end_reason.clone())
     }
 
-    pub fn new() -> Head {
-        Head {
+    pub fn new() -> Pipeline {
+        Pipeline {
             term: None,
-            reign: 0,
-            ended: ProposeError::LostLeadership,
+            generation: 0,
+            end_reason: ProposeError::LostLeadership,
             overlay: Overlay::default(),
             applied: Vec::new(),
             pending: VecDeque::new(),
@@ -208,11 +204,11 @@ impl Head {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
     }
 
-    /// Adds the newest transaction; returns its writer number.
+    /// Appends a transaction and returns its sequence number.
     fn push(&mut self, mut pending: Pending) -> u64 {
         let writer = self.next_writer;
         self.next_writer += 1;
@@ -223,24 +219,24 @@ impl Head {
         writer
     }
 
-    /// Takes the newest transaction back, if it still is the one with this number.
-    fn take_back(&mut self, writer: u64) {
+    /// Removes the newest transaction if it has this sequence number and is uncommitted.
+    fn withdraw(&mut self, writer: u64) {
         if self.pending.len() > self.committed
             && let Some(newest) = self.pending.pop_back_if(|newest| newest.writer == writer)
         {
             self.pending_bytes -= newest.bytes;
-            self.lay_over();
+            self.rebuild_overlay();
         }
     }
 
-    /// How many wait for the outcome of a transaction that is not theirs.
-    pub fn followers(&self) -> usize {
+    /// Counts the callers that wait on another transaction.
+    #[cfg(test)]
+    pub fn dependents(&self) -> usize {
         let pending = self.pending.iter();
-        pending.map(|pending| pending.followers.len()).sum()
+        pending.map(|pending| pending.dependents.len()).sum()
     }
 
-    /// Makes the overlay anew.
-    fn lay_over(&mut self) {
+    fn rebuild_overlay(&mut self) {
         self.overlay = Overlay::default();
         self.applied.clear();
         for pending in &self.pending {
@@ -248,7 +244,8 @@ impl Head {
         }
     }
 
-    /// The changes that an entry commits, if it is the next transaction that was proposed here.
+    /// Marks the next pending transaction committed and returns its changes, if it matches the
+    /// entry.
     pub fn commit(&mut self, request_id: u64, term: u64) -> Option<Arc<[TxChange]>> {
         let next = self.pending.get(self.committed)?;
         if next.request_id != request_id || next.term != term {
@@ -258,38 +255,39 @@ impl Head {
         Some(next.changes.clone())
     }
 
-    /// Whether transactions wait for their commit.
+    /// Returns true if any transaction is uncommitted.
     pub fn is_waiting(&self) -> bool {
         self.pending.len() > self.committed
     }
 
-    /// The run that held the committed transactions was not written: they wait as before.
+    /// Returns the committed transactions to the uncommitted state after a failed write.
     pub fn uncommit(&mut self) {
         self.committed = 0;
     }
 
-    /// Drops the committed transactions, which are applied now. Returns whom to tell: who waits for nothing else,
-    /// and the batches.
-    pub fn settle(&mut self) -> [Vec<oneshot::Sender<Reply>>; 2] {
+    /// Removes the applied transactions. Returns the senders for waiting callers and for batch
+    /// parts.
+    pub fn retire(&mut self) -> [Vec<oneshot::Sender<Reply>>; 2] {
         let mut waiting = Vec::with_capacity(self.committed);
         let mut parts = Vec::new();
         for pending in self.pending.drain(..self.committed) {
             self.pending_bytes -= pending.bytes;
             self.applied.push((pending.writer, pending.changes.clone()));
-            match pending.is_part {
-                true => parts.push(pending.reply),
-                false => waiting.push(pending.reply),
+            if pending.is_batch_part {
+                parts.push(pending.reply)
+            } else {
+                waiting.push(pending.reply)
             }
-            waiting.extend(pending.followers);
+            waiting.extend(pending.dependents);
         }
         self.committed = 0;
         if self.pending.is_empty() {
-            self.lay_over();
+            self.rebuild_overlay();
         }
         [waiting, parts]
     }
 
-    /// The changes that are not in the state yet.
+    /// Returns the changes that are not yet in the published state.
     fn overlay(&mut self) -> Overlay {
         for (writer, changes) in self.applied.drain(..) {
             self.overlay.prune(&changes, writer);
@@ -297,11 +295,11 @@ impl Head {
         self.overlay.clone()
     }
 
-    /// Drops the transactions that wait for their commit. Returns whom to tell.
+    /// Removes the uncommitted transactions and returns their senders.
     fn abandon(&mut self) -> Vec<oneshot::Sender<Reply>> {
         let failed: Vec<Pending> = self.pending.drain(self.committed..).collect();
         if !failed.is_empty() {
-            self.lay_over();
+            self.rebuild_overlay();
         }
         let abandoned = failed.into_iter().flat_map(|pending| {
             self.pending_bytes -= pending.bytes;
@@ -312,14 +310,14 @@ impl Head {
 }
 
 impl Store {
-    /// Calls `f` under the writer lock, once there is room among the pending transactions.
-    pub(super) async fn in_turn<T>(
+    /// Waits for pipeline capacity, then calls `f` under the writer lock.
+    pub(super) async fn with_writer<T>(
         &self,
         f: impl FnOnce(&mut Writer) -> T,
     ) -> Result<T, StoreError> {
         loop {
-            self.wait_for_room().await?;
-            // Most hold it for microseconds: putting the task to sleep would cost more than its thread's time.
+            self.wait_for_capacity().await?;
+            // The lock is usually held for microseconds, so blocking is cheaper than yielding.
             if let Some(mut writer) = self.inner.writer.try_lock_for(BLOCK_MAX) {
                 fail::fail_point!("store::writing");
                 return Ok(f(&mut writer));
@@ -328,66 +326,66 @@ impl Store {
         }
     }
 
-    /// Waits until nobody holds the writer lock.
+    /// Waits until the writer lock is free.
     pub async fn writer_free(&self) {
         while self.inner.writer.try_lock_for(BLOCK_MAX).is_none() {
             tokio::time::sleep(BLOCK_MAX * 10).await;
         }
     }
 
-    async fn wait_for_room(&self) -> Result<(), StoreError> {
-        // One at a time waits for the applier; the others queue up behind it.
-        let mut turn = None;
+    async fn wait_for_capacity(&self) -> Result<(), StoreError> {
+        // Only one caller waits for the notification; the rest queue on the mutex.
+        let mut queue_guard = None;
         loop {
-            let room = self.inner.room.notified();
+            let capacity = self.inner.capacity.notified();
             if self.inner.closed.load(Ordering::Acquire) {
                 return Err(StoreError::Closed);
             }
-            if self.inner.head.lock().has_room() {
+            if self.inner.pipeline.lock().has_capacity() {
                 return Ok(());
             }
-            match turn {
-                None => turn = Some(self.inner.queue.lock().await),
-                Some(_) => room.await,
+            match queue_guard {
+                None => queue_guard = Some(self.inner.queue.lock().await),
+                Some(_) => capacity.await,
             }
         }
     }
 
-    /// Starts a transaction on top of the head. The caller holds the writer lock.
-    pub(super) fn begin(&self) -> (Tx, Origin) {
+    /// Starts a transaction on top of the pending ones. The caller holds the writer lock.
+    pub(super) fn begin(&self) -> (Tx, TxStart) {
         let proposer = self.inner.proposer.read().clone();
         let position = proposer.as_ref().and_then(|proposer| proposer.position());
-        let mut head = self.inner.head.lock();
-        // The state is loaded under the lock: what is missing in it is still in the overlay.
+        let mut pipeline = self.inner.pipeline.lock();
+        // Load the state under the lock, so that every change is in either it or the overlay.
         let state = self.inner.state.load_full();
-        // The index before the one the entry is expected to get. While others are pending
-        // that is at least one more than theirs; the log may have grown by other entries, too.
-        let stamp = position.map(|position| match head.pending.back() {
+        // Objects are versioned with the index preceding the entry's expected index. It must exceed
+        // that of every pending transaction, and the log may also have grown by other entries.
+        let stamp = position.map(|position| match pipeline.pending.back() {
             Some(newest) => position.last.max(newest.stamp + 1),
             None => position.last.max(state.applied),
         });
-        let origin = Origin {
-            term: head.term,
-            reign: head.reign,
+        let tx_start = TxStart {
+            term: pipeline.term,
+            generation: pipeline.generation,
             stamp,
         };
-        let below = head.overlay();
-        drop(head);
+        let below = pipeline.overlay();
+        drop(pipeline);
         let mode = Mode::Propose {
             stamp,
             now: time::now(),
         };
         let tx = Tx::new(state, below, mode);
-        (tx, origin)
+        (tx, tx_start)
     }
 
-    /// Proposes a transaction. The caller holds the writer lock, and has since [`Store::begin`] or has
-    /// made sure that nobody else proposed in between.
+    /// Proposes a transaction. The caller holds the writer lock and guarantees that nothing else
+    /// was proposed since [`Store::begin`].
     pub(super) fn submit(
         &self,
         tx: Tx,
-        origin: Origin,
-        is_part: bool,
+        tx_start: TxStart,
+        is_batch_part: bool,
     ) -> Result<Outcome, StoreError> {
         if tx.changes().is_empty() {
             return Ok(Outcome::settled());
@@ -400,11 +398,11 @@ impl Store {
         if bytes > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(bytes).into());
         }
-        let Some(stamp) = origin.stamp else {
+        let Some(stamp) = tx_start.stamp else {
             return Err(ProposeError::Stopped.into());
         };
-        let Some(term) = origin.term else {
-            return Err(self.inner.head.lock().refusal().into());
+        let Some(term) = tx_start.term else {
+            return Err(self.inner.pipeline.lock().rejection().into());
         };
 
         let request_id = self.inner.next_request.fetch_add(1, Ordering::Relaxed) | 1 << 63;
@@ -412,21 +410,21 @@ impl Store {
         let data = encode(request_id, bytes, &changes);
         let (reply, outcome) = oneshot::channel();
         let writer = {
-            let mut head = self.inner.head.lock();
-            if head.reign != origin.reign {
-                return Err(head.refusal().into());
+            let mut pipeline = self.inner.pipeline.lock();
+            if pipeline.generation != tx_start.generation {
+                return Err(pipeline.rejection().into());
             }
-            head.push(Pending {
+            pipeline.push(Pending {
                 writer: 0,
                 stamp,
                 request_id,
                 term,
                 bytes,
-                since: Instant::now(),
+                started_at: Instant::now(),
                 changes: changes.into(),
                 reply,
-                is_part,
-                followers: Vec::new(),
+                is_batch_part,
+                dependents: Vec::new(),
             })
         };
         let proposal = Proposal {
@@ -436,62 +434,62 @@ impl Store {
         };
         // Registered first: the entry may be applied before this call returns.
         if let Err(error) = proposer.propose(proposal) {
-            self.inner.head.lock().take_back(writer);
-            return Err(not_begun(error).into());
+            self.inner.pipeline.lock().withdraw(writer);
+            return Err(not_proposed(error).into());
         }
         Ok(Outcome(Some(outcome)))
     }
 
-    /// The outcome of what lies below a transaction that wrote nothing. The caller has held the writer lock
-    /// since [`Store::begin`].
-    pub(super) fn below(&self, origin: Origin) -> Result<Outcome, StoreError> {
-        let mut head = self.inner.head.lock();
-        if head.reign != origin.reign {
-            return Err(head.refusal().into());
+    /// Returns the outcome of the pending transactions that a read-only transaction could see. The
+    /// caller has held the writer lock since [`Store::begin`].
+    pub(super) fn dependencies(&self, tx_start: TxStart) -> Result<Outcome, StoreError> {
+        let mut pipeline = self.inner.pipeline.lock();
+        if pipeline.generation != tx_start.generation {
+            return Err(pipeline.rejection().into());
         }
-        let Some(newest) = head.pending.back_mut() else {
+        let Some(newest) = pipeline.pending.back_mut() else {
             return Ok(Outcome::settled());
         };
-        let (follower, outcome) = oneshot::channel();
-        newest.followers.push(follower);
+        let (dependent, outcome) = oneshot::channel();
+        newest.dependents.push(dependent);
         Ok(Outcome(Some(outcome)))
     }
 
-    /// How many transactions are pending, and since when the oldest one is.
+    /// Returns the number of pending transactions and the start time of the oldest.
     pub fn pending(&self) -> (usize, Option<Instant>) {
-        let head = self.inner.head.lock();
-        let oldest = head.pending.front().map(|pending| pending.since);
-        (head.pending.len(), oldest)
+        let pipeline = self.inner.pipeline.lock();
+        let oldest = pipeline.pending.front().map(|pending| pending.started_at);
+        (pipeline.pending.len(), oldest)
     }
 
-    /// This member is the signalled leader of `term` from here on. Called by the applier, in order.
+    /// Starts accepting transactions in `term`. Called by the applier, in log order.
     pub fn begin_term(&self, term: u64) {
         self.fail_pending(ProposeError::LostLeadership, Some(term));
     }
 
-    /// Leadership is over: all pending transactions fail with `why`, their outcome being unknown. Called
-    /// by the applier, in order between applies.
-    pub fn end_term(&self, why: ProposeError) {
-        self.fail_pending(why, None);
+    /// Stops accepting transactions and fails the pending ones with `reason`; they may still
+    /// commit. Called by the applier, in log order.
+    pub fn end_term(&self, reason: ProposeError) {
+        self.fail_pending(reason, None);
     }
 
-    /// Fails everything that is pending and goes over to another term.
-    pub(crate) fn fail_pending(&self, why: ProposeError, term: Option<u64>) {
+    /// Fails all uncommitted transactions and sets the term.
+    pub(crate) fn fail_pending(&self, reason: ProposeError, term: Option<u64>) {
         let failed = {
-            let mut head = self.inner.head.lock();
-            // That a term begins is not why the one before has ended. Who leads on in it after a full disk and is told
-            // that somebody else leads would wait for an end that does not come.
-            if term.is_none() || head.term.is_some() {
-                head.ended = why.clone();
+            let mut pipeline = self.inner.pipeline.lock();
+            // Keep the previous reason when a term resumes, for example after a full disk. A caller
+            // that was wrongly told it lost leadership would wait forever for the term to end.
+            if term.is_none() || pipeline.term.is_some() {
+                pipeline.end_reason = reason.clone();
             }
-            head.term = term;
-            head.reign += 1;
-            head.abandon()
+            pipeline.term = term;
+            pipeline.generation += 1;
+            pipeline.abandon()
         };
-        self.inner.room.notify_one();
+        self.inner.capacity.notify_one();
         for reply in failed {
-            // Nobody listens any more if the caller gave up.
-            let _ = reply.send(Err(why.clone()).into());
+            // The caller may have been cancelled.
+            let _ = reply.send(Err(reason.clone()).into());
         }
     }
 }

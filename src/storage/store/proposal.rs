@@ -1,14 +1,11 @@
-//! The contract between the store and whatever replicates its transactions.
+//! The store's interface to replication, and the encoding of transactions as `InternalRaftRequest`.
 //!
-//! The store never waits for a proposal while it holds a lock: [`Proposer::propose`] queues and returns.
-//! The outcome arrives through the store's apply calls, in log order: either the entry with this
-//! `request_id` is applied, or all pending proposals fail because leadership was lost.
+//! [`Proposer::propose`] only queues, so the store never waits for a commit while holding a lock.
+//! Either the entry is later applied, or all pending proposals fail when leadership is lost.
 //!
-//! The replicated form of a transaction: `InternalRaftRequest`, written and read piece by piece.
-//!
-//! An object's encoded bytes are kept exactly as they stand in the request. They are what the row will
-//! hold, so fields unknown to this release survive and the opened rows of all replicas are identical.
-//! The generated type is not used here, because decoding through it would lose both.
+//! Requests are encoded by hand, to keep each object's bytes exactly as proposed. Rows store those
+//! bytes, so unknown fields survive and all replicas are identical. The generated type would lose
+//! both properties.
 
 use prost::DecodeError;
 use prost::bytes::{Buf, BufMut, Bytes};
@@ -20,24 +17,24 @@ use prost::encoding::{
 use crate::api::types::StoreActionKind;
 use crate::storage::tables::object::{Action, Table};
 
-/// One encoded transaction on its way into the replicated log.
+/// An encoded transaction to append to the log.
 #[derive(Debug)]
 pub struct Proposal {
     /// Unique among the outstanding proposals of this process; equals the ID inside `data`.
     pub request_id: u64,
     /// Encoded `InternalRaftRequest`, at most [`MAX_REQUEST_BYTES`] bytes.
     pub data: Vec<u8>,
-    /// The leadership term in which it was built; refused when another term has begun since.
+    /// The term in which the transaction ran. The proposal is rejected in any other term.
     pub term: u64,
 }
 
-/// Largest encoded request, 1.5 MiB: the limit of the peer's store.
+/// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 
-/// Where the log stands, as seen by the proposing member.
+/// The local member's log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// Leadership term of this member if it is the signalled leader.
+    /// The current term, if this member is the ready leader.
     pub leader_term: Option<u64>,
     /// Highest committed index known.
     pub commit: u64,
@@ -45,33 +42,33 @@ pub struct Position {
     pub last: u64,
 }
 
-/// Why a proposal was not, or perhaps not, committed.
+/// The reason a proposal failed or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("raft: failed to process the request: node is stopped")]
     Stopped,
-    /// Not the signalled leader, or leadership was lost while waiting: the outcome is unknown.
+    /// Leadership was lost. The proposal may still commit.
     #[error("raft: failed to process the request: node lost leader status")]
     LostLeadership,
-    /// Not the signalled leader, and nothing was done: another manager may do it.
+    /// This member is not the leader and nothing was proposed. Safe to retry elsewhere.
     #[error("raft: failed to process the request: node lost leader status")]
     NotLeader,
     #[error(
         "raft: raft message is too large and can't be sent: {0} bytes, limit {MAX_REQUEST_BYTES}"
     )]
     TooLarge(usize),
-    /// The library refused (no leader, transfer in progress).
+    /// raft-rs dropped the proposal: there is no leader, or a transfer is in progress.
     #[error("raft proposal dropped")]
     Dropped,
-    /// Too many proposals wait; nothing was queued.
+    /// The proposal queue is full; nothing was queued.
     #[error("too many writes are waiting for the disk; try again")]
     Busy,
-    /// The disk is full: reads go on, writes are refused before the log is hurt.
+    /// The disk is nearly full. Writes are rejected to protect the log; reads still work.
     #[error("writes are refused: {0}")]
     DiskFull(String),
 }
 
-/// History requests.
+/// An error reading past changes from the log.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum HistoryError {
     #[error("versions are out of order")]
@@ -88,16 +85,15 @@ pub enum HistoryError {
     Log(String),
 }
 
-/// Replicates transactions. Implemented by the raft member, and by a double in unit tests.
+/// The replication layer, implemented by raft and by a fake in tests.
 pub trait Proposer: Send + Sync + 'static {
     /// Queues one proposal. Never blocks. Entries enter the log in the order of these calls.
     fn propose(&self, proposal: Proposal) -> Result<(), ProposeError>;
 
-    /// Current position, or `None` when this node is not (or no longer) a member.
+    /// Returns the log position, or `None` if this node is not a member.
     fn position(&self) -> Option<Position>;
 
-    /// Encoded requests of the normal entries in `(from, to]`, with their indexes.
-    /// Blocks on disk reads: call it from a blocking context.
+    /// Returns the indexes and requests of the normal entries in `(from, to]`. Blocks on disk I/O.
     fn changes_between(&self, from: u64, to: u64) -> Result<Vec<(u64, Vec<u8>)>, HistoryError>;
 }
 
@@ -107,17 +103,17 @@ const FIELD_ACTION: u32 = 2;
 /// Field number of `StoreAction.action`.
 const FIELD_KIND: u32 = 1;
 
-/// Request IDs have their top bit set, so that all take this many bytes and a size can be told before
-/// the ID is drawn: key and ten bytes of varint.
+/// Encoded size of the ID field. IDs have their top bit set, so the size is constant and a
+/// request's size is known before its ID is assigned.
 pub const REQUEST_ID_BYTES: usize = 11;
 
-/// Why the bytes of an entry are not a request.
+/// A request decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
     Wire(#[from] DecodeError),
-    #[error("a length points beyond the end of the request")]
-    Cut,
+    #[error("request is truncated")]
+    Truncated,
 }
 
 /// One change inside a request.
@@ -136,7 +132,7 @@ pub struct RawRequest {
     pub actions: Vec<RawAction>,
 }
 
-/// The field of `StoreAction` that holds objects of a table.
+/// Returns the `StoreAction` field number for a table's objects.
 fn target_field(table: Table) -> u32 {
     match table {
         Table::Node => 2,
@@ -174,7 +170,7 @@ fn action_bytes(table: Table, payload_bytes: usize) -> usize {
         + payload_bytes
 }
 
-/// Bytes that one change adds to a request.
+/// Returns the encoded size of one change.
 pub fn change_bytes(table: Table, payload_bytes: usize) -> usize {
     let action = action_bytes(table, payload_bytes);
     key_len(FIELD_ACTION) + encoded_len_varint(action as u64) + action
@@ -203,8 +199,7 @@ pub fn encode<'a>(
     out
 }
 
-/// The ID of a request as [`encode`] writes it; `None` if the bytes begin otherwise. Enough to recognise
-/// a request without decoding it.
+/// Reads the leading ID of a request written by [`encode`], without decoding the rest.
 pub fn id_of(mut data: &[u8]) -> Option<u64> {
     match decode_key(&mut data).ok()? {
         (FIELD_ID, WireType::Varint) => decode_varint(&mut data).ok(),
@@ -212,7 +207,7 @@ pub fn id_of(mut data: &[u8]) -> Option<u64> {
     }
 }
 
-/// Reads a request. The payloads share the memory of `data`.
+/// Decodes a request. Payloads share the buffer of `data`.
 pub fn decode(mut data: Bytes) -> Result<RawRequest, RequestError> {
     let mut request = RawRequest {
         id: 0,
@@ -247,7 +242,7 @@ fn decode_action(mut data: Bytes) -> Result<RawAction, RequestError> {
                     _ => None,
                 }
             }
-            // Of several targets the last one counts.
+            // As in any protobuf oneof, the last target wins.
             (_, WireType::LengthDelimited, Some(table)) => {
                 action.target = Some((table, take_delimited(&mut data)?));
             }
@@ -270,7 +265,7 @@ fn take_delimited(data: &mut Bytes) -> Result<Bytes, RequestError> {
     let length = decode_varint(data)?;
     match usize::try_from(length) {
         Ok(length) if length <= data.remaining() => Ok(data.split_to(length)),
-        _ => Err(RequestError::Cut),
+        _ => Err(RequestError::Truncated),
     }
 }
 

@@ -1,7 +1,4 @@
-//! Reading: one published state, and a reader that looks through an overlay at it.
-//!
-//! All selectors are answered here, for views (no overlay) and for transactions alike. Results come in
-//! ascending order of the scanned index key, ties by ID.
+//! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -17,10 +14,10 @@ use crate::storage::tables::object::{AnyObject, StoreObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector};
 use crate::storage::{By, StoreError};
 
-/// Rows that an index look-up reads together.
-const ROWS_AT_ONCE: usize = 128;
+/// Number of rows fetched per multi-get during an index lookup.
+const MULTI_GET_ROWS: usize = 128;
 
-/// The store as of one entry. Immutable; readable as long as somebody holds it.
+/// An immutable snapshot of the store at one applied index.
 pub struct State {
     pub view: View,
     /// Index and term of the last applied entry.
@@ -31,7 +28,7 @@ pub struct State {
 }
 
 impl State {
-    /// What a database holds now. Reads names and counts, but no objects.
+    /// Loads the current state of a database: names and counts, but no objects.
     pub fn load(db: &Arc<Db>, cache_bytes: usize) -> Result<State, StoreError> {
         let view = db.view();
         let applied = db.applied()?;
@@ -54,19 +51,19 @@ impl State {
         }
     }
 
-    /// Opens a row that the cache does not hold, and keeps it there if asked to.
-    fn open(&self, key: &[u8], sealed: &[u8], keep: bool) -> Result<AnyObject, StoreError> {
+    /// Decrypts and decodes a row, and caches it if `fill` is set.
+    fn open(&self, key: &[u8], sealed: &[u8], fill: bool) -> Result<AnyObject, StoreError> {
         let row = rows::open(self.view.db(), key, sealed)?;
         let object = row.decode(key)?;
-        if keep {
+        if fill {
             let bytes = row.payload.len();
             self.cache
-                .keep(key, &object, bytes, row.index, self.applied);
+                .fill(key, &object, bytes, row.index, self.applied);
         }
         Ok(object)
     }
 
-    /// The rest of every index key behind a plain `T I value` prefix, in order.
+    /// Returns the suffixes of the index keys under a plain `T I value` prefix, in order.
     fn suffixes(&self, plain_value: &[u8]) -> Result<Vec<Key>, StoreError> {
         let mut suffixes = Vec::new();
         rows::each_suffix(&self.view, plain_value, |suffix| {
@@ -77,10 +74,10 @@ impl State {
     }
 }
 
-/// A state seen through the changes of transactions that are not in it.
+/// A state combined with unapplied changes.
 pub struct Reader<'a> {
     pub state: &'a State,
-    /// From the oldest to the newest: a later one hides what an earlier one says.
+    /// Oldest first. Later overlays shadow earlier ones.
     pub overlays: [&'a Overlay; 2],
 }
 
@@ -93,12 +90,12 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether there is an object with this ID.
+    /// Returns true if an object with this ID exists.
     pub fn exists(&self, table: Table, id: &str) -> Result<bool, StoreError> {
         let key = keys::row(table, id);
         match self.changed_row(&key) {
             Some(row) => Ok(row.stored.is_some()),
-            None if !self.state.summary.may_hold(table, &key) => Ok(false),
+            None if !self.state.summary.may_contain(table, &key) => Ok(false),
             None => Ok(self.state.get(&key)?.is_some()),
         }
     }
@@ -132,8 +129,8 @@ impl Reader<'_> {
             By::All => self.each_row(table, "", f),
             By::IdPrefix(prefix) => self.each_row(table, prefix, f),
             _ => {
-                for ids in self.ids(table, by)?.chunks(ROWS_AT_ONCE) {
-                    // An index entry without its row is damage that a check finds; it is no result.
+                for ids in self.ids(table, by)?.chunks(MULTI_GET_ROWS) {
+                    // Skip dangling index entries; `check` reports them as corruption.
                     for object in self.get_each(table, ids)?.into_iter().flatten() {
                         if f(object)?.is_break() {
                             return Ok(());
@@ -145,37 +142,37 @@ impl Reader<'_> {
         }
     }
 
-    /// The objects with these IDs, in their order. What is not in memory is read together.
+    /// Fetches objects in the order of `ids`, with one multi-get for all cache misses.
     fn get_each(&self, table: Table, ids: &[Id]) -> Result<Vec<Option<AnyObject>>, StoreError> {
         let mut found = vec![None; ids.len()];
         let mut missing = Vec::new();
-        for (place, id) in ids.iter().enumerate() {
+        for (position, id) in ids.iter().enumerate() {
             let key = keys::row(table, id);
             if let Some(row) = self.changed_row(&key) {
-                found[place].clone_from(&row.stored);
+                found[position].clone_from(&row.stored);
             } else if let Some(object) = self.state.cache.get(&key, self.state.applied) {
-                found[place] = Some(object);
+                found[position] = Some(object);
             } else {
-                missing.push((key, place));
+                missing.push((key, position));
             }
         }
         missing.sort_unstable();
         let keys = missing.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
-        for ((key, place), sealed) in missing.iter().zip(stored) {
+        for ((key, position), sealed) in missing.iter().zip(stored) {
             let object = sealed.map(|sealed| self.state.open(key, &sealed, true));
-            found[*place] = object.transpose()?;
+            found[*position] = object.transpose()?;
         }
         Ok(found)
     }
 
-    /// What the newest transaction that touched a row has made of it.
+    /// Returns the newest overlay entry for a row.
     fn changed_row(&self, key: &[u8]) -> Option<&RowState> {
         let overlays = self.overlays.iter().rev();
         overlays.flat_map(|overlay| overlay.rows.get(key)).next()
     }
 
-    /// Number of matching objects.
+    /// Counts the matching objects.
     pub fn count(&self, table: Table, by: &By) -> Result<usize, StoreError> {
         check_selector(table, by)?;
         if matches!(by, By::All) && self.overlays.iter().all(|overlay| overlay.is_empty()) {
@@ -184,7 +181,8 @@ impl Reader<'_> {
         Ok(self.ids(table, by)?.len())
     }
 
-    /// ID and digest of the matching tasks. Not for transactions: digests are those of the state.
+    /// Returns the IDs and digests of the matching tasks. Not for transactions, because overlays
+    /// have no digests.
     pub fn task_digests(&self, by: &By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
         check_selector(Table::Task, by)?;
         let mut found = Vec::new();
@@ -203,22 +201,21 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The owner of a unique value, given as plain `T I value`.
+    /// Returns the owner of a unique value, given as plain `T I value`.
     pub fn unique_owner(&self, value: &[u8]) -> Result<Option<Id>, StoreError> {
         for overlay in self.overlays.iter().rev() {
             if let Some(entry) = overlay.index.get(value) {
                 return Ok(entry.owner.clone());
             }
         }
-        // All unique values are names, and those are in memory. Of resources two may share a name, and
-        // only the index knows whose it is.
+        // Unique names are in memory. Resources can share a name, so the on-disk index decides.
         match rows::table_of(value) {
             Some(Table::Resource) => Ok(rows::unique_owner(&self.state.view, value)?.map(Id::from)),
             _ => Ok(self.state.summary.owner(value).cloned()),
         }
     }
 
-    /// IDs of the matching objects, in order, each once. The selector has been checked.
+    /// Returns the matching IDs in order, without duplicates. The selector must be valid.
     pub fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
         let value = |index| ValueBuilder::new(table, index);
         let exact = |index, text: &str| self.exact(value(index).text(text).bytes(), 0);
@@ -286,7 +283,7 @@ impl Reader<'_> {
         }
     }
 
-    /// IDs behind the plain `T I value`, where `skip` more bytes stand in front of each ID.
+    /// Returns the IDs under a plain `T I value`, ignoring `skip` bytes before each ID.
     fn exact(&self, value: Vec<u8>, skip: usize) -> Result<Vec<Id>, StoreError> {
         let stored = self.state.suffixes(&value)?;
         let mut changed = self.changed_index(&value).peekable();
@@ -311,7 +308,7 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Owners of all entries whose plain key begins with `prefix`, given what only the caller knows.
+    /// Returns the owners of the plain keys that start with `prefix`, merged with `entries`.
     fn prefix(&self, prefix: &[u8], mut entries: BTreeMap<Key, Id>) -> Vec<Id> {
         for (key, owner) in self.state.summary.prefix(prefix) {
             entries.insert(key.clone(), owner.clone());
@@ -325,7 +322,7 @@ impl Reader<'_> {
         entries.into_values().collect()
     }
 
-    /// Changed entries whose plain key begins with `prefix`; a later one replaces an earlier one.
+    /// Iterates over the overlay index entries under `prefix`, older overlay first.
     fn changed_index<'s>(
         &'s self,
         prefix: &[u8],
@@ -334,7 +331,7 @@ impl Reader<'_> {
         below.index_from(prefix).chain(above.index_from(prefix))
     }
 
-    /// Name entries of the stored tasks that are called after their service and match a prefix.
+    /// Computes the name entries of stored tasks whose derived name starts with `prefix`.
     fn derived_names(&self, prefix: &str) -> Result<BTreeMap<Key, Id>, StoreError> {
         let mut entries = BTreeMap::new();
         for service in self.state.summary.services_named(prefix) {
@@ -354,7 +351,7 @@ impl Reader<'_> {
         Ok(entries)
     }
 
-    /// IDs of a table's objects that begin with a prefix, in order.
+    /// Returns the IDs in a table that start with a prefix, in order.
     fn row_ids(&self, table: Table, id_prefix: &str) -> Result<Vec<Id>, StoreError> {
         let mut ids = Vec::new();
         self.merge_rows(table, id_prefix, |key, _| {
@@ -371,18 +368,18 @@ impl Reader<'_> {
         id_prefix: &str,
         mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        // Walking over all tasks must not push out what is in use.
-        let keep = table != Table::Task;
+        // A full task scan must not evict the working set.
+        let fill = table != Table::Task;
         self.merge_rows(table, id_prefix, |key, row| match row {
             Merged::Changed(object) => f(object.clone()),
             Merged::Stored(sealed) => match self.state.cache.get(key, self.state.applied) {
                 Some(object) => f(object),
-                None => f(self.state.open(key, sealed, keep)?),
+                None => f(self.state.open(key, sealed, fill)?),
             },
         })
     }
 
-    /// Walks the stored rows and those of the overlay together.
+    /// Merges stored rows with overlay rows, in key order.
     fn merge_rows(
         &self,
         table: Table,
@@ -390,7 +387,7 @@ impl Reader<'_> {
         mut f: impl FnMut(&[u8], Merged<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         let prefix = keys::row(table, id_prefix);
-        // Not many: what is proposed and not yet applied.
+        // Small: only the pending changes.
         let mut changed = BTreeMap::new();
         for overlay in self.overlays {
             changed.extend(overlay.rows_from(&prefix));
@@ -401,17 +398,17 @@ impl Reader<'_> {
             .view
             .rows_with_prefix(rows::family_of(table), &prefix)?;
         while let Some((key, sealed)) = stored.next_row()? {
-            let mut hidden = false;
+            let mut shadowed = false;
             while let Some((changed_key, row)) = changed.next_if(|(other, _)| other.as_ref() <= key)
             {
-                hidden = changed_key.as_ref() == key;
+                shadowed = changed_key.as_ref() == key;
                 if let Some(stored) = &row.stored
                     && f(changed_key, Merged::Changed(stored))?.is_break()
                 {
                     return Ok(());
                 }
             }
-            if !hidden && f(key, Merged::Stored(sealed))?.is_break() {
+            if !shadowed && f(key, Merged::Stored(sealed))?.is_break() {
                 return Ok(());
             }
         }
@@ -426,7 +423,7 @@ impl Reader<'_> {
     }
 }
 
-/// A row on its way through [`Reader::merge_rows`].
+/// A row produced by [`Reader::merge_rows`].
 enum Merged<'a> {
     Changed(&'a AnyObject),
     Stored(&'a [u8]),

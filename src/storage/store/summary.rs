@@ -1,22 +1,12 @@
-//! What is kept in memory of the whole store: counts, and the ordered names for prefix look-ups.
+//! The in-memory part of the store: counts, and ordered names for prefix lookups.
 //!
-//! Index keys on disk hold only hashes of what people wrote, so a prefix can be looked up in memory
-//! only. The maps are persistent: every published state of the store has its own, at no cost, and a
-//! view therefore finds exactly what it can read. Tasks usually have no name of their own; of them only
-//! explicit names and the names of their services are kept, and the reader filters the
-//! candidates by the full name.
+//! On-disk index keys are hashed, so prefix lookups must be served from memory. The maps are
+//! persistent, which gives every published state its own consistent copy cheaply. For tasks, only
+//! explicit names and service names are kept; the reader filters candidates by their full name.
 //!
-//! All of it also stands on disk, in small records that are written with the changes they follow from:
-//! one per object that has names or custom entries, one per service that has tasks, one of counts.
-//! Opening a store reads those and no objects, so it does not take longer because there are many tasks.
-//!
-//! Small records about tasks, so that a million of them can be counted and looked over without opening
-//! their rows.
-//!
-//! A [`TaskDigest`] stands in `idx` beside each task: IDs and numbers only. The tasks of
-//! one service are summed up in one [`ServiceTasks`] record, which also holds the names that its tasks
-//! are called after; it is sealed for their sake. Both are written with the tasks they describe, in the
-//! same batch, and a check recounts them.
+//! The summary is stored in small records written atomically with the changes: one per named
+//! object, one per service with tasks and one for the table counts. Opening a store reads only
+//! these, so startup time does not depend on the number of tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -39,41 +29,41 @@ use crate::storage::tables::{self, NameRule};
 
 #[derive(Clone, Default)]
 pub(crate) struct Summary {
-    /// Plain keys of the name and custom indexes with the owner; of tasks only explicit names.
+    /// Plain name and custom index keys, with their owners. Excludes derived task names.
     prefixes: OrdMap<Key, Id>,
-    /// (lower-cased service name, service ID) of all tasks that are called after their service. May hold
-    /// more than is stored.
+    /// (lower-cased service name, service ID) for tasks with derived names. May contain stale
+    /// entries.
     service_names: OrdSet<(Id, Id)>,
     /// Services whose tasks may have any name.
     any_name: OrdSet<Id>,
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
     counts: TableCounts,
-    /// Shared by all states: it only ever grows.
-    known: Arc<IdBloomFilter>,
+    /// Shared by all states, since it only grows.
+    id_filter: Arc<IdBloomFilter>,
 }
 
-/// Records that follow from the changes of a run and have to be written with them.
+/// The summary records that a batch must rewrite.
 #[derive(Default)]
 pub(crate) struct Dirty {
     services: BTreeSet<Id>,
-    /// Keys of records of names, with the plain keys of the object's names and custom entries.
+    /// Name record keys and their new contents.
     names: BTreeMap<Vec<u8>, Vec<Key>>,
     counts: bool,
 }
 
 impl Summary {
-    /// Number of objects of a table.
+    /// Returns the number of objects in a table.
     pub fn count(&self, table: Table) -> u64 {
         self.counts.0[table as usize - 1]
     }
 
-    /// Whether there may be an object with this row key.
-    pub fn may_hold(&self, table: Table, row: &[u8]) -> bool {
-        tables::names(table) != NameRule::Unique || self.known.may_hold(row)
+    /// Returns false if the row is definitely absent.
+    pub fn may_contain(&self, table: Table, row: &[u8]) -> bool {
+        tables::names(table) != NameRule::Unique || self.id_filter.may_contain(row)
     }
 
-    /// All tasks by state.
+    /// Returns the cluster's task counts by state.
     pub fn task_totals(&self) -> &TaskCounts {
         &self.task_totals
     }
@@ -83,7 +73,7 @@ impl Summary {
         self.service_tasks.keys().map(|id| &**id)
     }
 
-    /// The tasks of a service by state.
+    /// Returns a service's task counts by state.
     pub fn tasks_of(&self, service_id: &str) -> TaskCounts {
         self.service_tasks
             .get(service_id)
@@ -91,7 +81,7 @@ impl Summary {
             .unwrap_or_default()
     }
 
-    /// Takes a change of the store in.
+    /// Applies a change and marks the affected records dirty.
     pub fn apply(&mut self, change: &TxChange, dirty: &mut Dirty) {
         let count = &mut self.counts.0[change.table() as usize - 1];
         match change.change.action {
@@ -103,7 +93,7 @@ impl Summary {
         if change.change.action == Action::Create
             && tables::names(change.table()) == NameRule::Unique
         {
-            self.known.add(&change.row);
+            self.id_filter.add(&change.row);
         }
         self.apply_names(change, dirty);
         if change.table() == Table::Task {
@@ -127,7 +117,7 @@ impl Summary {
                 _ => {}
             }
         }
-        // A changed moment of creation moves the record.
+        // The record's key includes the creation time, so changing that moves it.
         let old = change.change.old.as_ref();
         let moved = old.filter(|old| created_at(old) != created_at(object));
         if let Some(old) = moved {
@@ -136,7 +126,7 @@ impl Summary {
         if changed || moved.is_some() {
             let keys = match change.change.action {
                 Action::Remove => Vec::new(),
-                // A new object puts all its entries.
+                // A create lists all of the object's index entries.
                 Action::Create => {
                     let keys = change.index.iter().map(|(key, _)| &key.plain);
                     keys.filter(|key| is_prefix_key(key, own_name))
@@ -169,7 +159,7 @@ impl Summary {
         if let Some(new) = new {
             self.task_totals.add(new);
         }
-        // A task hardly ever changes its service; then one edit does both.
+        // The service is almost always unchanged, so one edit suffices.
         match (old, new) {
             (Some(old), Some(new)) if old.service_id == new.service_id => {
                 self.edit_service(&new.service_id, dirty, |tasks| {
@@ -207,14 +197,14 @@ impl Summary {
             self.any_name.remove(&id);
         } else {
             if edited.names.len() != names || edited.any_name {
-                self.note_names(&id, edited);
+                self.index_names(&id, edited);
             }
             self.service_tasks.insert(id.clone(), tasks);
         }
         dirty.services.insert(id);
     }
 
-    fn note_names(&mut self, id: &Id, tasks: &ServiceTasks) {
+    fn index_names(&mut self, id: &Id, tasks: &ServiceTasks) {
         for name in &tasks.names {
             self.service_names
                 .insert((Id::from(name.as_str()), id.clone()));
@@ -224,18 +214,18 @@ impl Summary {
         }
     }
 
-    /// The owner of a unique value, given as plain `T I value`.
+    /// Returns the owner of a unique value, given as plain `T I value`.
     pub fn owner(&self, value: &[u8]) -> Option<&Id> {
         self.prefixes.get(value)
     }
 
-    /// Entries of the name or custom index whose plain key begins with `prefix`.
+    /// Iterates over the name and custom index entries whose plain key starts with `prefix`.
     pub fn prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
         self.prefixes.range::<_, [u8]>(range(&prefix_range(prefix)))
     }
 
-    /// IDs of the services whose tasks may have a derived name that begins with `prefix`, which is in
-    /// lower case.
+    /// Returns the services whose tasks may have a derived name starting with the lower-case
+    /// `prefix`.
     pub fn services_named(&self, prefix: &str) -> Vec<Id> {
         let mut found: Vec<Id> = self.any_name.iter().cloned().collect();
         // The service's name is at least as long as the prefix ...
@@ -260,7 +250,7 @@ impl Summary {
         found
     }
 
-    /// Reads the records of a store.
+    /// Loads the summary from its records.
     pub fn load(view: &View) -> Result<Summary, StoreError> {
         let mut summary = Summary {
             counts: records::table_counts(view)?,
@@ -269,7 +259,7 @@ impl Summary {
         for table in Table::ALL {
             records::each_names(view, table, |id, names| {
                 if tables::names(table) == NameRule::Unique {
-                    summary.known.add(&keys::row(table, id));
+                    summary.id_filter.add(&keys::row(table, id));
                 }
                 let owner = Id::from(id);
                 for key in names {
@@ -281,14 +271,14 @@ impl Summary {
         records::each_service_tasks(view, |id, tasks| {
             let id = Id::from(id);
             summary.task_totals.add_all(&tasks.counts);
-            summary.note_names(&id, &tasks);
+            summary.index_names(&id, &tasks);
             summary.service_tasks.insert(id, Arc::new(tasks));
             Ok(())
         })?;
         Ok(summary)
     }
 
-    /// Puts the records that follow from the changes of a run; the digest of a task goes with its row.
+    /// Writes the dirty records. Task digests are written with their rows instead.
     pub fn write(
         &self,
         dirty: &Dirty,
@@ -320,7 +310,7 @@ fn as_task(object: Option<&AnyObject>) -> Option<&Task> {
     }
 }
 
-/// Whether a change of a task leaves everything kept here as it was.
+/// Returns true if a task update does not affect the summary.
 fn same_summary(old: &Task, new: &Task) -> bool {
     let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
     old.desired_state == new.desired_state
@@ -329,7 +319,7 @@ fn same_summary(old: &Task, new: &Task) -> bool {
         && tables::service_name(old) == tables::service_name(new)
 }
 
-/// Takes a task into the summary of its service.
+/// Adds a task to its service's summary.
 pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
     tasks.counts.add(task);
     let Some(name) = tables::service_name(task).map(lower) else {
@@ -345,7 +335,7 @@ pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
     }
 }
 
-/// Whether the object's full name is kept for prefix look-ups.
+/// Returns true if the object's full name is kept for prefix lookups.
 fn has_own_name(object: &AnyObject) -> bool {
     match object {
         AnyObject::Task(task) => tables::service_name(task).is_none(),
@@ -361,7 +351,7 @@ fn is_prefix_key(plain: &[u8], own_name: bool) -> bool {
     }
 }
 
-/// The plain keys of an object that prefix look-ups have to find.
+/// Returns the plain keys of an object that prefix lookups must find.
 pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
     let own_name = has_own_name(object);
     // Objects that cannot be indexed cannot be stored.
@@ -372,25 +362,24 @@ pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
         .collect()
 }
 
-/// Names kept per service; one that was renamed more often while its tasks stayed is simply a candidate
-/// for every name.
+/// Maximum names tracked per service. Beyond this, the service is a candidate for every name.
 pub const SERVICE_NAMES_MAX: usize = 32;
-/// A longer name is not kept, with the same effect; people may use 63 characters.
+/// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
 pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
 
-/// What most questions about a task need.
+/// The most frequently read fields of a task. Contains no user strings, so it is not sealed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskDigest {
     pub service_id: String,
     pub node_id: String,
     pub slot: u64,
-    /// `TaskState` as number, as the log had it.
+    /// The desired `TaskState`.
     pub desired_state: i32,
-    /// Observed `TaskState` as number.
+    /// The observed `TaskState`.
     pub state: i32,
     /// `meta.version.index`.
     pub version: u64,
-    /// Of jobs only.
+    /// Set only for jobs.
     pub job_iteration: Option<u64>,
 }
 
@@ -415,35 +404,35 @@ impl TaskDigest {
     }
 }
 
-/// Numbers of tasks by desired and observed state.
+/// Task counts by desired and observed state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskCounts {
-    /// (desired, observed, number), sorted; numbers are not 0.
+    /// Sorted (desired, observed, count) triples with non-zero counts.
     cells: Vec<(i32, i32, u64)>,
 }
 
 impl TaskCounts {
-    /// All tasks.
+    /// Counts all tasks.
     pub fn total(&self) -> u64 {
-        self.cells.iter().map(|(_, _, number)| number).sum()
+        self.cells.iter().map(|(_, _, count)| count).sum()
     }
 
-    /// Tasks that are observed in a state.
+    /// Counts the tasks with this observed state.
     pub fn observed(&self, state: TaskState) -> u64 {
         self.sum(|_, observed| observed == state as i32)
     }
 
-    /// Tasks that are wanted in a state.
+    /// Counts the tasks with this desired state.
     pub fn desired(&self, state: TaskState) -> u64 {
         self.sum(|desired, _| desired == state as i32)
     }
 
-    /// Tasks whose desired and observed states, as numbers, satisfy a condition.
-    pub fn sum(&self, counts: impl Fn(i32, i32) -> bool) -> u64 {
+    /// Counts the tasks whose desired and observed states satisfy a predicate.
+    pub fn sum(&self, predicate: impl Fn(i32, i32) -> bool) -> u64 {
         self.cells
             .iter()
-            .filter(|(desired, observed, _)| counts(*desired, *observed))
-            .map(|(_, _, number)| number)
+            .filter(|(desired, observed, _)| predicate(*desired, *observed))
+            .map(|(_, _, count)| count)
             .sum()
     }
 
@@ -466,10 +455,10 @@ impl TaskCounts {
     }
 
     pub(super) fn add_all(&mut self, other: &TaskCounts) {
-        for &(desired, observed, number) in &other.cells {
+        for &(desired, observed, count) in &other.cells {
             match self.find(desired, observed) {
-                Ok(at) => self.cells[at].2 += number,
-                Err(at) => self.cells.insert(at, (desired, observed, number)),
+                Ok(at) => self.cells[at].2 += count,
+                Err(at) => self.cells.insert(at, (desired, observed, count)),
             }
         }
     }
@@ -485,14 +474,13 @@ fn states(task: &Task) -> (i32, i32) {
     (task.desired_state, observed)
 }
 
-/// The tasks of one service, summed up.
+/// A summary of one service's tasks. Sealed, because it contains names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTasks {
     pub counts: TaskCounts,
-    /// Lower-cased service names that tasks of this service are called after; perhaps more than are
-    /// still in use.
+    /// Lower-cased service names from which task names derive. May contain stale names.
     pub names: Vec<String>,
-    /// There were more than [`SERVICE_NAMES_MAX`] names, or one of unusual length: any name may occur.
+    /// True if `names` overflowed, so the tasks may have any name.
     pub any_name: bool,
 }
 
@@ -513,13 +501,13 @@ impl Record for TableCounts {
 }
 
 impl TableCounts {
-    /// Number of objects in a table.
+    /// Returns the number of objects in a table.
     pub fn of(&self, table: Table) -> u64 {
         self.0[table as usize - 1]
     }
 }
 
-/// Entries that were committed but discarded, by index; the newest few.
+/// The indexes of the most recently discarded entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discarded(pub Vec<u64>);
 
@@ -530,7 +518,7 @@ impl Record for Discarded {
 }
 
 impl Discarded {
-    /// More than ever occur; each fits in 9 bytes of the record.
+    /// Each index takes at most 9 bytes, so the record stays within its limit.
     const MAX: usize = 1024;
 
     pub fn note(&mut self, index: u64) {
@@ -560,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_add_up_and_come_back_to_nothing() {
+    fn counts_track_adds_and_removes() {
         let running = task(TaskState::Running, TaskState::Running);
         let failed = task(TaskState::Shutdown, TaskState::Failed);
         let mut counts = TaskCounts::default();

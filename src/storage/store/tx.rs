@@ -1,10 +1,9 @@
-//! Write transactions: the rules of every write, and the changes they collect.
+//! Write transactions and the rules that they enforce.
 //!
-//! A transaction reads through its overlay, so it sees its own writes and those of all transactions
-//! before it, applied or not. A call that fails leaves no trace. The same code serves two modes: on the
-//! leader, where objects are stamped and versions compared, and while applying committed entries, where
-//! objects arrive stamped and only the rules that belong to the replicated state machine hold
-//! (spec 04 sections 5 and 9: every manager must accept or discard exactly the same entries).
+//! A transaction sees its own writes and those of all earlier transactions, applied or not. A
+//! failed call has no effect. The same code runs in two modes. When proposing, it sets and checks
+//! object versions. When applying a committed entry, it enforces only SwarmKit's state machine
+//! rules, because every manager must accept or discard exactly the same entries.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -26,27 +25,27 @@ use crate::storage::tables::{self, NameRule};
 use crate::storage::watch::events::Change;
 use crate::storage::{By, StoreError};
 
-/// How a transaction treats the objects it is given.
+/// The mode of a transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Mode {
-    /// On behalf of a service: the current version, if there is one, and the time of the writes.
+    /// A new transaction, with the version and time to set on written objects.
     Propose { stamp: Option<u64>, now: Timestamp },
-    /// On behalf of the log.
+    /// The replay of a committed entry.
     Apply,
 }
 
-/// Writer number of a transaction's own overlay, which nobody else sees.
+/// The writer number in a transaction's private overlay.
 const OWN: u64 = 0;
 
 /// A write transaction. Reads see its own writes and those of all transactions before it.
 pub struct Tx {
     state: Arc<State>,
-    /// What transactions before this one changed.
-    below: Overlay,
-    /// What the first `based` changes of this one lead to.
+    /// Changes of earlier pending transactions.
+    pending: Overlay,
+    /// An overlay of this transaction's first `base_len` changes.
     base: Overlay,
-    based: usize,
-    /// What all changes of this one lead to, once somebody asked.
+    base_len: usize,
+    /// An overlay of all of this transaction's changes, built lazily.
     own: OnceCell<Overlay>,
     mode: Mode,
     changes: Vec<TxChange>,
@@ -54,21 +53,21 @@ pub struct Tx {
     bytes: usize,
 }
 
-/// What a transaction looked like before a call.
+/// A point that a transaction can roll back to.
 pub(super) struct Savepoint {
     base: Overlay,
-    based: usize,
+    base_len: usize,
     pub changes: usize,
     pub bytes: usize,
 }
 
 impl Tx {
-    pub(crate) fn new(state: Arc<State>, below: Overlay, mode: Mode) -> Tx {
+    pub(crate) fn new(state: Arc<State>, pending: Overlay, mode: Mode) -> Tx {
         Tx {
             state,
-            below,
+            pending,
             base: Overlay::default(),
-            based: 0,
+            base_len: 0,
             own: OnceCell::new(),
             mode,
             changes: Vec::new(),
@@ -80,25 +79,25 @@ impl Tx {
         self.reader().get_as(id)
     }
 
-    /// Matching objects in index-key order, each once.
+    /// Returns the matching objects in index order, without duplicates.
     pub fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         self.reader().find(&by)
     }
 
-    /// Number of matching objects.
+    /// Counts the matching objects.
     pub fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
         self.reader().count(T::TABLE, &by)
     }
 
-    /// Stores a new object and returns it as stored, with its stamp and times.
+    /// Creates an object and returns it with its version and timestamps set.
     pub fn create<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
-        self.check_create(&Facts::of(&object))?;
+        self.check_create(&ObjectInfo::of(&object))?;
         if let Mode::Propose {
             stamp: Some(stamp),
             now,
         } = self.mode
         {
-            // A moment of creation that is given is honoured.
+            // Keep a creation time supplied by the caller.
             let meta = object.meta_mut().get_or_insert_default();
             meta.version = Some(Version { index: stamp });
             meta.created_at = meta.created_at.or(Some(now));
@@ -112,7 +111,7 @@ impl Tx {
 
     /// Replaces an object whose version equals the stored one; returns it as stored.
     pub fn update<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
-        let old = self.check_update(&Facts::of(&object))?;
+        let old = self.check_update(&ObjectInfo::of(&object))?;
         if let Mode::Propose {
             stamp: Some(stamp),
             now,
@@ -141,7 +140,7 @@ impl Tx {
         self.remove(T::TABLE, id)
     }
 
-    /// Does what a committed action says.
+    /// Replays a committed action.
     pub(super) fn replay(
         &mut self,
         action: Action,
@@ -151,11 +150,11 @@ impl Tx {
         let object = AnyObject::decode(table, &payload)?;
         match action {
             Action::Create => {
-                self.check_create(&Facts::of_any(&object))?;
+                self.check_create(&ObjectInfo::of_any(&object))?;
                 self.put(Action::Create, object, payload, None)?;
             }
             Action::Update => {
-                let old = self.check_update(&Facts::of_any(&object))?;
+                let old = self.check_update(&ObjectInfo::of_any(&object))?;
                 self.put(Action::Update, object, payload, Some(old))?;
             }
             Action::Remove => self.remove(table, object.id())?,
@@ -174,46 +173,48 @@ impl Tx {
         self.put(Action::Remove, old.clone(), payload, Some(old))
     }
 
-    /// Rules of a create, in the order in which their errors win.
-    fn check_create(&self, facts: &Facts) -> Result<(), StoreError> {
-        self.check_kind(facts)?;
-        if tables::names(facts.table) == NameRule::Unique
-            && self.name_owner(facts.table, &facts.name)?.is_some()
+    /// Validates a create. The order of the checks determines which error is returned.
+    fn check_create(&self, info: &ObjectInfo) -> Result<(), StoreError> {
+        self.check_kind(info)?;
+        if tables::names(info.table) == NameRule::Unique
+            && self.name_owner(info.table, &info.name)?.is_some()
         {
             return Err(StoreError::NameConflict);
         }
-        if facts.table == Table::Extension && self.is_built_in_kind(facts) {
+        if info.table == Table::Extension && self.is_built_in_kind(info) {
             return Err(StoreError::NameConflict);
         }
-        match self.reader().exists(facts.table, facts.id)? {
-            true => Err(StoreError::Exist),
-            false => Ok(()),
+        if self.reader().exists(info.table, info.id)? {
+            Err(StoreError::Exist)
+        } else {
+            Ok(())
         }
     }
 
-    /// Rules of an update, in the order in which their errors win; returns the stored object.
-    fn check_update(&self, facts: &Facts) -> Result<AnyObject, StoreError> {
-        self.check_kind(facts)?;
-        // The peer does not look at the names of updated resources, so the log may not either.
-        let names_checked = match facts.table {
+    /// Validates an update and returns the stored object. The order of the checks determines which
+    /// error is returned.
+    fn check_update(&self, info: &ObjectInfo) -> Result<AnyObject, StoreError> {
+        self.check_kind(info)?;
+        // SwarmKit does not check the names of updated resources, so replay must not either.
+        let names_checked = match info.table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
             table => tables::names(table) == NameRule::Unique,
         };
         if names_checked {
-            let owner = self.name_owner(facts.table, &facts.name)?;
-            if owner.is_some_and(|owner| &*owner != facts.id) {
+            let owner = self.name_owner(info.table, &info.name)?;
+            if owner.is_some_and(|owner| &*owner != info.id) {
                 return Err(StoreError::NameConflict);
             }
         }
         self.reader()
-            .get(facts.table, facts.id)?
+            .get(info.table, info.id)?
             .ok_or(StoreError::NotExist)
     }
 
-    /// A resource needs an extension that registers its kind.
-    fn check_kind(&self, facts: &Facts) -> Result<(), StoreError> {
-        let Some(kind) = &facts.kind else {
+    /// Checks that a resource's kind is registered by an extension.
+    fn check_kind(&self, info: &ObjectInfo) -> Result<(), StoreError> {
+        let Some(kind) = &info.kind else {
             return Ok(());
         };
         match self.name_owner(Table::Extension, &lower(kind))? {
@@ -222,18 +223,19 @@ impl Tx {
         }
     }
 
-    /// Whether an extension takes the name of a table. We refuse it in any case; the log knows the exact
-    /// name only.
-    fn is_built_in_kind(&self, facts: &Facts) -> bool {
-        Table::ALL
-            .into_iter()
-            .any(|table| match self.is_proposing() {
-                true => table.name() == facts.name,
-                false => table.name() == facts.exact_name,
-            })
+    /// Returns true if an extension is named like a table. Ignores case when proposing, but not
+    /// during replay, which must match SwarmKit.
+    fn is_built_in_kind(&self, info: &ObjectInfo) -> bool {
+        Table::ALL.into_iter().any(|table| {
+            if self.is_proposing() {
+                table.name() == info.name
+            } else {
+                table.name() == info.exact_name
+            }
+        })
     }
 
-    /// Whether resources of an extension's kind exist: of that very spelling for the log, of any for us.
+    /// Returns true if resources of an extension's kind exist. Ignores case only when proposing.
     fn extension_in_use(&self, extension: &AnyObject) -> Result<bool, StoreError> {
         let name = extension.name().unwrap_or_default();
         let exact = By::Kind(name.to_string());
@@ -249,9 +251,10 @@ impl Tx {
             if let AnyObject::Resource(resource) = &object {
                 used |= lower(&resource.kind) == name;
             }
-            Ok(match used {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            Ok(if used {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             })
         })?;
         Ok(used)
@@ -266,7 +269,7 @@ impl Tx {
         self.reader().unique_owner(&value.bytes())
     }
 
-    /// Records one change whose rules hold.
+    /// Records a validated change.
     fn put(
         &mut self,
         action: Action,
@@ -296,7 +299,7 @@ impl Tx {
         };
         if let Some(own) = self.own.take() {
             self.base = own;
-            self.based = self.changes.len();
+            self.base_len = self.changes.len();
         }
         self.changes.push(change);
         self.bytes += bytes;
@@ -306,15 +309,15 @@ impl Tx {
     fn reader(&self) -> Reader<'_> {
         Reader {
             state: &self.state,
-            overlays: [&self.below, self.own()],
+            overlays: [&self.pending, self.own()],
         }
     }
 
-    /// What this transaction changed so far. Most write once and look at nothing afterwards.
+    /// Returns this transaction's overlay. It is built lazily, since most never read after writing.
     fn own(&self) -> &Overlay {
         self.own.get_or_init(|| {
             let mut own = self.base.clone();
-            own.apply_all(&self.changes[self.based..], OWN);
+            own.apply_all(&self.changes[self.base_len..], OWN);
             own
         })
     }
@@ -322,14 +325,14 @@ impl Tx {
     pub(super) fn savepoint(&self) -> Savepoint {
         Savepoint {
             base: self.base.clone(),
-            based: self.based,
+            base_len: self.base_len,
             changes: self.changes.len(),
             bytes: self.bytes,
         }
     }
 
     pub(super) fn roll_back(&mut self, to: Savepoint) {
-        (self.base, self.based) = (to.base, to.based);
+        (self.base, self.base_len) = (to.base, to.base_len);
         self.own = OnceCell::new();
         self.changes.truncate(to.changes);
         self.bytes = to.bytes;
@@ -339,7 +342,7 @@ impl Tx {
         &self.changes
     }
 
-    /// Size of the encoded request.
+    /// Returns the size of the encoded request.
     pub(super) fn request_bytes(&self) -> usize {
         self.bytes
     }
@@ -348,8 +351,8 @@ impl Tx {
         self.changes
     }
 
-    /// Cuts off what was written since `at`, as the changes of another transaction. Both have the same
-    /// stamp, so they may not touch the same object: then nothing is done. What is still to come gets the next one.
+    /// Moves the changes since `at` into a new transaction, whose later writes get the next
+    /// version. Returns `None` if both halves touch the same object, since they share a version.
     pub(super) fn split_off(&mut self, at: &Savepoint) -> Option<Tx> {
         let (first, second) = self.changes.split_at(at.changes);
         let touched: HashSet<&Key> = first.iter().map(|change| &change.row).collect();
@@ -364,12 +367,12 @@ impl Tx {
             *stamp += 1;
         }
         let own = self.own().clone();
-        (self.base, self.based) = (at.base.clone(), at.based);
+        (self.base, self.base_len) = (at.base.clone(), at.base_len);
         self.own = OnceCell::new();
         let rest = Tx {
             state: self.state.clone(),
-            below: self.below.clone(),
-            based: self.changes.len() - at.changes,
+            pending: self.pending.clone(),
+            base_len: self.changes.len() - at.changes,
             base: own,
             own: OnceCell::new(),
             mode,
@@ -381,7 +384,7 @@ impl Tx {
     }
 }
 
-/// Why a committed action could not be applied.
+/// An error replaying a committed action.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReplayError {
     #[error(transparent)]
@@ -390,24 +393,24 @@ pub(super) enum ReplayError {
     Decode(#[from] prost::DecodeError),
 }
 
-/// What the rules look at.
-struct Facts<'a> {
+/// The fields of an object that validation needs.
+struct ObjectInfo<'a> {
     table: Table,
     id: &'a str,
     /// Lower-cased.
     name: String,
     exact_name: String,
-    /// Of a resource.
+    /// Set only for resources.
     kind: Option<&'a str>,
 }
 
-impl<'a> Facts<'a> {
-    fn of<T: StoreObject>(object: &'a T) -> Facts<'a> {
-        Facts::new(T::TABLE, object.id(), object.kind(), object.name())
+impl<'a> ObjectInfo<'a> {
+    fn of<T: StoreObject>(object: &'a T) -> ObjectInfo<'a> {
+        ObjectInfo::new(T::TABLE, object.id(), object.kind(), object.name())
     }
 
-    fn of_any(object: &'a AnyObject) -> Facts<'a> {
-        Facts::new(object.table(), object.id(), object.kind(), object.name())
+    fn of_any(object: &'a AnyObject) -> ObjectInfo<'a> {
+        ObjectInfo::new(object.table(), object.id(), object.kind(), object.name())
     }
 
     fn new(
@@ -415,13 +418,13 @@ impl<'a> Facts<'a> {
         id: &'a str,
         kind: Option<&'a str>,
         name: Option<Cow<'_, str>>,
-    ) -> Facts<'a> {
-        // Only unique names are looked at; those of tasks are long and cost something to build.
+    ) -> ObjectInfo<'a> {
+        // Only unique names are validated; skip the long derived names of tasks.
         let exact_name = match tables::names(table) {
             NameRule::Unique => name.unwrap_or_default().into_owned(),
             NameRule::Shared => String::new(),
         };
-        Facts {
+        ObjectInfo {
             table,
             id,
             name: lower(&exact_name),
@@ -436,7 +439,7 @@ fn version_of(meta: Option<&Meta>) -> u64 {
         .map_or(0, |version| version.index)
 }
 
-/// The index entries to remove and to put when those of an object change from `before` to `after`.
+/// Diffs an object's index entries into deletes and puts.
 fn index_changes(
     object: &AnyObject,
     before: &KeyList,
@@ -450,17 +453,17 @@ fn index_changes(
     };
     let mut before = before.iter().peekable();
     for key in after.iter() {
-        while let Some(gone) = before.next_if(|old| *old < key) {
-            changes.push((gone.to_owned(), None));
+        while let Some(removed) = before.next_if(|old| *old < key) {
+            changes.push((removed.to_owned(), None));
         }
         let unchanged = before.next_if(|old| *old == key).is_some();
-        // An update claims its unique name anew, as the peer does. It matters to resources only, whose
-        // names are not checked on update, so that two may come to share one.
+        // As in SwarmKit, an update reclaims its unique name. This matters only for resources,
+        // which can end up sharing a name because updates do not check it.
         let reclaimed = object.table() == Table::Resource && key.is_unique();
         if !unchanged || reclaimed {
             put(key, &mut changes);
         }
     }
-    changes.extend(before.map(|gone| (gone.to_owned(), None)));
+    changes.extend(before.map(|removed| (removed.to_owned(), None)));
     changes
 }

@@ -1,7 +1,7 @@
-//! What the store knows of each kind of object: its schema.
+//! Table schemas and the stored form of objects.
 //!
-//! [`index_keys`] is the only place that knows what an index contains. Creating, updating,
-//! deleting, applying, restoring, checking and the tools all use it, so they cannot disagree.
+//! [`AnyObject::index_keys`] is the single definition of what each index contains. Transactions,
+//! snapshot installs, checks and tools all use it, so they cannot disagree.
 
 pub mod object;
 mod schemas;
@@ -17,45 +17,52 @@ use object::{AnyObject, StoreObject, Table};
 
 pub use schemas::service_name;
 
-/// How many objects may carry one name.
+/// The uniqueness of names within a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameRule {
-    /// One; another one with the same lower-cased name is refused.
+    /// Names are unique, ignoring case.
     Unique,
-    /// Any number.
+    /// Names may repeat.
     Shared,
 }
 
-/// One kind of object: its names and indexes.
+/// The naming and indexing rules of one object kind.
 pub trait Schema {
     const NAMES: NameRule;
 
-    /// The name people know the object by, as they wrote it; `None` if it has none to be found by.
-    fn name(&self) -> Option<Cow<'_, str>>;
+    /// Returns the name in its original case, or `None` if the object is not indexed by name.
+    fn name(&self) -> Option<Cow<'_, str>> {
+        Some(Cow::Borrowed(
+            self.annotations().map_or("", |a| a.name.as_str()),
+        ))
+    }
 
     fn annotations(&self) -> Option<&Annotations>;
 
-    /// The kind of a resource; `None` for all other objects.
+    /// Returns the kind of a resource, or `None` for other objects.
     fn kind(&self) -> Option<&str> {
         None
     }
 
     /// Adds the entries of all indexes but name and custom.
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError>;
+    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
 
-    /// Whether the table answers this selector, beyond those that every table answers.
-    fn answers(by: &By) -> bool;
+    /// Returns true if the table supports this selector in addition to the common ones.
+    fn supports(_by: &By) -> bool {
+        false
+    }
 }
 
-/// Index entries that an object usually has.
-const KEYS_USUAL: usize = 12;
+/// Typical number of index entries per object.
+const TYPICAL_KEY_COUNT: usize = 12;
 
-/// All index entries of an object.
 fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
     let mut sink = KeySink {
         table: T::TABLE,
         id: object.id(),
-        keys: KeyList::with_room(KEYS_USUAL),
+        keys: KeyList::with_capacity(TYPICAL_KEY_COUNT),
     };
     if let Some(name) = object.name() {
         let id = match T::NAMES {
@@ -77,7 +84,7 @@ fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
     Ok(sink.keys)
 }
 
-/// Collects the index entries of one object.
+/// A collector for one object's index entries.
 pub struct KeySink<'a> {
     table: Table,
     id: &'a str,
@@ -104,7 +111,7 @@ impl KeySink<'_> {
         });
     }
 
-    /// Runtime, secrets and configs of a task template.
+    /// Indexes the runtime, secrets and configs of a task spec.
     fn template(&mut self, spec: &TaskSpec) {
         match &spec.runtime {
             Some(Runtime::Attachment(_)) => self.text(Index::Runtime, "attachment"),
@@ -196,22 +203,22 @@ impl AnyObject {
         with_object!(self, object => object.annotations())
     }
 
-    /// All index entries of this object.
+    /// Computes all index entries of this object.
     pub fn index_keys(&self) -> Result<KeyList, StoreError> {
         with_object!(self, object => index_keys(object.as_ref()))
     }
 
-    /// The name people know it by, as they wrote it.
+    /// Returns the name in its original case.
     pub fn name(&self) -> Option<Cow<'_, str>> {
         with_object!(self, object => object.name())
     }
 
-    /// Its name as it is compared, if it has one.
+    /// Returns the lower-cased name used for comparison.
     pub fn lower_name(&self) -> Option<String> {
         self.name().map(|name| lower(&name))
     }
 
-    /// The kind of a resource; `None` for all other objects.
+    /// Returns the kind of a resource, or `None` for other objects.
     pub fn kind(&self) -> Option<&str> {
         with_object!(self, object => object.kind())
     }
@@ -230,14 +237,14 @@ impl AnyObject {
     }
 }
 
-/// Whether names of this table belong to one object each.
+/// Returns a table's name uniqueness rule.
 pub fn names(table: Table) -> NameRule {
     with_table!(table, Kind => Kind::NAMES)
 }
 
-/// Refuses selectors that the table does not answer, also inside `Or`.
+/// Rejects selectors that the table does not support, including inside `Or`.
 pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
-    let answered = match by {
+    let supported = match by {
         By::All | By::IdPrefix(_) | By::Name(_) => true,
         By::Custom { .. } | By::CustomPrefix { .. } => true,
         By::NamePrefix(_) => table != Table::Extension,
@@ -246,7 +253,7 @@ pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
                 .iter()
                 .try_for_each(|member| check_selector(table, member));
         }
-        other => with_table!(table, Kind => Kind::answers(other)),
+        other => with_table!(table, Kind => Kind::supports(other)),
     };
-    answered.then_some(()).ok_or(StoreError::InvalidFindBy)
+    supported.then_some(()).ok_or(StoreError::InvalidFindBy)
 }

@@ -1,4 +1,4 @@
-//! The ten kinds of stored objects and what the store needs to know of each.
+//! The ten stored object kinds.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use crate::api::types::{
     Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task, Volume,
 };
 
-/// A table, numbered in the peer's registration order. The number is also the
-/// first byte of every row and index key.
+/// A table, numbered in SwarmKit's registration order. The number is the first byte of every row
+/// and index key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
@@ -39,7 +39,7 @@ impl Table {
         Table::Volume,
     ];
 
-    /// The table's name, as used by the Watch API and the tools.
+    /// Returns the name used by the Watch API and the tools.
     pub fn name(self) -> &'static str {
         match self {
             Table::Cluster => "cluster",
@@ -55,13 +55,13 @@ impl Table {
         }
     }
 
-    /// The table of that name, if there is one.
+    /// Looks up a table by name.
     pub fn from_name(name: &str) -> Option<Table> {
         Table::ALL.into_iter().find(|table| table.name() == name)
     }
 }
 
-/// What a change does to an object.
+/// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Action {
     Create,
@@ -69,7 +69,7 @@ pub enum Action {
     Remove,
 }
 
-/// An object that the store can hold. What its table indexes is said by its [`Schema`].
+/// An object that can be stored.
 pub trait StoreObject:
     Schema + prost::Message + Default + Clone + PartialEq + Send + Sync + 'static
 {
@@ -81,7 +81,7 @@ pub trait StoreObject:
     fn into_any(object: Arc<Self>) -> AnyObject;
     fn from_any(any: &AnyObject) -> Option<&Arc<Self>>;
 
-    /// The optimistic-concurrency stamp, 0 when the object was never stored.
+    /// Returns the version for optimistic concurrency control, or 0 if never stored.
     fn version(&self) -> u64 {
         self.meta()
             .and_then(|meta| meta.version.as_ref())
@@ -105,7 +105,7 @@ macro_rules! store_objects {
             pub fn meta(&self) -> Option<&Meta> {
                 match self { $(AnyObject::$kind(object) => object.meta.as_ref()),+ }
             }
-            /// Bytes of the object itself, without what it points to.
+            /// Returns the size of the struct, excluding heap allocations.
             pub fn inline_bytes(&self) -> usize {
                 match self { $(AnyObject::$kind(_) => size_of::<$kind>()),+ }
             }

@@ -1,23 +1,4 @@
-//! The cluster object: settings and secrets of the whole cluster. There is one, named `default`.
-//!
-//! Configs: files that services share.
-//!
-//! Extensions: kinds of resources that a user registered. They never change.
-//!
-//! Networks.
-//!
-//! Nodes. Their name is the hostname, which may collide and is absent until the node first connects.
-//!
-//! Resources: objects of the kinds that extensions register. Their names are unique across all kinds.
-//!
-//! Secrets.
-//!
-//! Services, found by what their task template refers to.
-//!
-//! Tasks, two orders of magnitude more than anything else. Most have no name of their own and are called
-//! after their service; names may collide.
-//!
-//! Cluster volumes. One without a driver cannot be stored.
+//! The [`Schema`] of each table.
 
 use std::borrow::Cow;
 
@@ -32,87 +13,36 @@ use crate::storage::{By, StoreError};
 impl Schema for Cluster {
     const NAMES: NameRule = NameRule::Unique;
 
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
-    }
-
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn answers(_by: &By) -> bool {
-        false
     }
 }
 
 impl Schema for Config {
     const NAMES: NameRule = NameRule::Unique;
 
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
-    }
-
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn answers(_by: &By) -> bool {
-        false
     }
 }
 
 impl Schema for Extension {
     const NAMES: NameRule = NameRule::Unique;
 
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()
-    }
-
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn answers(_by: &By) -> bool {
-        false
     }
 }
 
 impl Schema for Network {
     const NAMES: NameRule = NameRule::Unique;
 
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
-
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn answers(_by: &By) -> bool {
-        false
-    }
 }
 
+/// Nodes are named by hostname, which may collide and is absent until the node first connects.
 impl Schema for Node {
     const NAMES: NameRule = NameRule::Shared;
 
@@ -126,25 +56,21 @@ impl Schema for Node {
     }
 
     fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
-        // The role the node has, not the one it is to get.
+        // Index the effective role, not the desired one.
         keys.number(Index::Role, self.role);
         let membership = self.spec.as_ref().map_or(0, |spec| spec.membership);
         keys.number(Index::Membership, membership);
         Ok(())
     }
 
-    fn answers(by: &By) -> bool {
+    fn supports(by: &By) -> bool {
         matches!(by, By::Role(_) | By::Membership(_))
     }
 }
 
+/// Resource names are unique across all kinds.
 impl Schema for Resource {
     const NAMES: NameRule = NameRule::Unique;
-
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
 
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()
@@ -159,7 +85,7 @@ impl Schema for Resource {
         Ok(())
     }
 
-    fn answers(by: &By) -> bool {
+    fn supports(by: &By) -> bool {
         matches!(by, By::Kind(_))
     }
 }
@@ -167,31 +93,13 @@ impl Schema for Resource {
 impl Schema for Secret {
     const NAMES: NameRule = NameRule::Unique;
 
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
-    }
-
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    fn answers(_by: &By) -> bool {
-        false
     }
 }
 
 impl Schema for Service {
     const NAMES: NameRule = NameRule::Unique;
-
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
 
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
@@ -202,7 +110,7 @@ impl Schema for Service {
             return Ok(());
         };
         let template = spec.task.as_ref();
-        // The service's own list is the old place of the networks and counts only if the other is empty.
+        // The deprecated service-level list applies only if the task's is empty.
         let networks = match template.map(|task| &task.networks) {
             Some(networks) if !networks.is_empty() => networks,
             _ => &spec.networks,
@@ -216,7 +124,7 @@ impl Schema for Service {
         Ok(())
     }
 
-    fn answers(by: &By) -> bool {
+    fn supports(by: &By) -> bool {
         matches!(
             by,
             By::Runtime(_)
@@ -256,7 +164,7 @@ impl Schema for Task {
         Ok(())
     }
 
-    fn answers(by: &By) -> bool {
+    fn supports(by: &By) -> bool {
         matches!(
             by,
             By::Runtime(_)
@@ -273,7 +181,7 @@ impl Schema for Task {
     }
 }
 
-/// The name of the service after which a task is called, or `None` if it has a name of its own.
+/// Returns the service name from which a task's name is derived, or `None` if it has its own.
 pub fn service_name(task: &Task) -> Option<&str> {
     match &task.annotations {
         Some(own) if !own.name.is_empty() => None,
@@ -287,11 +195,6 @@ pub fn service_name(task: &Task) -> Option<&str> {
 
 impl Schema for Volume {
     const NAMES: NameRule = NameRule::Unique;
-
-    fn name(&self) -> Option<Cow<'_, str>> {
-        let name = self.annotations().map_or("", |a| a.name.as_str());
-        Some(Cow::Borrowed(name))
-    }
 
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
@@ -308,7 +211,7 @@ impl Schema for Volume {
         Ok(())
     }
 
-    fn answers(by: &By) -> bool {
+    fn supports(by: &By) -> bool {
         matches!(by, By::VolumeGroup(_) | By::Driver(_))
     }
 }

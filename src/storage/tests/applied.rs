@@ -1,4 +1,4 @@
-//! Entries of the log, and transactions whose member does not lead (any more).
+//! Replay of committed entries, and transactions across leadership changes.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::storage::testutil::TestStore;
 use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
 
 #[tokio::test]
-async fn a_transaction_without_writes_succeeds_on_a_follower() {
+async fn transaction_without_writes_succeeds_on_a_follower() {
     let store = TestStore::new();
     create(&store, service("a", "web")).await;
     store.lose_leadership();
@@ -34,7 +34,7 @@ async fn a_transaction_without_writes_succeeds_on_a_follower() {
 }
 
 #[tokio::test]
-async fn without_a_proposer_nothing_is_stamped_or_compared() {
+async fn objects_are_unversioned_without_a_proposer() {
     let store = TestStore::without_proposer();
     let first = create(&store, service("a", "web")).await;
     assert_eq!(first.meta, None);
@@ -46,7 +46,7 @@ async fn without_a_proposer_nothing_is_stamped_or_compared() {
 }
 
 #[tokio::test]
-async fn a_change_whose_leader_was_lost_appears_once() {
+async fn entry_committed_after_leadership_loss_is_applied_once() {
     let store = TestStore::new();
     let waiting = held_create(&store, service("a", "web")).await;
     let lost = store.lose_leadership();
@@ -56,7 +56,7 @@ async fn a_change_whose_leader_was_lost_appears_once() {
     ));
     assert_eq!(store.len(Table::Service), 0);
 
-    // The next leader commits it after all; applying it twice does it once.
+    // The next leader commits it anyway. Applying it twice is idempotent.
     let mut events = store.watch(&[Interest::All]);
     store.apply(lost.clone()).unwrap();
     store.apply(lost).unwrap();
@@ -67,9 +67,8 @@ async fn a_change_whose_leader_was_lost_appears_once() {
     assert!(store.check().unwrap().is_clean());
 }
 
-/// An entry of somebody else between two of ours: what we built on top of ours is void.
 #[tokio::test]
-async fn transactions_built_on_an_outdated_head_fail() {
+async fn foreign_entry_fails_pending_transactions() {
     let store = TestStore::new();
     let waiting = held_create(&store, service("a", "web")).await;
     let foreign = Target::Service(service("b", "Web"));
@@ -78,7 +77,7 @@ async fn transactions_built_on_an_outdated_head_fail() {
         waiting.await.unwrap(),
         Err(StoreError::Propose(ProposeError::LostLeadership))
     ));
-    // The name is taken: for the log that entry is void.
+    // The late entry now has a name conflict and is discarded.
     let mut late = store.proposer().take_waiting();
     late[0].index = 4;
     store.apply(late).unwrap();
@@ -89,7 +88,7 @@ async fn transactions_built_on_an_outdated_head_fail() {
 }
 
 #[tokio::test]
-async fn an_entry_that_breaks_a_rule_is_discarded_as_a_whole() {
+async fn invalid_entry_is_discarded_atomically() {
     let store = TestStore::new();
     create(&store, service("b", "taken")).await;
     let mut events = store.watch(&[Interest::All]);
@@ -122,7 +121,7 @@ async fn an_entry_that_breaks_a_rule_is_discarded_as_a_whole() {
     assert!(store.check().unwrap().is_clean());
 }
 
-/// The opened payload of a row.
+/// Returns a row's decrypted payload.
 fn payload(store: &TestStore, table: Table, id: &str) -> Vec<u8> {
     let key = keys::row(table, id);
     let db = store.db();
@@ -131,7 +130,7 @@ fn payload(store: &TestStore, table: Table, id: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn replicas_hold_the_very_bytes_of_the_leader() {
+async fn replicas_are_byte_identical() {
     let (leader, follower) = (TestStore::new(), TestStore::new());
     follower.lose_leadership();
     let mut labelled = service("a", "web");
@@ -157,7 +156,7 @@ async fn replicas_hold_the_very_bytes_of_the_leader() {
     let bytes = payload(&leader, Table::Service, "a");
     assert_eq!(payload(&follower, Table::Service, "a"), bytes);
 
-    // A field that this release does not know stays where it was.
+    // Unknown fields are preserved.
     let unknown_field = [bytes.as_slice(), &[0xfa, 0x3e, 0x02, 0x08, 0x07]].concat();
     let id = bytes.len() as u64;
     let unknown = raw_entry(9, id, 3, &unknown_field);
@@ -165,7 +164,7 @@ async fn replicas_hold_the_very_bytes_of_the_leader() {
     assert_eq!(payload(&follower, Table::Service, "a"), unknown_field);
 }
 
-/// An update of a service with these very bytes.
+/// Builds an update entry from raw object bytes.
 fn raw_entry(index: u64, id: u64, field: u32, object: &[u8]) -> crate::storage::CommittedEntry {
     use prost::encoding::{bytes, uint64};
     let mut action = Vec::new();

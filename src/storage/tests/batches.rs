@@ -1,4 +1,4 @@
-//! Batches, and how large an entry may become.
+//! Batches and the entry size limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::storage::{
     Action, Interest, ProposeError, StoreError, StoreObject, Subscription, Table,
 };
 
-/// A service whose stored form is some bytes longer than `padding`.
+/// Builds a service whose encoding is slightly larger than `padding`.
 fn padded(id: &str, padding: usize) -> Service {
     let mut service = service(id, id);
     let labels = [("padding".to_owned(), "x".repeat(padding))];
@@ -20,7 +20,7 @@ fn padded(id: &str, padding: usize) -> Service {
     service
 }
 
-/// Index and number of changes of every batch of events that waits.
+/// Drains the queued event batches and returns each one's index and size.
 fn groups(events: &mut Subscription) -> Vec<(u64, usize)> {
     std::iter::from_fn(|| events.try_recv().unwrap())
         .map(|batch| (batch.index, batch.changes.len()))
@@ -38,7 +38,7 @@ async fn many_creations_become_few_entries() {
         created.unwrap();
     }
     batch.commit().await.unwrap();
-    // Each group is one entry; its index closes it.
+    // There is one event batch per entry.
     assert_eq!(groups(&mut events), [(3, 200), (6, 200), (9, 5)]);
     assert_eq!(store.proposer().history().len(), 3);
     assert_eq!(store.len(Table::Task), 405);
@@ -62,14 +62,14 @@ async fn large_changes_are_split_below_the_limit() {
     assert_eq!(store.len(Table::Service), 100);
 }
 
-/// Whoever has read the object in between must not write over the second change.
+/// Otherwise a writer that read the object between the entries could overwrite the second.
 #[tokio::test]
-async fn an_object_has_another_version_in_every_entry_of_a_batch() {
+async fn each_batch_entry_gets_a_new_version() {
     let store = TestStore::new();
     let mut batch = store.batch();
     let created = batch.update::<_, StoreError>(|tx| tx.create(padded("a", 0)));
     let created = created.await.unwrap();
-    // Both are too much for one entry: the second one begins another.
+    // Together these exceed one entry, so the second starts a new one.
     for (id, padding) in [("b", 1000 << 10), ("c", 700 << 10)] {
         let large = batch.update::<_, StoreError>(|tx| tx.create(padded(id, padding)));
         large.await.unwrap();
@@ -86,11 +86,11 @@ async fn an_object_has_another_version_in_every_entry_of_a_batch() {
 }
 
 #[tokio::test]
-async fn the_largest_request_passes_and_one_byte_more_does_not() {
+async fn request_size_limit_is_enforced() {
     let store = TestStore::new();
     let update =
         |padding| store.update::<_, StoreError>(move |tx| tx.create(padded("large", padding)));
-    // What one MiB of padding leaves tells the size of the rest.
+    // Measure the encoding overhead.
     let small = update(1 << 20).await.unwrap();
     let (_, data) = store.proposer().history().pop().unwrap();
     let rest = data.len() - (1 << 20);
@@ -99,7 +99,7 @@ async fn the_largest_request_passes_and_one_byte_more_does_not() {
     assert!(small.meta.is_some());
 
     let mut events = store.watch(&[Interest::All]);
-    // The time stamps are of varying length, hence a few tries around the limit.
+    // Timestamps vary in encoded length, so probe a range around the limit.
     let (mut passed, mut refused) = (0, 0);
     for padding in MAX_REQUEST_BYTES - rest - 16..MAX_REQUEST_BYTES - rest + 17 {
         match update(padding).await {
@@ -124,9 +124,8 @@ async fn the_largest_request_passes_and_one_byte_more_does_not() {
     assert!(refused >= 8, "{refused} were refused");
 }
 
-/// The exact limit, with objects that are not stamped.
 #[test]
-fn a_request_is_counted_to_the_byte() {
+fn computed_request_size_is_exact() {
     for payload in [0usize, 1, 127, 128, 300, 70_000] {
         let bytes = proposal::REQUEST_ID_BYTES + proposal::change_bytes(Table::Service, payload);
         let data = vec![0; payload].into();
@@ -137,7 +136,7 @@ fn a_request_is_counted_to_the_byte() {
 }
 
 #[tokio::test]
-async fn what_a_batch_committed_before_it_failed_stays() {
+async fn committed_parts_survive_a_later_failure() {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let mut batch = store.batch();
@@ -159,14 +158,14 @@ async fn what_a_batch_committed_before_it_failed_stays() {
     drop(batch);
     assert_eq!(store.len(Table::Task), 200);
     assert_eq!(groups(&mut events), [(3, 200)]);
-    // The writer is free, and what was dropped does not come back.
+    // The writer lock is free and the dropped part is never written.
     create(&store, task("after", "s", 1)).await;
     assert_eq!(store.len(Table::Task), 201);
     assert_eq!(groups(&mut events), [(6, 1)]);
 }
 
 #[tokio::test]
-async fn a_failing_call_of_a_batch_leaves_nothing_of_itself() {
+async fn failed_batch_call_is_rolled_back() {
     let store = TestStore::new();
     let mut batch = store.batch();
     let first = batch
@@ -196,9 +195,8 @@ async fn a_failing_call_of_a_batch_leaves_nothing_of_itself() {
     assert_eq!(ids::<Service>(&store, crate::storage::By::All), ["a", "d"]);
 }
 
-/// A batch that failed once stays failed: nothing is proposed again.
 #[tokio::test]
-async fn a_batch_whose_commit_failed_is_over() {
+async fn batch_stays_failed_after_commit_error() {
     let store = TestStore::new();
     store.proposer().refuse(Some(ProposeError::Dropped));
     let mut batch = store.batch();
@@ -220,15 +218,15 @@ async fn a_batch_whose_commit_failed_is_over() {
     assert!(store.proposer().history().is_empty());
 }
 
-/// Whoever fills a batch may be busy with something else, an external CA for example.
+/// A batch's owner may be busy elsewhere, for example calling an external CA.
 #[tokio::test]
-async fn nobody_waits_for_the_owner_of_a_batch() {
+async fn idle_batch_does_not_delay_other_writers() {
     let store = TestStore::new();
     store.hold();
     let mut batch = store.batch();
     let first = batch.update::<_, StoreError>(|tx| tx.create(task("a", "s", 1)));
     first.await.unwrap();
-    // Another writer has the open part proposed in front of its own transaction: one run applies both.
+    // Another writer proposes the open part before its own transaction; both apply together.
     let other = tokio::spawn({
         let store = store.store();
         async move {
@@ -240,17 +238,20 @@ async fn nobody_waits_for_the_owner_of_a_batch() {
         tokio::task::yield_now().await;
     }
     store.release();
-    let told = tokio::time::timeout(Duration::from_secs(10), other).await;
-    told.expect("the batch is not asked for").unwrap().unwrap();
+    let result = tokio::time::timeout(Duration::from_secs(10), other).await;
+    result
+        .expect("the writer must not wait for the batch")
+        .unwrap()
+        .unwrap();
     batch.commit().await.unwrap();
     assert_eq!(store.len(Table::Task), 2);
 }
 
-/// A leader whose disk was full goes on in the same term, without what was still to be written.
+/// After a full disk the leader resumes in the same term, but its pending writes are gone.
 #[tokio::test]
-async fn a_batch_ends_with_what_it_was_built_on() {
+async fn batch_fails_with_the_transactions_it_depends_on() {
     let store = TestStore::new();
-    let below = held_create(&store, service("a", "web")).await;
+    let pending = held_create(&store, service("a", "web")).await;
     let mut batch = store.batch();
     let changed = batch.update::<_, StoreError>(|tx| {
         let service = tx.get::<Service>("a")?.ok_or(StoreError::NotExist)?;
@@ -258,11 +259,11 @@ async fn a_batch_ends_with_what_it_was_built_on() {
     });
     changed.await.unwrap();
     store.end_term(ProposeError::DiskFull("full".into()));
-    assert!(below.await.unwrap().is_err());
+    assert!(pending.await.unwrap().is_err());
     assert_eq!(store.proposer().take_waiting().len(), 1);
     store.release();
     store.lead(1);
-    // Not that this member leads no more: a service would wait for the end of its term.
+    // Reporting lost leadership here would make a service wait for the term to end.
     assert!(matches!(
         batch.commit().await,
         Err(StoreError::Propose(ProposeError::DiskFull(_)))

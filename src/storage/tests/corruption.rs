@@ -1,4 +1,4 @@
-//! Rows that were changed or exchanged on the disk: named at the first read, never served.
+//! Modified or swapped rows are reported on first read and never served.
 
 use std::ops::ControlFlow;
 
@@ -22,25 +22,25 @@ fn put_row(store: &TestStore, id: &str, sealed: &[u8]) {
     changes.commit().unwrap();
 }
 
-/// A store with services `a`, `b` and `c`, whose rows `damage` has changed behind its back.
-async fn damaged(damage: impl FnOnce(&TestStore)) -> TestStore {
+/// Creates services `a`, `b` and `c`, lets `tamper` modify their rows, and reopens the store.
+async fn corrupted_store(tamper: impl FnOnce(&TestStore)) -> TestStore {
     let store = TestStore::new();
     for id in ["a", "b", "c"] {
         create(&store, service(id, &format!("name-{id}"))).await;
     }
-    damage(&store);
+    tamper(&store);
     store.reopen()
 }
 
-fn unreadable(store: &TestStore, id: &str) {
-    let wanted = format!("the row of service {id}");
+fn assert_unreadable(store: &TestStore, id: &str) {
+    let expected = format!("the row of service {id}");
     let read = store.view(|tx| tx.get::<Service>(id));
     let listed = store.view(|tx| tx.find::<Service>(By::All));
     for error in [read.unwrap_err(), listed.unwrap_err()] {
         let StoreError::Disk(text) = error else {
             panic!("{error}");
         };
-        assert!(text.contains(&wanted), "{text}");
+        assert!(text.contains(&expected), "{text}");
         assert!(text.contains("swarm-db check"), "{text}");
     }
     let report = store.check().unwrap();
@@ -49,20 +49,20 @@ fn unreadable(store: &TestStore, id: &str) {
 }
 
 #[tokio::test]
-async fn exchanged_rows_are_named() {
-    let store = damaged(|store| {
+async fn swapped_rows_are_reported() {
+    let store = corrupted_store(|store| {
         let (a, b) = (row(store, "a"), row(store, "b"));
         put_row(store, "a", &b);
         put_row(store, "b", &a);
     })
     .await;
-    unreadable(&store, "a");
+    assert_unreadable(&store, "a");
     let read = store.view(|tx| tx.get::<Service>("b"));
     assert!(matches!(read, Err(StoreError::Disk(_))));
-    // The others are served, and a write beside the damage goes on.
+    // Other rows can still be read and written.
     assert!(store.view(|tx| tx.get::<Service>("c")).unwrap().is_some());
     create(&store, service("d", "name-d")).await;
-    // A write that needs the damaged row does not.
+    // A write that reads the corrupt row fails.
     let mut events = store.watch(&[Interest::All]);
     let deleted: Result<(), StoreError> = store.update(|tx| tx.delete::<Service>("a")).await;
     assert!(matches!(deleted, Err(StoreError::Disk(_))));
@@ -70,21 +70,21 @@ async fn exchanged_rows_are_named() {
 }
 
 #[tokio::test]
-async fn every_changed_byte_of_a_row_is_noticed() {
+async fn any_modified_byte_is_detected() {
     let bytes = {
         let store = TestStore::new();
         create(&store, service("a", "name-a")).await;
         row(&store, "a").len()
     };
     for at in (0..bytes).step_by((bytes / scaled(100) as usize).max(1)) {
-        let store = damaged(|store| {
+        let store = corrupted_store(|store| {
             let mut sealed = row(store, "a");
             let at = at.min(sealed.len() - 1);
             sealed[at] ^= 0x10;
             put_row(store, "a", &sealed);
         })
         .await;
-        unreadable(&store, "a");
+        assert_unreadable(&store, "a");
     }
 }
 
@@ -109,10 +109,9 @@ impl LogKeys for NoLog {
     }
 }
 
-/// An exchange of the data key meets all rows: it names the damaged ones and saves the others.
 #[tokio::test]
-async fn an_exchange_of_the_key_names_what_is_damaged() {
-    let store = damaged(|store| {
+async fn key_rotation_reports_and_skips_corrupt_rows() {
+    let store = corrupted_store(|store| {
         let mut sealed = row(store, "b");
         let last = sealed.len() - 1;
         sealed[last] ^= 1;
@@ -130,5 +129,5 @@ async fn an_exchange_of_the_key_names_what_is_damaged() {
     for id in ["a", "c"] {
         assert!(store.view(|tx| tx.get::<Service>(id)).unwrap().is_some());
     }
-    unreadable(&store, "b");
+    assert_unreadable(&store, "b");
 }

@@ -1,4 +1,4 @@
-//! What a write costs on the disk.
+//! Write amplification and space reclamation.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::storage::db::ColumnFamily;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Table};
 
-/// Bytes of the database's write-ahead logs.
+/// Returns the size of the database's WAL files.
 fn written_bytes(database: &Path) -> u64 {
     let files = std::fs::read_dir(database).unwrap().flatten();
     let logs = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
@@ -28,7 +28,7 @@ fn small_task(number: u64) -> Task {
 
 /// A status change of a small task writes less than a kilobyte to the tables and to the raft log.
 #[tokio::test]
-async fn a_status_change_is_small() {
+async fn status_change_is_small() {
     const TASKS: u64 = 50;
     const CHANGES: u64 = 20;
     let store = TestStore::new();
@@ -67,11 +67,9 @@ async fn a_status_change_is_small() {
     assert!(tables < 1024 && log < 1024, "{tables}, {log}");
 }
 
-/// Services, tasks, networks and secrets that come and go leave nothing behind: no row, no index entry, no record,
-/// nothing in memory.
-// P033, the store
+/// Deleted objects leave no row, index entry, record or cache entry.
 #[tokio::test]
-async fn what_was_removed_takes_no_space() {
+async fn deleted_objects_use_no_space() {
     let store = TestStore::new();
     for cycle in 0..5 {
         let mut batch = store.batch();

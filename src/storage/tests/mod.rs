@@ -1,10 +1,9 @@
-//! Tests of the store: rules, selectors, transactions, batches, the log, events, damage.
+//! Store tests.
 
 mod applied;
 mod batches;
 mod corruption;
 mod costs;
-mod measure;
 mod model;
 mod rules;
 mod selectors;

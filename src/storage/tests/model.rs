@@ -1,10 +1,9 @@
-//! Random concurrent transactions against a plain map.
+//! Model-based test of concurrent transactions.
 //!
-//! Several writers run transactions at once: reads, creates, updates, deletes, failures, batches. The
-//! double holds proposals back, commits them in runs, or loses leadership, after which each lost entry
-//! may be committed all the same, by others, or never. Afterwards the serial order is known: it is that
-//! of the entries. The model replays them one by one with the simplest possible rules, and must come to
-//! the same objects; what writers were told must agree with what is there.
+//! Several writers run random transactions and batches while the fake proposer holds proposals,
+//! commits them in groups or loses leadership, after which any prefix of the lost entries may still
+//! commit. The log gives the serial order. Replaying it into a plain map must produce the store's
+//! state, and each writer's results must agree with it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,12 +17,12 @@ use crate::api::types::*;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Interest, ProposeError, Store, StoreError};
 
-/// Few of them, so that transactions meet.
+/// A small key space, to force conflicts.
 const IDS: u64 = 12;
 const NAMES: u64 = 8;
 const WRITERS: u64 = 4;
 
-/// The simplest store: services by ID, and the rules of names, existence and nothing else.
+/// A reference store that enforces only name uniqueness and existence.
 #[derive(Default, Clone)]
 struct Model(BTreeMap<String, Service>);
 
@@ -54,7 +53,7 @@ impl Model {
         true
     }
 
-    /// Plays one entry; false if it breaks a rule and is void.
+    /// Applies an entry. Returns false if it is discarded.
     fn apply(&mut self, data: &[u8]) -> bool {
         let request = InternalRaftRequest::decode(data).unwrap();
         let mut next = self.clone();
@@ -68,14 +67,14 @@ impl Model {
     }
 }
 
-/// What one writer was told: the mark of each transaction, and whether it wrote an object with it.
-type Told = Vec<(String, Result<bool, StoreError>)>;
+/// Each transaction's tag and result. `Ok(true)` means that it wrote a tagged object.
+type Outcomes = Vec<(String, Result<bool, StoreError>)>;
 
-/// One random transaction; every write carries `mark` in a label.
+/// Runs a random transaction that labels every written object with `tag`.
 fn transaction(
     tx: &mut crate::storage::Tx,
     random: &mut StdRng,
-    mark: &str,
+    tag: &str,
 ) -> Result<bool, StoreError> {
     let mut wrote = false;
     for _ in 0..random.random_range(1..4) {
@@ -83,7 +82,7 @@ fn transaction(
         let name = format!("Name{}", random.random_range(0..NAMES));
         let mut object = service(&id, &name);
         let annotations = object.spec.as_mut().unwrap().annotations.as_mut();
-        let labels = [("mark".to_owned(), mark.to_owned())];
+        let labels = [("mark".to_owned(), tag.to_owned())];
         annotations.unwrap().labels = labels.into();
         let stored = tx.get::<Service>(&id)?;
         let outcome = match (random.random_range(0..10), stored) {
@@ -107,7 +106,7 @@ fn transaction(
                 Ok(())
             }
             (7, _) => {
-                // What the transaction sees is consistent in itself.
+                // The transaction's indexes agree with its rows.
                 let all = tx.find::<Service>(By::All)?;
                 for found in &all {
                     let named = tx.find::<Service>(By::Name(Model::name(found)))?;
@@ -120,44 +119,44 @@ fn transaction(
             (_, None) => Ok(()),
         };
         match outcome {
-            // A refused call leaves no trace; the transaction goes on.
+            // A rejected call has no effect and the transaction continues.
             Ok(()) | Err(StoreError::NameConflict) => {}
             Err(error) => return Err(error),
         }
     }
     match random.random_range(0..8) {
-        0 => Err(StoreError::Rule("changed its mind")),
+        0 => Err(StoreError::Rule("aborted")),
         _ => Ok(wrote),
     }
 }
 
-async fn writer(store: Store, seed: u64, number: u64, transactions: u64) -> Told {
+async fn writer(store: Store, seed: u64, number: u64, transactions: u64) -> Outcomes {
     let mut random = StdRng::seed_from_u64(seed ^ (number << 32));
-    let mut told = Told::new();
-    for turn in 0..transactions {
-        let mark = format!("{number}-{turn}");
+    let mut outcomes = Outcomes::new();
+    for iteration in 0..transactions {
+        let tag = format!("{number}-{iteration}");
         if random.random_range(0..5) > 0 {
-            let outcome = store.update(|tx| transaction(tx, &mut random, &mark)).await;
-            told.push((mark, outcome));
+            let outcome = store.update(|tx| transaction(tx, &mut random, &tag)).await;
+            outcomes.push((tag, outcome));
             continue;
         }
         let mut batch = store.batch();
         let mut parts = Vec::new();
         for part in 0..random.random_range(1..4) {
-            let mark = format!("{mark}-{part}");
-            let outcome = batch.update(|tx| transaction(tx, &mut random, &mark)).await;
-            parts.push((mark, outcome));
+            let tag = format!("{tag}-{part}");
+            let outcome = batch.update(|tx| transaction(tx, &mut random, &tag)).await;
+            parts.push((tag, outcome));
         }
         let end = batch.commit().await;
-        for (mark, outcome) in parts {
-            told.push((mark, outcome.and_then(|wrote| end.clone().map(|()| wrote))));
+        for (tag, outcome) in parts {
+            outcomes.push((tag, outcome.and_then(|wrote| end.clone().map(|()| wrote))));
         }
     }
-    told
+    outcomes
 }
 
-/// Every label that an entry carries.
-fn marks(data: &[u8]) -> HashSet<String> {
+/// Returns the tags written by an entry.
+fn tags(data: &[u8]) -> HashSet<String> {
     let request = InternalRaftRequest::decode(data).unwrap();
     let services =
         request
@@ -173,7 +172,7 @@ fn marks(data: &[u8]) -> HashSet<String> {
         .collect()
 }
 
-/// The group around the store: holds back, releases, changes the leader.
+/// Randomly holds or releases proposals, or changes the leader.
 async fn disturb(store: &TestStore, random: &mut StdRng, term: &mut u64) {
     for _ in 0..random.random_range(0..30) {
         tokio::task::yield_now().await;
@@ -218,9 +217,9 @@ async fn round(seed: u64, transactions: u64) {
         disturb(&store, &mut random, &mut term).await;
     }
     store.release();
-    let mut told = Told::new();
+    let mut outcomes = Outcomes::new();
     for writer in writers {
-        told.extend(writer.await.unwrap());
+        outcomes.extend(writer.await.unwrap());
     }
 
     // The log is the serial order.
@@ -231,15 +230,15 @@ async fn round(seed: u64, transactions: u64) {
     for (index, data) in store.proposer().history() {
         if model.apply(&data) {
             effective.push(index);
-            written.extend(marks(&data));
+            written.extend(tags(&data));
             for object in model.0.values() {
                 let stamp = object.meta.as_ref().and_then(|meta| meta.version.as_ref());
                 let stamp = stamp.map_or(0, |version| version.index);
-                assert!(stamp < index, "seed {seed}: a stamp from the future");
+                assert!(stamp < index, "seed {seed}: version exceeds entry index");
                 let before = stamps.insert(object.id.clone(), stamp).unwrap_or(0);
                 assert!(
                     before <= stamp || stamp == 0,
-                    "seed {seed}: a stamp went back"
+                    "seed {seed}: version decreased"
                 );
             }
         }
@@ -253,18 +252,18 @@ async fn round(seed: u64, transactions: u64) {
     let report = store.check().unwrap();
     assert!(report.is_clean(), "seed {seed}: {report:?}");
 
-    // Each effective entry has shown exactly once, in order.
-    let mut shown = Vec::new();
+    // Each applied entry produced exactly one event batch, in order.
+    let mut delivered = Vec::new();
     while let Some(batch) = events.try_recv().unwrap() {
-        shown.push(batch.index);
+        delivered.push(batch.index);
     }
-    assert_eq!(shown, effective, "seed {seed}");
-    for (mark, outcome) in told {
+    assert_eq!(delivered, effective, "seed {seed}");
+    for (tag, outcome) in outcomes {
         match outcome {
-            // What was refused before it was proposed left no trace; what was lost may have any.
+            // After leadership loss the outcome is unknown; any other error must leave no trace.
             Err(StoreError::Propose(ProposeError::LostLeadership)) | Ok(false) => {}
-            Ok(true) => assert!(written.contains(&mark), "seed {seed}: {mark} is lost"),
-            Err(_) => assert!(!written.contains(&mark), "seed {seed}: {mark} was refused"),
+            Ok(true) => assert!(written.contains(&tag), "seed {seed}: {tag} is lost"),
+            Err(_) => assert!(!written.contains(&tag), "seed {seed}: {tag} was refused"),
         }
     }
 }

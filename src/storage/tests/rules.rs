@@ -1,4 +1,4 @@
-//! What may be written, and how it is found.
+//! Name and ID uniqueness.
 
 use super::support::*;
 use crate::api::types::*;
@@ -8,7 +8,7 @@ use crate::storage::{By, StoreError};
 type Result<T> = std::result::Result<T, StoreError>;
 
 #[tokio::test]
-async fn names_belong_to_one_service() {
+async fn service_names_are_unique() {
     let store = TestStore::new();
     let create = |id, name| store.update(move |tx| tx.create(service(id, name)));
     create("1", "web").await.unwrap();
@@ -43,7 +43,7 @@ async fn hostnames_may_collide() {
 }
 
 #[tokio::test]
-async fn renames() {
+async fn rename_updates_name_index() {
     let store = TestStore::new();
     let outcome: Result<()> = store
         .update(|tx| {
@@ -66,7 +66,7 @@ async fn renames() {
 }
 
 #[tokio::test]
-async fn ids_are_taken_after_an_opening_too() {
+async fn duplicate_id_is_rejected_after_reopen() {
     let store = TestStore::new();
     create(&store, service("1", "web")).await;
     let store = store.reopen();
@@ -76,9 +76,8 @@ async fn ids_are_taken_after_an_opening_too() {
     assert!(other.is_ok());
 }
 
-/// What is recorded under the moment of an object's creation follows it.
 #[tokio::test]
-async fn another_moment_of_creation() {
+async fn changing_creation_time_moves_name_record() {
     let store = TestStore::new();
     create(&store, service("1", "web")).await;
     let changed: Result<_> = store

@@ -1,4 +1,4 @@
-//! What each selector finds, and where it may be used.
+//! Selector results and per-table support.
 
 use super::support::*;
 use crate::api::types::task_spec::Runtime;
@@ -17,7 +17,7 @@ fn attach(network: &str) -> Vec<NetworkAttachmentConfig> {
     }]
 }
 
-fn refused<T: StoreObject>(store: &Store, by: By) {
+fn assert_unsupported<T: StoreObject>(store: &Store, by: By) {
     for by in [by.clone(), By::Or(vec![name("a"), by])] {
         let found = store.view(|tx| tx.find::<T>(by.clone()));
         assert!(matches!(found, Err(StoreError::InvalidFindBy)), "{by:?}");
@@ -40,19 +40,19 @@ async fn or_finds_each_object_once() {
 }
 
 #[tokio::test]
-async fn selectors_of_other_tables_are_refused() {
+async fn selectors_of_other_tables_are_rejected() {
     let store = TestStore::new();
-    refused::<Task>(&store, By::Role(NodeRole::Manager));
-    refused::<Extension>(&store, By::NamePrefix("a".into()));
-    refused::<Service>(&store, By::NodeId("n".into()));
-    refused::<Node>(&store, By::Kind("k".into()));
-    refused::<Network>(&store, By::Runtime("container".into()));
-    refused::<Secret>(&store, By::ReferencedSecret("s".into()));
-    refused::<Task>(&store, By::VolumeGroup("g".into()));
+    assert_unsupported::<Task>(&store, By::Role(NodeRole::Manager));
+    assert_unsupported::<Extension>(&store, By::NamePrefix("a".into()));
+    assert_unsupported::<Service>(&store, By::NodeId("n".into()));
+    assert_unsupported::<Node>(&store, By::Kind("k".into()));
+    assert_unsupported::<Network>(&store, By::Runtime("container".into()));
+    assert_unsupported::<Secret>(&store, By::ReferencedSecret("s".into()));
+    assert_unsupported::<Task>(&store, By::VolumeGroup("g".into()));
 }
 
 #[tokio::test]
-async fn the_old_list_of_networks_counts_only_without_the_new_one() {
+async fn service_networks_are_indexed_only_without_task_networks() {
     let store = TestStore::new();
     let mut web = service("s", "web");
     web.spec.as_mut().unwrap().networks = attach("N");
@@ -71,7 +71,7 @@ async fn the_old_list_of_networks_counts_only_without_the_new_one() {
 }
 
 #[tokio::test]
-async fn tasks_are_found_by_the_name_that_is_made_for_them() {
+async fn tasks_are_found_by_derived_name() {
     let store = TestStore::new();
     let global = Task {
         node_id: "n".into(),
@@ -99,7 +99,7 @@ async fn tasks_are_found_by_the_name_that_is_made_for_them() {
 }
 
 #[tokio::test]
-async fn slots_and_services_match_as_a_whole() {
+async fn slot_and_service_selectors_match_exactly() {
     let store = TestStore::new();
     for (id, service, slot) in [
         ("1", "svc", 1),
@@ -159,9 +159,8 @@ async fn custom_entries_are_found_by_value_and_by_prefix() {
     assert_eq!(prefix("k2", "v"), ["n"]);
 }
 
-/// The runtime of a query is lower-cased, as the stored one is.
 #[tokio::test]
-async fn runtimes_are_found_in_any_spelling() {
+async fn runtime_selector_ignores_case() {
     let store = TestStore::new();
     let mut plugin = service("s", "web");
     plugin.spec.as_mut().unwrap().task = Some(TaskSpec {
@@ -179,7 +178,6 @@ async fn runtimes_are_found_in_any_spelling() {
     assert_eq!(ids::<Service>(&store, By::Runtime(String::new())), [""; 0]);
 }
 
-/// Many tasks: each index gives exactly its set, also after a part of them has moved on.
 #[tokio::test]
 async fn indexes_of_many_tasks_are_exact() {
     const PER_NODE: u64 = 100;
@@ -209,8 +207,8 @@ async fn indexes_of_many_tasks_are_exact() {
     }
     batch.commit().await.unwrap();
     let store = store.reopen();
-    let expected = |wanted: &dyn Fn(u64) -> bool| -> Vec<String> {
-        let numbers = (0..total).filter(|number| wanted(*number));
+    let expected = |predicate: &dyn Fn(u64) -> bool| -> Vec<String> {
+        let numbers = (0..total).filter(|number| predicate(*number));
         numbers.map(|number| format!("{number:06}")).collect()
     };
     let by_node = ids::<Task>(&store, By::NodeId("node3".into()));
@@ -230,7 +228,7 @@ async fn indexes_of_many_tasks_are_exact() {
         slot: 11,
     };
     assert_eq!(ids::<Task>(&store, slot), ["000011"]);
-    // One of them moves on.
+    // Move one task to another node.
     let moved = store.update::<_, StoreError>(|tx| {
         let old = tx.get::<Task>("000300")?.ok_or(StoreError::NotExist)?;
         let node_id = "elsewhere".to_owned();

@@ -1,4 +1,4 @@
-//! Objects for tests.
+//! Test object builders and helpers.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub fn task(id: &str, service_id: &str, slot: u64) -> Task {
     }
 }
 
-/// A task of the usual size, about 900 bytes encoded.
+/// Builds a typical task of about 900 bytes.
 pub fn usual_task(number: u64) -> Task {
     let mut task = task(
         &format!("{number:025}"),
@@ -74,7 +74,7 @@ pub fn usual_task(number: u64) -> Task {
     task
 }
 
-/// An entry that another manager proposed.
+/// Builds an entry as if proposed by another manager.
 pub fn entry(
     index: u64,
     actions: impl IntoIterator<Item = (StoreActionKind, Target)>,
@@ -94,7 +94,7 @@ pub fn entry(
     }
 }
 
-/// Begins to create a service in a held store; it is proposed and not applied when this returns.
+/// Holds the proposer and starts creating a service. Returns once it is proposed.
 pub async fn held_create(
     store: &TestStore,
     new: Service,
@@ -109,7 +109,7 @@ pub async fn held_create(
     creating
 }
 
-/// Share of the full counts to run (a tenth unless told otherwise), at least one.
+/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
 pub fn scaled(full: u64) -> u64 {
     let scale = std::env::var("SWARM_TEST_SCALE")
         .ok()
@@ -118,13 +118,13 @@ pub fn scaled(full: u64) -> u64 {
     ((full as f64 * scale) as u64).max(1)
 }
 
-/// IDs of what a selector finds, in its order.
+/// Returns the IDs that a selector matches, in order.
 pub fn ids<T: StoreObject>(store: &Store, by: By) -> Vec<String> {
     let found = store.view(|tx| tx.find::<T>(by)).unwrap();
     found.iter().map(|object| object.id().to_owned()).collect()
 }
 
-/// Creates one object as a transaction of its own.
+/// Creates an object in its own transaction.
 pub async fn create<T: StoreObject>(store: &Store, object: T) -> std::sync::Arc<T> {
     let created = store.update::<_, StoreError>(|tx| tx.create(object)).await;
     created.unwrap()

@@ -1,4 +1,4 @@
-//! Transactions, pending ones and their end.
+//! Versioning, pipelining and failure of transactions.
 
 use super::support::*;
 use crate::api::types::store_action::Target;
@@ -7,9 +7,8 @@ use crate::storage::db::{ColumnFamily, keys};
 use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, ProposeError, StoreError, Table};
 
-// 04-A12 04-A13
 #[tokio::test]
-async fn stamps_and_stale_copies() {
+async fn stale_version_is_rejected() {
     let store = TestStore::new();
     let first = store
         .update::<_, StoreError>(|tx| tx.create(service("a", "web")))
@@ -32,9 +31,9 @@ async fn stamps_and_stale_copies() {
         .unwrap();
 }
 
-/// A create may say since when the object exists; everything else of its stamp is ours.
+/// The caller may set the creation time, but not the version or update time.
 #[tokio::test]
-async fn a_given_time_of_creation_is_kept() {
+async fn supplied_creation_time_is_kept() {
     let store = TestStore::new();
     let since = prost_types::Timestamp {
         seconds: 1_000_000_000,
@@ -53,7 +52,7 @@ async fn a_given_time_of_creation_is_kept() {
     assert_eq!(first.created_at, Some(since));
     assert!(first.updated_at.unwrap().seconds > since.seconds);
     assert_ne!(first.version, Some(Version { index: 99 }));
-    // An update that leaves it out keeps it, and changes the other time.
+    // An update without a creation time keeps the stored one.
     let mut cleared = (*created).clone();
     let meta = cleared.meta.as_mut().unwrap();
     (meta.created_at, meta.updated_at) = (None, Some(since));
@@ -65,7 +64,7 @@ async fn a_given_time_of_creation_is_kept() {
 }
 
 #[tokio::test]
-async fn a_failing_closure_leaves_nothing() {
+async fn failing_closure_leaves_nothing() {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let outcome = store
@@ -81,7 +80,7 @@ async fn a_failing_closure_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn transactions_overlap() {
+async fn transaction_sees_uncommitted_predecessor() {
     let store = TestStore::new();
     let create = held_create(&store, service("a", "web")).await;
     let change = tokio::spawn({
@@ -106,14 +105,16 @@ async fn transactions_overlap() {
     assert_eq!(stored, changed);
 }
 
-/// A refusal, or a look that wrote nothing, is not answered before what it rests on is committed; if that
-/// comes to nothing, so does the answer.
+/// A rejected or read-only transaction returns only after the changes it saw commit, and fails if
+/// they do not.
 #[tokio::test]
-async fn refusals_wait_for_what_they_rest_on() {
-    async fn refused(store: &TestStore) -> (Result<(), StoreError>, Result<bool, StoreError>) {
+async fn read_only_results_wait_for_pending_transactions() {
+    async fn conflict_and_read(
+        store: &TestStore,
+    ) -> (Result<(), StoreError>, Result<bool, StoreError>) {
         let again = store.update::<_, StoreError>(|tx| tx.create(service("a", "web")).map(drop));
-        let look = store.update::<_, StoreError>(|tx| Ok(tx.get::<Service>("a")?.is_some()));
-        tokio::join!(again, look)
+        let read = store.update::<_, StoreError>(|tx| Ok(tx.get::<Service>("a")?.is_some()));
+        tokio::join!(again, read)
     }
     let store = TestStore::new();
     let create = held_create(&store, service("a", "web")).await;
@@ -121,11 +122,11 @@ async fn refusals_wait_for_what_they_rest_on() {
         assert_eq!(store.len(Table::Service), 0);
         store.release();
     };
-    // The callers come first, then the release.
-    let ((again, look), ()) = tokio::join!(biased; refused(&store), released);
+    // Poll the transactions before releasing.
+    let ((again, read), ()) = tokio::join!(biased; conflict_and_read(&store), released);
     create.await.unwrap().unwrap();
     assert!(matches!(again, Err(StoreError::NameConflict)), "{again:?}");
-    assert!(look.unwrap());
+    assert!(read.unwrap());
     assert_eq!(store.len(Table::Service), 1);
 
     let create = held_create(&store, service("b", "db")).await;
@@ -137,24 +138,23 @@ async fn refusals_wait_for_what_they_rest_on() {
         store.lose_leadership();
     };
     let (again, ()) = tokio::join!(biased; again, lost);
-    let is_lost = |error: &StoreError| match error {
+    let propose_error = |error: &StoreError| match error {
         StoreError::Propose(error) => error.clone(),
         error => panic!("{error}"),
     };
     let created = create.await.unwrap().unwrap_err();
-    assert_eq!(is_lost(&created), ProposeError::LostLeadership);
-    assert_eq!(is_lost(&again.unwrap_err()), ProposeError::NotLeader);
+    assert_eq!(propose_error(&created), ProposeError::LostLeadership);
+    assert_eq!(propose_error(&again.unwrap_err()), ProposeError::NotLeader);
 }
 
-/// A run that cannot be written changes nothing, tells its writers, and can be tried again.
 #[tokio::test]
-async fn a_failed_run_may_be_tried_again() {
+async fn failed_apply_changes_nothing_and_can_be_retried() {
     let store = TestStore::new();
     let outcome: Result<(), StoreError> = store
         .update(|tx| tx.create(service("damaged", "damaged")).map(drop))
         .await;
     outcome.unwrap();
-    // A row that does not open makes the second entry of the run fail on the disk.
+    // A corrupt row makes the second entry fail with a disk error.
     let db = store.db();
     let mut changes = db.changes();
     changes.put(

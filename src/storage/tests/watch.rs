@@ -1,4 +1,4 @@
-//! Subscriptions: from a view, from the past, and those of a slow reader.
+//! Live, resumed and lagging subscriptions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, RecvError, ResumeError, Store, StoreError, Table,
 };
 
-/// IDs of the changed objects behind the index of their entry.
-fn seen(batch: &EventBatch) -> (u64, Vec<String>) {
+/// Returns a batch's index and object IDs.
+fn summarize(batch: &EventBatch) -> (u64, Vec<String>) {
     let ids = batch.changes.iter();
     (
         batch.index,
@@ -21,7 +21,7 @@ fn seen(batch: &EventBatch) -> (u64, Vec<String>) {
     )
 }
 
-/// One transaction that creates a node and a service.
+/// Creates a node and a service in one transaction.
 async fn create_pair(store: &Store, number: usize) {
     let created = store
         .update::<_, StoreError>(|tx| {
@@ -33,7 +33,7 @@ async fn create_pair(store: &Store, number: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_view_and_its_events_make_the_final_state() {
+async fn view_plus_events_equals_final_state() {
     let store = TestStore::new();
     let transactions = scaled(10_000);
     let writer = tokio::spawn({
@@ -58,15 +58,15 @@ async fn a_view_and_its_events_make_the_final_state() {
             }
         }
     });
-    // Several followers begin at different moments of the writing.
-    let mut followers = Vec::new();
-    while !writer.is_finished() && followers.len() < 50 {
+    // Subscribe at various points while the writer runs.
+    let mut subscribers = Vec::new();
+    while !writer.is_finished() && subscribers.len() < 50 {
         let (state, events) = store.view_and_watch(&[Interest::Table(Table::Task)], |tx| {
             let tasks = tx.find::<Task>(By::All).unwrap().into_iter();
             let tasks: BTreeMap<_, _> = tasks.map(|task| (task.id.clone(), task)).collect();
             (tx.applied(), tasks)
         });
-        followers.push((state, events));
+        subscribers.push((state, events));
         for _ in 0..20 {
             tokio::task::yield_now().await;
         }
@@ -77,7 +77,7 @@ async fn a_view_and_its_events_make_the_final_state() {
         .into_iter()
         .map(|task| (task.id.clone(), task))
         .collect();
-    for ((viewed, mut state), mut events) in followers {
+    for ((viewed, mut state), mut events) in subscribers {
         let mut last = viewed;
         while let Some(batch) = events.try_recv().unwrap() {
             assert!(batch.index > last, "{} after {last}", batch.index);
@@ -101,7 +101,7 @@ async fn a_view_and_its_events_make_the_final_state() {
 }
 
 #[tokio::test]
-async fn watching_from_a_version_replays_and_goes_on() {
+async fn resumed_watch_replays_then_goes_live() {
     let store = TestStore::new();
     for number in 0..5 {
         create_pair(&store, number).await;
@@ -111,25 +111,25 @@ async fn watching_from_a_version_replays_and_goes_on() {
     let mut late_nodes = store.watch_from(10, &nodes).await.unwrap();
     let mut late_services = store.watch_from(13, &services).await.unwrap();
     let ids = |id: &str| vec![id.to_owned()];
-    let mut next = seen(&late_nodes.recv().await.unwrap());
+    let mut next = summarize(&late_nodes.recv().await.unwrap());
     assert_eq!(next, (12, ids("id3")));
-    next = seen(&late_nodes.recv().await.unwrap());
+    next = summarize(&late_nodes.recv().await.unwrap());
     assert_eq!(next, (15, ids("id4")));
-    next = seen(&late_services.recv().await.unwrap());
+    next = summarize(&late_services.recv().await.unwrap());
     assert_eq!(next, (15, ids("id4")));
 
     create_pair(&store, 5).await;
-    next = seen(&late_nodes.recv().await.unwrap());
+    next = summarize(&late_nodes.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
     assert!(late_nodes.is_live());
-    next = seen(&late_services.recv().await.unwrap());
+    next = summarize(&late_services.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
 
-    // The present is always valid, even if the log holds nothing any more.
+    // The current version is valid even if the log is fully compacted.
     store.proposer().compact(18);
     let mut now = store.watch_from(18, &nodes).await.unwrap();
     create_pair(&store, 6).await;
-    next = seen(&now.recv().await.unwrap());
+    next = summarize(&now.recv().await.unwrap());
     assert_eq!(next, (21, ids("id6")));
 
     let failure = |version| {
@@ -151,10 +151,10 @@ async fn watching_from_a_version_replays_and_goes_on() {
     ));
 }
 
-/// A replayed update carries no old object, a removal the object as it was; what was discarded had no
-/// effect and does not show.
+/// Replayed updates have no old object, removals carry the last version, and discarded entries are
+/// skipped.
 #[tokio::test]
-async fn a_replay_shows_what_took_effect() {
+async fn replay_contains_only_effective_changes() {
     let store = TestStore::new();
     let first = create(&store, service("a", "one")).await;
     let updated = store
@@ -166,7 +166,7 @@ async fn a_replay_shows_what_took_effect() {
     let clash = held_create(&store, service("b", "two")).await;
     let mut late = store.lose_leadership();
     assert!(clash.await.unwrap().is_err());
-    // By the time it commits, the name is somebody else's.
+    // Another service takes the name before the entry commits.
     let taken = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, taken)])]).unwrap();
     late[0].index = 12;
@@ -187,9 +187,8 @@ async fn a_replay_shows_what_took_effect() {
     assert!(events.is_live(), "the discarded entry is left out");
 }
 
-/// A history far longer than any queue is replayed whole, while more is being written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_history_is_replayed_without_gap() {
+async fn long_history_is_replayed_without_gap() {
     let store = TestStore::new();
     let write = |store: Store, from: u64, count: u64| async move {
         for number in from..from + count {
@@ -202,7 +201,7 @@ async fn a_long_history_is_replayed_without_gap() {
     for number in 0..3500 {
         let batch = events.recv().await.unwrap();
         assert_eq!(
-            seen(&batch),
+            summarize(&batch),
             ((number + 1) * 3, vec![format!("{number:06}")])
         );
     }
@@ -211,7 +210,7 @@ async fn a_long_history_is_replayed_without_gap() {
 }
 
 #[tokio::test]
-async fn a_subscriber_that_never_reads_is_ended_and_nobody_else() {
+async fn only_the_slow_subscriber_lags() {
     let store = TestStore::new();
     let mut idle = store.watch(&[Interest::All]);
     let mut other = store.watch(&[Interest::Table(Table::Task)]);

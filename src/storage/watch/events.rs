@@ -1,12 +1,11 @@
 //! Subscriptions to committed changes.
 //!
-//! Every committed entry with at least one change yields one immutable [`EventBatch`]; a subscriber
-//! receives, in log order, the batches that touch what it registered for, reduced to the matching
-//! changes. Its queue is bounded: a subscriber that falls behind is told so and resynchronises through
-//! `Store::view_and_watch`.
+//! Each entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
+//! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets
+//! [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`.
 //!
-//! Subscribers are registered under keys, so that ten thousand watchers of single nodes are not each
-//! offered every task: a change is looked up under the few keys of its old and its new object.
+//! Subscribers are indexed by [`Interest`], so publishing a change takes a few lookups even with
+//! thousands of per-node watchers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
@@ -19,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 
-/// Changes that may wait in one subscriber's queue.
+/// Maximum number of changes queued for one subscriber.
 pub const QUEUE_CHANGES_MAX: usize = 10_000;
 
 /// One change of one object. `old` is absent for creates and for updates replayed from history;
@@ -32,23 +31,23 @@ pub struct Change {
 }
 
 impl Change {
-    /// The object, if it is of kind `T`.
+    /// Returns the object if it is a `T`.
     pub fn get<T: StoreObject>(&self) -> Option<&Arc<T>> {
         T::from_any(&self.object)
     }
-    /// The previous object, if it is known and of kind `T`.
+    /// Returns the previous version if it is known and is a `T`.
     pub fn old<T: StoreObject>(&self) -> Option<&Arc<T>> {
         self.old.as_ref().and_then(T::from_any)
     }
 
-    /// Whether somebody with these interests is told of it.
+    /// Returns true if the change matches any of `interests`.
     pub fn matches(&self, interests: &[Interest]) -> bool {
         let own = Interest::of_change(self);
         own.iter().any(|interest| interests.contains(interest))
     }
 }
 
-/// The matching changes of one committed entry, in call order. Its end is the commit.
+/// The matching changes of one committed entry, in transaction order.
 #[derive(Debug, Clone)]
 pub struct EventBatch {
     /// Index of the log entry (of the snapshot after a restore).
@@ -56,7 +55,7 @@ pub struct EventBatch {
     pub changes: Vec<Arc<Change>>,
 }
 
-/// What a subscriber wants to hear of. A change matches if its new or its old object does.
+/// A subscription filter. A change matches if its old or new object does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Interest {
     /// Every change of every table.
@@ -70,7 +69,7 @@ pub enum Interest {
 }
 
 impl Interest {
-    /// The interests that a change matches, some perhaps twice.
+    /// Lists the interests that a change matches, possibly with duplicates.
     fn of_change(change: &Change) -> Vec<Interest> {
         let table = change.object.table();
         let mut interests = Vec::with_capacity(8);
@@ -87,7 +86,7 @@ impl Interest {
     }
 }
 
-/// Why nothing more arrives.
+/// The reason a subscription ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecvError {
     #[error("the subscriber fell behind at index {0}")]
@@ -100,20 +99,20 @@ pub enum RecvError {
 #[derive(Default)]
 struct Queue {
     batches: VecDeque<EventBatch>,
-    /// Changes in all of them.
+    /// Total number of queued changes.
     changes: usize,
-    /// Batches up to this entry are part of what the subscriber has already seen.
+    /// Batches up to this index are dropped, because the subscriber's view includes them.
     skip_through: u64,
     end: Option<RecvError>,
     waker: Option<Waker>,
 }
 
 impl Queue {
-    /// Ends the subscription; what is queued is lost.
-    fn end(&mut self, why: RecvError) {
+    /// Ends the subscription and discards queued batches.
+    fn end(&mut self, reason: RecvError) {
         self.batches = VecDeque::new();
         self.changes = 0;
-        self.end = Some(why);
+        self.end = Some(reason);
         self.wake();
     }
 
@@ -139,22 +138,21 @@ struct Subscribers {
     by_interest: ByInterest,
 }
 
-/// Numbers of subscribers.
-type Numbers = BTreeSet<u64>;
+type SubscriberIds = BTreeSet<u64>;
 
-/// Who is interested in what.
+/// An index of subscribers by interest.
 #[derive(Default)]
 struct ByInterest {
-    all: Numbers,
-    tables: HashMap<Table, Numbers>,
-    objects: HashMap<Table, HashMap<String, Numbers>>,
-    nodes: HashMap<String, Numbers>,
-    services: HashMap<String, Numbers>,
+    all: SubscriberIds,
+    tables: HashMap<Table, SubscriberIds>,
+    objects: HashMap<Table, HashMap<String, SubscriberIds>>,
+    nodes: HashMap<String, SubscriberIds>,
+    services: HashMap<String, SubscriberIds>,
 }
 
 impl ByInterest {
-    fn add(&mut self, interest: &Interest, number: u64) {
-        let numbers = match interest {
+    fn add(&mut self, interest: &Interest, subscriber_id: u64) {
+        let ids = match interest {
             Interest::All => &mut self.all,
             Interest::Table(table) => self.tables.entry(*table).or_default(),
             Interest::Object(table, id) => {
@@ -164,51 +162,52 @@ impl ByInterest {
             Interest::TaskNode(id) => self.nodes.entry(id.clone()).or_default(),
             Interest::TaskService(id) => self.services.entry(id.clone()).or_default(),
         };
-        numbers.insert(number);
+        ids.insert(subscriber_id);
     }
 
-    fn remove(&mut self, interest: &Interest, number: u64) {
+    fn remove(&mut self, interest: &Interest, subscriber_id: u64) {
         match interest {
             Interest::All => {
-                self.all.remove(&number);
+                self.all.remove(&subscriber_id);
             }
-            Interest::Table(table) => remove(&mut self.tables, table, number),
+            Interest::Table(table) => remove(&mut self.tables, table, subscriber_id),
             Interest::Object(table, id) => {
                 if let Some(objects) = self.objects.get_mut(table) {
-                    remove(objects, id, number);
+                    remove(objects, id, subscriber_id);
                     if objects.is_empty() {
                         self.objects.remove(table);
                     }
                 }
             }
-            Interest::TaskNode(id) => remove(&mut self.nodes, id, number),
-            Interest::TaskService(id) => remove(&mut self.services, id, number),
+            Interest::TaskNode(id) => remove(&mut self.nodes, id, subscriber_id),
+            Interest::TaskService(id) => remove(&mut self.services, id, subscriber_id),
         }
     }
 
-    /// Calls `f` with everybody interested in a change, with some perhaps twice.
+    /// Calls `f` with each subscriber that matches a change, possibly more than once.
     fn each(&self, change: &Change, mut f: impl FnMut(u64)) {
         let table = change.object.table();
-        let mut tell = |numbers: &Numbers| numbers.iter().for_each(|number| f(*number));
-        tell(&self.all);
-        self.tables.get(&table).map(&mut tell);
+        let mut visit =
+            |ids: &SubscriberIds| ids.iter().for_each(|subscriber_id| f(*subscriber_id));
+        visit(&self.all);
+        self.tables.get(&table).map(&mut visit);
         if let Some(objects) = self.objects.get(&table) {
-            objects.get(change.object.id()).map(&mut tell);
+            objects.get(change.object.id()).map(&mut visit);
         }
         for object in std::iter::once(&change.object).chain(&change.old) {
             if let AnyObject::Task(task) = object {
-                self.nodes.get(&task.node_id).map(&mut tell);
-                self.services.get(&task.service_id).map(&mut tell);
+                self.nodes.get(&task.node_id).map(&mut visit);
+                self.services.get(&task.service_id).map(&mut visit);
             }
         }
     }
 }
 
-/// Takes a subscriber out, and its interest if nobody else has it.
-fn remove<K: Eq + Hash>(map: &mut HashMap<K, Numbers>, key: &K, number: u64) {
-    if let Some(numbers) = map.get_mut(key) {
-        numbers.remove(&number);
-        if numbers.is_empty() {
+/// Removes a subscriber, and the key if it has no others.
+fn remove<K: Eq + Hash>(map: &mut HashMap<K, SubscriberIds>, key: &K, subscriber_id: u64) {
+    if let Some(ids) = map.get_mut(key) {
+        ids.remove(&subscriber_id);
+        if ids.is_empty() {
             map.remove(key);
         }
     }
@@ -222,9 +221,9 @@ impl Registry {
         })
     }
 
-    /// Registers a subscriber that hears of everything published from now on.
+    /// Subscribes to changes published from now on.
     pub fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let subscriber_id = self.next.fetch_add(1, Ordering::Relaxed);
         let queue = SharedQueue::default();
         let mut interests = interests.to_vec();
         interests.sort_by_cached_key(|interest| format!("{interest:?}"));
@@ -233,31 +232,31 @@ impl Registry {
         if subscribers.closed {
             queue.lock().end(RecvError::Closed);
         } else {
-            subscribers.queues.insert(number, queue.clone());
+            subscribers.queues.insert(subscriber_id, queue.clone());
             for interest in &interests {
-                subscribers.by_interest.add(interest, number);
+                subscribers.by_interest.add(interest, subscriber_id);
             }
         }
         drop(subscribers);
         Subscription {
             registry: self.clone(),
-            number,
+            subscriber_id,
             interests,
             queue,
         }
     }
 
-    /// Hands the changes of one entry to everybody who asked for them.
+    /// Delivers an entry's changes to the matching subscribers.
     pub fn publish<'a>(&self, index: u64, changes: impl Iterator<Item = &'a Arc<Change>>) {
         let mut subscribers = self.subscribers.lock();
         if subscribers.queues.is_empty() {
             return;
         }
-        let mut wanted: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
+        let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in changes {
-            subscribers.by_interest.each(change, |number| {
-                let matching = wanted.entry(number).or_default();
-                // A subscriber may have asked for one change under several keys.
+            subscribers.by_interest.each(change, |subscriber_id| {
+                let matching = by_subscriber.entry(subscriber_id).or_default();
+                // A change may match several interests of one subscriber.
                 if !matching
                     .last()
                     .is_some_and(|last| Arc::ptr_eq(last, change))
@@ -266,18 +265,18 @@ impl Registry {
                 }
             });
         }
-        for (number, changes) in wanted {
-            let Some(queue) = subscribers.queues.get(&number).cloned() else {
+        for (subscriber_id, changes) in by_subscriber {
+            let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
                 continue;
             };
             let mut queue = queue.lock();
             if index <= queue.skip_through {
                 continue;
             }
-            // One entry alone always fits: its size is bounded where it is proposed.
+            // A single entry always fits, since proposals are bounded in size.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
                 queue.end(RecvError::Lagged(index));
-                subscribers.queues.remove(&number);
+                subscribers.queues.remove(&subscriber_id);
                 continue;
             }
             queue.changes += changes.len();
@@ -286,14 +285,14 @@ impl Registry {
         }
     }
 
-    /// Tells everybody to look anew: what happened is more than can be told.
+    /// Ends all subscriptions as lagged, forcing them to resynchronize.
     pub fn lose_track(&self, index: u64) {
         for (_, queue) in self.subscribers.lock().queues.drain() {
             queue.lock().end(RecvError::Lagged(index));
         }
     }
 
-    /// Ends all subscriptions, and those that are still to come.
+    /// Ends all current and future subscriptions.
     pub fn close(&self) {
         let mut subscribers = self.subscribers.lock();
         subscribers.closed = true;
@@ -303,11 +302,11 @@ impl Registry {
         }
     }
 
-    fn unsubscribe(&self, number: u64, interests: &[Interest]) {
+    fn unsubscribe(&self, subscriber_id: u64, interests: &[Interest]) {
         let mut subscribers = self.subscribers.lock();
-        subscribers.queues.remove(&number);
+        subscribers.queues.remove(&subscriber_id);
         for interest in interests {
-            subscribers.by_interest.remove(interest, number);
+            subscribers.by_interest.remove(interest, subscriber_id);
         }
     }
 }
@@ -315,19 +314,19 @@ impl Registry {
 /// A stream of [`EventBatch`]es; dropping it unsubscribes.
 pub struct Subscription {
     registry: Arc<Registry>,
-    number: u64,
+    subscriber_id: u64,
     interests: Vec<Interest>,
     queue: SharedQueue,
 }
 
 impl Subscription {
-    /// The next batch. After an error the subscription is over.
+    /// Waits for the next batch. An error ends the subscription.
     pub async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         poll_fn(|context| {
             let mut queue = self.queue.lock();
             match take(&mut queue) {
                 Ok(Some(batch)) => Poll::Ready(Ok(batch)),
-                Err(ended) => Poll::Ready(Err(ended)),
+                Err(error) => Poll::Ready(Err(error)),
                 Ok(None) => {
                     queue.waker = Some(context.waker().clone());
                     Poll::Pending
@@ -337,12 +336,12 @@ impl Subscription {
         .await
     }
 
-    /// The next batch if one is queued.
+    /// Returns the next batch if one is queued.
     pub fn try_recv(&mut self) -> Result<Option<EventBatch>, RecvError> {
         take(&mut self.queue.lock())
     }
 
-    /// Drops what the subscriber has seen already: batches up to entry `index`.
+    /// Discards current and future batches up to and including `index`.
     pub(crate) fn skip_through(&mut self, index: u64) {
         let mut queue = self.queue.lock();
         queue.skip_through = index;
@@ -357,7 +356,8 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.registry.unsubscribe(self.number, &self.interests);
+        self.registry
+            .unsubscribe(self.subscriber_id, &self.interests);
     }
 }
 

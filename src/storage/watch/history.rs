@@ -1,13 +1,11 @@
-//! Changes from a past version onwards: first from the log, then live, without gap or duplicate.
+//! Watches that resume from a past version: history from the raft log, then live events, without
+//! gaps or duplicates.
 //!
-//! The log is the only history there is, so it reaches as far back as the log was
-//! kept for slow followers. It is read in small pieces, each only when the subscriber asks for more. The
-//! live subscription starts when little is left to replay, so that its queue cannot overflow while a
-//! long history is read.
+//! History reaches back only as far as the retained log, and is read in chunks on demand. The live
+//! subscription starts when little is left to replay, so its queue cannot overflow meanwhile.
 //!
-//! An entry that was discarded when it was applied had no effect and is left out. An entry of the
-//! history does not hold the objects that it replaced: a replayed update has no old object, and what a
-//! change matched only through its old object does not match here.
+//! Discarded entries are skipped. The log does not contain previous object versions, so replayed
+//! updates have no old object and match only through the new one.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -19,13 +17,12 @@ use crate::storage::store::Store;
 use crate::storage::store::proposal::{self, HistoryError, Proposer};
 use crate::storage::tables::object::AnyObject;
 
-/// Entries of one piece of history. The largest entries together stay below what the log hands out at
-/// once (64 MiB).
-const PIECE_ENTRIES: u64 = 32;
+/// Entries per read. Even at maximum size they fit the log's 64 MiB read limit.
+const CHUNK_ENTRIES: u64 = 32;
 /// Entries that may be left to replay when the live subscription begins.
 const OVERLAP_ENTRIES: u64 = 1024;
 
-/// Why a subscription to the past did not come about or ended.
+/// An error starting or continuing a resumed watch.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ResumeError {
     #[error(transparent)]
@@ -44,7 +41,7 @@ impl From<StoreError> for ResumeError {
 pub struct Resumption {
     store: Store,
     interests: Vec<Interest>,
-    /// Read from the log and not handed out yet.
+    /// Batches read from the log but not yet delivered.
     replayed: VecDeque<EventBatch>,
     /// Everything up to this entry has been read from the log.
     reached: u64,
@@ -52,9 +49,9 @@ pub struct Resumption {
 }
 
 enum Phase {
-    /// There is too much history left to subscribe already.
+    /// Too far behind to subscribe yet.
     Behind,
-    /// Subscribed to what comes after entry `until`; history up to there is still to be read.
+    /// Subscribed after index `until`, and still replaying up to it.
     CatchingUp {
         until: u64,
         live: Subscription,
@@ -63,8 +60,8 @@ enum Phase {
 }
 
 impl Store {
-    /// Everything that changed after entry `version` and matches one of `interests`, then what changes
-    /// from now on. Fails if the log does not reach back that far, or not that far forward.
+    /// Subscribes to matching changes after index `version`. Fails if that index is compacted or
+    /// not yet committed.
     pub async fn watch_from(
         &self,
         version: u64,
@@ -83,9 +80,9 @@ impl Store {
             reached: version,
             phase: Phase::Behind,
         };
-        resumption.subscribe_if_near();
-        // The first piece shows whether the log still reaches back to the version.
-        resumption.read_piece().await?;
+        resumption.advance_phase();
+        // Read the first chunk now, to fail early if the version is compacted.
+        resumption.read_chunk().await?;
         Ok(resumption)
     }
 
@@ -96,7 +93,7 @@ impl Store {
 }
 
 impl Resumption {
-    /// The next batch. After an error the subscription is over.
+    /// Waits for the next batch. An error ends the subscription.
     pub async fn recv(&mut self) -> Result<EventBatch, ResumeError> {
         loop {
             if let Some(batch) = self.replayed.pop_front() {
@@ -105,17 +102,16 @@ impl Resumption {
             if let Phase::Live(live) = &mut self.phase {
                 return Ok(live.recv().await?);
             }
-            self.read_piece().await?;
+            self.read_chunk().await?;
         }
     }
 
-    /// Whether everything from the log has been handed out: what follows is live.
+    /// Returns true once all history has been delivered.
     pub fn is_live(&self) -> bool {
         self.replayed.is_empty() && matches!(self.phase, Phase::Live(_))
     }
 
-    /// Moves on to the next phase when it is time.
-    fn subscribe_if_near(&mut self) {
+    fn advance_phase(&mut self) {
         if let Phase::Behind = self.phase
             && self.store.applied().saturating_sub(self.reached) <= OVERLAP_ENTRIES
         {
@@ -137,14 +133,14 @@ impl Resumption {
         }
     }
 
-    /// Reads the next piece of the log, if anything is left to read.
-    async fn read_piece(&mut self) -> Result<(), ResumeError> {
+    /// Reads the next chunk of history, if any.
+    async fn read_chunk(&mut self) -> Result<(), ResumeError> {
         let end = match &self.phase {
             Phase::Live(_) => return Ok(()),
             Phase::CatchingUp { until, .. } => *until,
             Phase::Behind => self.store.applied(),
         };
-        let (from, to) = (self.reached, end.min(self.reached + PIECE_ENTRIES));
+        let (from, to) = (self.reached, end.min(self.reached + CHUNK_ENTRIES));
         if from >= to {
             return Ok(());
         }
@@ -154,12 +150,12 @@ impl Resumption {
         let batches = read.map_err(|error| HistoryError::Log(error.to_string()))??;
         self.replayed.extend(batches);
         self.reached = to;
-        self.subscribe_if_near();
+        self.advance_phase();
         Ok(())
     }
 }
 
-/// The matching batches of the entries in `(from, to]`. Blocks on the disk.
+/// Reads the matching changes of the entries in `(from, to]`. Blocks on disk I/O.
 fn read(
     store: &Store,
     from: u64,
@@ -185,9 +181,8 @@ fn read(
 }
 
 fn changes_of(index: u64, data: Vec<u8>) -> Result<Vec<Arc<Change>>, HistoryError> {
-    let failed = |reason: String| {
-        HistoryError::Log(format!("entry {index} of the log cannot be read: {reason}"))
-    };
+    let failed =
+        |reason: String| HistoryError::Log(format!("cannot read log entry {index}: {reason}"));
     let request = proposal::decode(data.into()).map_err(|error| failed(error.to_string()))?;
     let changes = request.actions.into_iter().map(|action| {
         let (Some(action), Some((table, payload))) = (action.action, action.target) else {

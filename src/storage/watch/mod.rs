@@ -1,4 +1,4 @@
-//! Subscriptions to committed changes, live or from a past version.
+//! Subscriptions to committed changes.
 
 pub mod events;
 pub mod history;

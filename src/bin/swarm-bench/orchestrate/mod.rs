@@ -1,11 +1,10 @@
-//! How fast services converge: one manager with its real store and log, and simulated nodes in processes of
-//! their own.
+//! `swarm-bench orchestrate`: measures service convergence with one real manager and simulated
+//! nodes in separate processes.
 //!
-//! Every row is a piece of work of [`Work`]; its time runs from the request to the moment at which the store
-//! shows the wanted state. Manager and nodes share this machine's processors, so the processor time of the
-//! manager tells more than the clock.
+//! Each [`Workload`] is timed from the request until the store shows the desired state. All processes
+//! share the same CPUs, so the manager's CPU time is more meaningful than wall-clock time.
 
-mod scene;
+mod testbed;
 mod usage;
 
 use std::path::PathBuf;
@@ -14,9 +13,9 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::group::Plan;
-use scene::Scene;
 use swarm_manager::cli::calibrate::Calibration;
 use swarm_manager::cli::output::{Format, Row, print_json, print_text, table};
+use testbed::Testbed;
 use usage::Usage;
 
 const EXAMPLES: &str = "\
@@ -28,14 +27,14 @@ Examples:
   swarm-bench orchestrate --work crowd --rest 10m
       ten thousand nodes on one manager: what they cost at rest, and how fast they are back after a crash
   swarm-bench orchestrate --scale 0.01 --format json
-      a hundredth of the tasks and nodes, for a look at whether it works";
+      a hundredth of the tasks and nodes, as a smoke test";
 
-/// Replicas of a service whose tasks are replaced one after another.
+/// Number of replicas in the one-at-a-time update.
 const STEPS: usize = 50;
 
-/// What is measured.
+/// A benchmark workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Work {
+pub enum Workload {
     /// 10,000 replicas on 100 nodes, until all run
     Create,
     /// Rolling update of all 10,000 at once
@@ -44,7 +43,7 @@ pub enum Work {
     Remove,
     /// One step of an update that replaces one task at a time
     Step,
-    /// 10 of 100 nodes vanish with a tenth of 10,000 tasks, until others run in their place
+    /// Rescheduling after 10 of 100 nodes fail, with 10,000 tasks
     Vanish,
     /// As `create`, with the tasks attached to an overlay network
     Overlay,
@@ -52,49 +51,49 @@ pub enum Work {
     Dense,
     /// 30,000 replicas on 1,000 nodes
     Wide,
-    /// Only if asked for: 10,000 nodes at rest, then their manager is killed and started again
+    /// 10,000 idle nodes, then a manager crash and restart (not run by default)
     Crowd,
 }
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct OrchestrateArgs {
-    /// Only these rows; repeatable
+    /// Workloads to run; repeatable
     #[arg(long, value_enum)]
-    work: Vec<Work>,
-    /// Part of the tasks and nodes that the rows name
+    work: Vec<Workload>,
+    /// Scale factor for task and node counts
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
-    /// With --work crowd: how long the nodes are watched at rest
+    /// With --work crowd: how long to measure the idle nodes
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     rest: Duration,
-    /// The program to start [default: the one beside this program]
+    /// Path to swarmd [default: next to this program]
     #[arg(long)]
     pub swarmd: Option<PathBuf>,
-    /// Where to keep the state directory meanwhile: its disk is measured too
+    /// Parent directory for the temporary state directory
     #[arg(long, default_value = ".")]
     pub dir: PathBuf,
-    /// Further flags of the manager, after `--`
+    /// Extra swarmd flags, after `--`
     #[arg(last = true)]
     pub flags: Vec<String>,
 }
 
 /// One row of the result.
 #[derive(serde::Serialize)]
-pub struct Measured {
+pub struct Measurement {
     work: String,
     tasks: usize,
     nodes: usize,
     seconds: f64,
-    /// Processor time of the manager.
+    /// CPU time of the manager.
     cpu_seconds: f64,
-    /// Largest memory of the manager during the work.
+    /// Peak RSS of the manager during the workload.
     peak_rss_mb: u64,
     /// Entries that the manager wrote to its log.
     log_entries: u64,
 }
 
-impl Row for Measured {
+impl Row for Measurement {
     const COLUMNS: &'static [&'static str] =
         &["WORK", "TIME", "MANAGER CPU", "PEAK MEMORY", "LOG ENTRIES"];
 
@@ -109,106 +108,105 @@ impl Row for Measured {
     }
 }
 
-/// Numbers of tasks and nodes at the wanted scale.
+/// A scale factor for task and node counts.
 #[derive(Clone, Copy)]
 struct Scale(f64);
 
 impl Scale {
-    /// At least `least`, however small the scale.
-    fn of(self, count: usize, least: usize) -> usize {
-        ((count as f64 * self.0).round() as usize).max(least)
+    /// Scales `count`, with a lower bound of `min`.
+    fn of(self, count: usize, min: usize) -> usize {
+        ((count as f64 * self.0).round() as usize).max(min)
     }
 }
 
-/// Does the work row by row; `progress` is told each result.
+/// Runs the selected workloads, calling `progress` with each result.
 pub async fn measure(
     plan: &Plan,
     args: &OrchestrateArgs,
-    mut progress: impl FnMut(&Measured),
-) -> anyhow::Result<Vec<Measured>> {
+    mut progress: impl FnMut(&Measurement),
+) -> anyhow::Result<Vec<Measurement>> {
     anyhow::ensure!(
         args.scale > 0.0 && args.scale <= 10.0,
         "--scale must be above 0 and at most 10"
     );
     let scale = Scale(args.scale);
-    let wanted = |work: Work| args.work.is_empty() || args.work.contains(&work);
+    let selected = |work: Workload| args.work.is_empty() || args.work.contains(&work);
     let mut rows = Vec::new();
-    let mut keep = |row: Measured| {
+    let mut record = |row: Measurement| {
         progress(&row);
         rows.push(row);
     };
-    let ordinary = [
-        Work::Create,
-        Work::Update,
-        Work::Remove,
-        Work::Step,
-        Work::Vanish,
+    let shared = [
+        Workload::Create,
+        Workload::Update,
+        Workload::Remove,
+        Workload::Step,
+        Workload::Vanish,
     ];
-    if ordinary.into_iter().any(wanted) {
+    if shared.into_iter().any(selected) {
         let (vanishing, staying) = (scale.of(10, 1), scale.of(90, 2));
-        let mut scene = Scene::start(plan, &[staying, vanishing]).await?;
-        ordinary_rows(&mut scene, scale, wanted, &mut keep).await?;
+        let mut testbed = Testbed::start(plan, &[staying, vanishing]).await?;
+        run_shared_workloads(&mut testbed, scale, selected, &mut record).await?;
     }
-    if wanted(Work::Overlay) {
-        let mut scene = Scene::start(plan, &[scale.of(90, 2), scale.of(10, 1)]).await?;
-        scene.add_overlay().await?;
-        let mut row = scene.create(scale.of(10_000, 10)).await?;
+    if selected(Workload::Overlay) {
+        let mut testbed = Testbed::start(plan, &[scale.of(90, 2), scale.of(10, 1)]).await?;
+        testbed.add_overlay().await?;
+        let mut row = testbed.create(scale.of(10_000, 10)).await?;
         row.work.push_str(", on an overlay");
-        keep(row);
+        record(row);
     }
-    for (work, tasks, nodes) in [(Work::Dense, 10_000, 10), (Work::Wide, 30_000, 1_000)] {
-        if wanted(work) {
-            let mut scene = Scene::start(plan, &[scale.of(nodes, 2)]).await?;
-            keep(scene.create(scale.of(tasks, 10)).await?);
+    for (work, tasks, nodes) in [(Workload::Dense, 10_000, 10), (Workload::Wide, 30_000, 1_000)] {
+        if selected(work) {
+            let mut testbed = Testbed::start(plan, &[scale.of(nodes, 2)]).await?;
+            record(testbed.create(scale.of(tasks, 10)).await?);
         }
     }
-    if args.work.contains(&Work::Crowd) {
-        let mut scene = Scene::start(plan, &[scale.of(10_000, 2)]).await?;
-        keep(scene.rest(args.rest).await?);
-        keep(scene.come_back(plan).await?);
+    if args.work.contains(&Workload::Crowd) {
+        let mut testbed = Testbed::start(plan, &[scale.of(10_000, 2)]).await?;
+        record(testbed.rest(args.rest).await?);
+        record(testbed.restart_manager(plan).await?);
     }
     Ok(rows)
 }
 
-/// The rows that share one set of nodes, in an order in which each finds what it needs.
-async fn ordinary_rows(
-    scene: &mut Scene,
+/// Runs the workloads that share one set of nodes, in dependency order.
+async fn run_shared_workloads(
+    testbed: &mut Testbed,
     scale: Scale,
-    wanted: impl Fn(Work) -> bool,
-    keep: &mut impl FnMut(Measured),
+    selected: impl Fn(Workload) -> bool,
+    record: &mut impl FnMut(Measurement),
 ) -> anyhow::Result<()> {
     let tasks = scale.of(10_000, 10);
-    if [Work::Create, Work::Update, Work::Remove]
+    if [Workload::Create, Workload::Update, Workload::Remove]
         .into_iter()
-        .any(&wanted)
+        .any(&selected)
     {
-        let created = scene.create(tasks).await?;
-        if wanted(Work::Create) {
-            keep(created);
+        let created = testbed.create(tasks).await?;
+        if selected(Workload::Create) {
+            record(created);
         }
-        if wanted(Work::Update) {
-            keep(scene.update_at_once().await?);
+        if selected(Workload::Update) {
+            record(testbed.update_at_once().await?);
         }
-        let removed = scene.remove().await?;
-        if wanted(Work::Remove) {
-            keep(removed);
+        let removed = testbed.remove().await?;
+        if selected(Workload::Remove) {
+            record(removed);
         }
     }
-    if wanted(Work::Step) {
-        scene.create(scale.of(STEPS, 5)).await?;
-        keep(scene.update_in_steps().await?);
-        scene.remove().await?;
+    if selected(Workload::Step) {
+        testbed.create(scale.of(STEPS, 5)).await?;
+        record(testbed.update_in_steps().await?);
+        testbed.remove().await?;
     }
-    if wanted(Work::Vanish) {
-        scene.create(tasks).await?;
-        keep(scene.vanish().await?);
+    if selected(Workload::Vanish) {
+        testbed.create(tasks).await?;
+        record(testbed.kill_nodes().await?);
     }
     Ok(())
 }
 
-/// What was done to a manager: its usage before and after.
-fn row(work: String, tasks: usize, nodes: usize, time: Duration, used: Usage) -> Measured {
-    Measured {
+fn row(work: String, tasks: usize, nodes: usize, time: Duration, used: Usage) -> Measurement {
+    Measurement {
         work,
         tasks,
         nodes,
@@ -221,18 +219,21 @@ fn row(work: String, tasks: usize, nodes: usize, time: Duration, used: Usage) ->
 
 pub fn print(
     format: Format,
-    found: &Calibration,
+    calibration: &Calibration,
     disk_text: &str,
-    rows: &[Measured],
+    rows: &[Measurement],
 ) -> anyhow::Result<()> {
     match format {
         Format::Json => print_json(&serde_json::json!({
-            "syncs_per_second": found.syncs_per_second,
+            "syncs_per_second": calibration.syncs_per_second,
             "rows": rows,
         }))?,
         Format::Table => {
             let cells = rows.iter().map(Row::cells);
-            print_text(&format!("{disk_text}{}", table(Measured::COLUMNS, cells)))?;
+            print_text(&format!(
+                "{disk_text}{}",
+                table(Measurement::COLUMNS, cells)
+            ))?;
         }
     }
     Ok(())

@@ -1,16 +1,16 @@
-//! What a process has used, as the kernel counts it.
+//! Process resource usage, read from `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::Context as _;
 
-/// Unit of processor times in `/proc`, the same on every system that this runs on.
+/// The unit of CPU times in `/proc` on all supported platforms.
 const TICKS_PER_SECOND: u64 = 100;
-/// Written to `clear_refs`, it makes the peak of the memory start anew.
+/// Writing this to `clear_refs` resets the peak RSS.
 const RESET_PEAK: &str = "5";
 
-/// Processor time, memory and log entries of a manager: so far, or during some work.
+/// A manager's CPU time, peak memory and log entries, either cumulative or over an interval.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub cpu: Duration,
@@ -19,7 +19,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// What was used since an earlier look; the peak is the one since then.
+    /// Returns the usage since an earlier sample. The peak RSS is taken from `self`.
     pub fn since(self, earlier: Usage) -> Usage {
         Usage {
             cpu: self.cpu.saturating_sub(earlier.cpu),
@@ -29,13 +29,13 @@ impl Usage {
     }
 }
 
-/// Has the peak of a process's memory begin anew.
+/// Resets a process's peak RSS.
 pub fn reset_peak(pid: u32) -> anyhow::Result<()> {
     let path = format!("/proc/{pid}/clear_refs");
     fs::write(&path, RESET_PEAK).with_context(|| format!("cannot write {path}"))
 }
 
-/// Processor time of a process and the peak of its memory.
+/// Reads a process's CPU time and peak RSS.
 pub fn of_process(pid: u32) -> anyhow::Result<Usage> {
     let read = |file: &str| {
         let path = format!("/proc/{pid}/{file}");
@@ -43,13 +43,13 @@ pub fn of_process(pid: u32) -> anyhow::Result<Usage> {
     };
     let (stat, status) = (read("stat")?, read("status")?);
     Ok(Usage {
-        cpu: cpu_time(&stat).context("/proc/PID/stat has another form")?,
-        peak_rss_bytes: peak_rss(&status).context("/proc/PID/status has another form")?,
+        cpu: cpu_time(&stat).context("cannot parse /proc/PID/stat")?,
+        peak_rss_bytes: peak_rss(&status).context("cannot parse /proc/PID/status")?,
         log_entries: 0,
     })
 }
 
-/// User and system time: the fields 14 and 15, counted after the name in brackets, which is field 2.
+/// Sums user and system time (fields 14 and 15). Field 2, the name, may contain spaces.
 fn cpu_time(stat: &str) -> Option<Duration> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_words_are_understood() {
+    fn parses_proc_files() {
         let stat = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 1 1 1";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(3)));
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1 kB\n";

@@ -1,12 +1,9 @@
-//! Reads every file of a stopped node's raft data and checks whatever vouches for it: the checksums of the
-//! log's files, of the database's write-ahead logs, manifest and table files, and the seal of every entry,
-//! row and record.
+//! Offline verification of every checksum and authentication tag: log files, WALs, the manifest,
+//! SST files, entries, rows and records.
 //!
-//! Reaches what neither a start nor `inspect` reads: forgotten entries, filters, write-ahead logs behind a
-//! broken record. Goes on behind what is broken, names every place, and changes nothing. Memory stays
-//! bounded by one log file or one block. It does not compare indexes with objects; [`check`] does.
-//!
-//! [`check`]: super::check
+//! This covers data that startup never reads, such as compacted entries, filter blocks and WAL
+//! records after a corrupt one. It continues past errors, modifies nothing and holds at most one
+//! log file in memory. [`super::check`] compares indexes with objects.
 
 mod record_file;
 mod table_file;
@@ -25,35 +22,35 @@ use crate::storage::log::{MarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::object::Table;
 use crate::storage::{OpenError, StoreError, recovery};
-use table_file::Broken;
+use table_file::CorruptRegion;
 
-/// Faults that are named; more are only counted.
-pub const FAULTS_NAMED_MAX: usize = 1000;
+/// Maximum number of faults listed. Further ones are only counted.
+pub const LISTED_FAULTS_MAX: usize = 1000;
 /// Rows between two calls of the progress function.
 const PROGRESS_ROWS: u64 = 4096;
 
-/// What was checked and what is wrong.
+/// The result of a verification.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Verification {
     pub parts: Vec<PartSummary>,
     /// The first faults.
     pub faults: Vec<Fault>,
-    /// Number of all faults.
+    /// Total number of faults.
     pub fault_count: u64,
-    /// What is unusual and harmless, such as a write that was cut short by the node's end.
+    /// Harmless anomalies, such as a torn final write.
     pub notes: Vec<String>,
-    /// Broken places that are among the faults.
+    /// File offsets already reported, for deduplication.
     #[serde(skip)]
-    places: HashSet<(PathBuf, u64)>,
+    reported: HashSet<(PathBuf, u64)>,
 }
 
 /// One part of the directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartSummary {
     pub part: Part,
-    /// Units whose checksum or seal matches: batches, records, blocks, entries or rows.
-    pub whole: u64,
-    /// Bytes read for it; of rows, as they are stored.
+    /// Number of intact batches, records, blocks, entries or rows.
+    pub verified: u64,
+    /// Bytes read.
     pub bytes: u64,
 }
 
@@ -75,11 +72,11 @@ pub enum Part {
 }
 
 impl Part {
-    /// What the part is called, and what is counted in it.
+    /// Returns the part's display name and unit.
     pub fn names(self) -> (&'static str, &'static str) {
         match self {
-            Part::LogFiles => ("files of the log", "batches"),
-            Part::LogEntries => ("entries of the log", "entries"),
+            Part::LogFiles => ("log files", "batches"),
+            Part::LogEntries => ("log entries", "entries"),
             Part::WriteAheadLogs => ("write-ahead logs", "records"),
             Part::Manifest => ("manifest", "records"),
             Part::TableFiles => ("table files", "blocks"),
@@ -92,7 +89,7 @@ impl Part {
     }
 }
 
-/// One thing that is broken.
+/// One instance of corruption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fault {
     pub part: Part,
@@ -100,11 +97,11 @@ pub struct Fault {
     pub file: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
-    /// What is wrong, and of which object if that is known.
+    /// The error, naming the affected object if known.
     pub reason: String,
 }
 
-/// How far a verification is.
+/// The progress of a verification.
 #[derive(Debug, Clone, Copy)]
 pub struct Progress {
     pub part: Part,
@@ -113,8 +110,8 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
-/// Receives how far it is.
-pub type Watcher<'a> = &'a mut dyn FnMut(Progress);
+/// A progress callback.
+pub type ProgressFn<'a> = &'a mut dyn FnMut(Progress);
 
 impl Verification {
     pub fn is_clean(&self) -> bool {
@@ -123,7 +120,7 @@ impl Verification {
 
     fn fault(&mut self, part: Part, file: &Path, offset: Option<u64>, reason: impl ToString) {
         self.fault_count += 1;
-        if self.faults.len() < FAULTS_NAMED_MAX {
+        if self.faults.len() < LISTED_FAULTS_MAX {
             self.faults.push(Fault {
                 part,
                 file: file.display().to_string(),
@@ -133,58 +130,65 @@ impl Verification {
         }
     }
 
-    fn broken(&mut self, part: Part, file: &Path, broken: Broken) {
-        self.places.insert((file.to_owned(), broken.offset));
-        self.fault(part, file, Some(broken.offset), broken.reason);
+    fn corruption(&mut self, part: Part, file: &Path, corrupt: CorruptRegion) {
+        self.reported.insert((file.to_owned(), corrupt.offset));
+        self.fault(part, file, Some(corrupt.offset), corrupt.reason);
     }
 
-    fn part(&mut self, part: Part, whole: u64, bytes: u64) {
-        self.parts.push(PartSummary { part, whole, bytes });
+    fn part(&mut self, part: Part, verified: u64, bytes: u64) {
+        self.parts.push(PartSummary {
+            part,
+            verified,
+            bytes,
+        });
     }
 }
 
 impl Inspection {
     /// Verifies everything below `raft/`. An error means that the directory itself cannot be read.
-    pub fn verify(&self, watcher: Watcher<'_>) -> Result<Verification, OpenError> {
-        let mut found = Verification::default();
+    pub fn verify(&self, on_progress: ProgressFn<'_>) -> Result<Verification, OpenError> {
+        let mut report = Verification::default();
         match recovery::without_log(self.dir()) {
-            Some(what) => found.notes.push(what.to_owned()),
-            None => self.verify_log(&mut found, watcher)?,
+            Some(what) => report.notes.push(what.to_owned()),
+            None => self.verify_log(&mut report, on_progress)?,
         }
         let active = self.active_database()?;
         let db = self.opened_database();
         if let Some(path) = &active {
             let table_files = db.map_or(Ok(Vec::new()), |db| db.table_files());
-            verify_database_files(path, db.is_some(), &table_files?, &mut found, watcher)
+            verify_database_files(path, db.is_some(), &table_files?, &mut report, on_progress)
                 .map_err(|error| StateDirError::read(path, error))?;
         }
         match (db, self.database()) {
             (Some(db), _) => {
-                found.part(Part::Database, 1, 0);
-                verify_rows(db, &mut found, watcher);
+                report.part(Part::Database, 1, 0);
+                verify_rows(db, &mut report, on_progress);
             }
-            // Its rows cannot be reached.
             (None, Err(error)) => {
-                found.part(Part::Database, 0, 0);
+                report.part(Part::Database, 0, 0);
                 let path = active.unwrap_or_else(|| self.dir().raft_db());
-                found.fault(Part::Database, &path, None, error);
+                report.fault(Part::Database, &path, None, error);
             }
             (None, Ok(())) => {}
         }
-        self.note_leftovers(&mut found);
-        if let Some(refusal) = self.refusal()
-            && found.is_clean()
+        self.note_leftovers(&mut report);
+        if let Some(error) = self.startup_error()
+            && report.is_clean()
         {
-            found.fault(Part::LogFiles, &self.dir().raft(), None, refusal);
+            report.fault(Part::LogFiles, &self.dir().raft(), None, error);
         }
-        Ok(found)
+        Ok(report)
     }
 
-    fn verify_log(&self, found: &mut Verification, watcher: Watcher<'_>) -> Result<(), OpenError> {
+    fn verify_log(
+        &self,
+        report: &mut Verification,
+        on_progress: ProgressFn<'_>,
+    ) -> Result<(), OpenError> {
         let dir = self.dir().raft_log();
         let total_bytes = file_bytes(&dir, |_| true);
         let mut progress = |part, done_bytes| {
-            watcher(Progress {
+            on_progress(Progress {
                 part,
                 done_bytes,
                 total_bytes,
@@ -192,26 +196,25 @@ impl Inspection {
         };
         let walk = scan::walk(&dir, |done| progress(Part::LogFiles, done))
             .map_err(|error| StateDirError::read(&dir, error))?;
-        found.part(Part::LogFiles, walk.batches, walk.bytes);
-        for damage in walk.damages {
-            let place = damage.place;
-            found.fault(
+        report.part(Part::LogFiles, walk.batches, walk.bytes);
+        for corruption in walk.corruptions {
+            let location = corruption.location;
+            report.fault(
                 Part::LogFiles,
-                &place.file,
-                Some(place.offset),
-                damage.reason,
+                &location.file,
+                Some(location.offset),
+                corruption.reason,
             );
         }
-        for damage in walk.unfinished {
-            found.notes.push(format!(
-                "{}, offset {}: {}; nothing readable follows, so this is a write that was under way when \
-                 the node ended",
-                damage.place.file.display(),
-                damage.place.offset,
-                damage.reason
+        for corruption in walk.unfinished {
+            report.notes.push(format!(
+                "{}, offset {}: {}; nothing readable follows, so this is a torn write",
+                corruption.location.file.display(),
+                corruption.location.offset,
+                corruption.reason
             ));
         }
-        self.verify_mark(found);
+        self.verify_watermark(report);
         let (mut entries, mut bytes) = (0, 0);
         let read = self.each_raw_entry(|entry| {
             match entry {
@@ -220,41 +223,36 @@ impl Inspection {
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
-                Err(error) => found.fault(Part::LogEntries, &dir, None, error),
+                Err(error) => report.fault(Part::LogEntries, &dir, None, error),
             }
             ControlFlow::Continue(())
         });
         if let Err(error) = read {
-            found.fault(Part::LogEntries, &dir, None, error);
+            report.fault(Part::LogEntries, &dir, None, error);
         }
-        found.part(Part::LogEntries, entries, bytes);
+        report.part(Part::LogEntries, entries, bytes);
         Ok(())
     }
 
-    fn verify_mark(&self, found: &mut Verification) {
+    fn verify_watermark(&self, report: &mut Verification) {
         let path = self.dir().raft_mark();
-        // A log that no member has used has no mark; what is missing otherwise, the verdict says.
+        // An unclaimed log has no watermark. In other cases the startup check reports its absence.
         match MarkFile::broken_slots(&path) {
             Ok(0) => {}
-            Ok(1) => found.notes.push(format!(
-                "{}: one of its two halves is broken; the other one holds",
+            Ok(1) => report.notes.push(format!(
+                "{}: one slot is corrupt; the other is valid",
                 path.display()
             )),
-            Ok(_) => found.fault(
-                Part::LogFiles,
-                &path,
-                Some(0),
-                "both of its halves are broken",
-            ),
+            Ok(_) => report.fault(Part::LogFiles, &path, Some(0), "both slots are corrupt"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => found.fault(Part::LogFiles, &path, None, error),
+            Err(error) => report.fault(Part::LogFiles, &path, None, error),
         }
     }
 
-    /// Names what no start needs any more.
-    fn note_leftovers(&self, found: &mut Verification) {
+    /// Adds a note for each unused database.
+    fn note_leftovers(&self, report: &mut Verification) {
         for path in self.unused_databases() {
-            found.notes.push(format!(
+            report.notes.push(format!(
                 "{}: a database that is no longer in use; the next start removes it",
                 path.display()
             ));
@@ -262,51 +260,51 @@ impl Inspection {
     }
 }
 
-/// Checks what the database's own files vouch for. `is_open`: `live` lists the table files in use.
+/// Verifies RocksDB's file checksums. `live` is meaningful only if `is_open` is set.
 fn verify_database_files(
     path: &Path,
     is_open: bool,
     live: &[TableFile],
-    found: &mut Verification,
-    watcher: Watcher<'_>,
+    report: &mut Verification,
+    on_progress: ProgressFn<'_>,
 ) -> io::Result<()> {
     let in_use = |file: &Path| !is_open || live.iter().any(|live| live.path == file);
-    verify_write_ahead(path, found, watcher)?;
-    verify_manifest(path, found)?;
+    verify_wals(path, report, on_progress)?;
+    verify_manifest(path, report)?;
     let (mut blocks, mut bytes) = (0, 0);
     let total_bytes = file_bytes(path, |name| name.ends_with(".sst"));
     for file in files_of(path, "sst")? {
         if !in_use(&file) {
-            found.notes.push(format!(
+            report.notes.push(format!(
                 "{}: a table file that is no longer in use",
                 file.display()
             ));
             continue;
         }
         match table_file::verify(&file) {
-            Ok((whole, broken)) => {
-                blocks += whole;
-                for broken in broken {
-                    found.broken(Part::TableFiles, &file, broken);
+            Ok((verified, corrupt)) => {
+                blocks += verified;
+                for corrupt in corrupt {
+                    report.corruption(Part::TableFiles, &file, corrupt);
                 }
             }
-            Err(error) => found.fault(Part::TableFiles, &file, None, error),
+            Err(error) => report.fault(Part::TableFiles, &file, None, error),
         }
         bytes += fs::metadata(&file)?.len();
-        watcher(Progress {
+        on_progress(Progress {
             part: Part::TableFiles,
             done_bytes: bytes,
             total_bytes,
         });
     }
-    found.part(Part::TableFiles, blocks, bytes);
+    report.part(Part::TableFiles, blocks, bytes);
     Ok(())
 }
 
-fn verify_write_ahead(
+fn verify_wals(
     path: &Path,
-    found: &mut Verification,
-    watcher: Watcher<'_>,
+    report: &mut Verification,
+    on_progress: ProgressFn<'_>,
 ) -> io::Result<()> {
     let files = files_of(path, "log")?;
     let (mut records, mut bytes) = (0, 0);
@@ -314,39 +312,39 @@ fn verify_write_ahead(
     for (position, file) in files.iter().enumerate() {
         let walk = record_file::walk(file)?;
         (records, bytes) = (records + walk.records, bytes + walk.bytes);
-        for broken in walk.damages {
-            found.broken(Part::WriteAheadLogs, file, broken);
+        for corrupt in walk.corruptions {
+            report.corruption(Part::WriteAheadLogs, file, corrupt);
         }
         match walk.end {
-            Some(broken) if position + 1 < files.len() => {
-                found.broken(Part::WriteAheadLogs, file, broken);
+            Some(corrupt) if position + 1 < files.len() => {
+                report.corruption(Part::WriteAheadLogs, file, corrupt);
             }
-            Some(broken) => found.notes.push(format!(
-                "{}, offset {}: {}; nothing readable follows, so this is a write that was under way when \
-                 the machine ended, and the log makes up for it",
+            Some(corrupt) => report.notes.push(format!(
+                "{}, offset {}: {}; nothing readable follows, so this is a torn write that \
+                 log replay will repair",
                 file.display(),
-                broken.offset,
-                broken.reason
+                corrupt.offset,
+                corrupt.reason
             )),
             None => {}
         }
-        watcher(Progress {
+        on_progress(Progress {
             part: Part::WriteAheadLogs,
             done_bytes: bytes,
             total_bytes,
         });
     }
-    found.part(Part::WriteAheadLogs, records, bytes);
+    report.part(Part::WriteAheadLogs, records, bytes);
     Ok(())
 }
 
-/// The manifest that `CURRENT` names lists the table files; what is cut off it is missing.
-fn verify_manifest(path: &Path, found: &mut Verification) -> io::Result<()> {
+/// Verifies the current manifest. A torn tail is a fault here, because it loses SST files.
+fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
     let current = path.join("CURRENT");
     let name = match fs::read_to_string(&current) {
         Ok(name) => name,
         Err(error) => {
-            found.fault(Part::Manifest, &current, None, error);
+            report.fault(Part::Manifest, &current, None, error);
             return Ok(());
         }
     };
@@ -355,24 +353,24 @@ fn verify_manifest(path: &Path, found: &mut Verification) -> io::Result<()> {
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     });
     if !is_name {
-        found.fault(Part::Manifest, &current, Some(0), "it names no manifest");
+        report.fault(Part::Manifest, &current, Some(0), "invalid manifest name");
         return Ok(());
     }
     let manifest = path.join(name);
     match record_file::walk(&manifest) {
         Ok(walk) => {
-            found.part(Part::Manifest, walk.records, walk.bytes);
-            for broken in walk.damages.into_iter().chain(walk.end) {
-                found.broken(Part::Manifest, &manifest, broken);
+            report.part(Part::Manifest, walk.records, walk.bytes);
+            for corrupt in walk.corruptions.into_iter().chain(walk.end) {
+                report.corruption(Part::Manifest, &manifest, corrupt);
             }
         }
-        Err(error) => found.fault(Part::Manifest, &manifest, None, error),
+        Err(error) => report.fault(Part::Manifest, &manifest, None, error),
     }
     Ok(())
 }
 
-/// Reads every block of every table file and opens everything that is sealed.
-fn verify_rows(db: &Arc<Db>, found: &mut Verification, watcher: Watcher<'_>) {
+/// Reads and authenticates every row and record.
+fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<'_>) {
     let view = db.view();
     let files = db.table_files().unwrap_or_default();
     for (part, families) in [
@@ -390,8 +388,8 @@ fn verify_rows(db: &Arc<Db>, found: &mut Verification, watcher: Watcher<'_>) {
             .sum();
         let mut reader = Reader {
             part,
-            whole: 0,
-            broken: 0,
+            verified: 0,
+            corrupt: 0,
             bytes: 0,
             total_bytes,
             seen: HashSet::new(),
@@ -401,47 +399,47 @@ fn verify_rows(db: &Arc<Db>, found: &mut Verification, watcher: Watcher<'_>) {
                 .iter()
                 .filter(|file| file.family == *family)
                 .map(|file| file.first_key.clone());
-            reader.family(&view, *family, starts.collect(), found, watcher);
+            reader.family(&view, *family, starts.collect(), report, on_progress);
         }
         if part == Part::Rows {
-            reader.count(&view, found);
+            reader.count(&view, report);
         }
-        found.part(part, reader.whole, reader.bytes);
+        report.part(part, reader.verified, reader.bytes);
     }
     if let Err(error) = local_records(&view) {
-        found.fault(Part::LocalRecords, db.path(), None, error);
+        report.fault(Part::LocalRecords, db.path(), None, error);
     }
 }
 
-/// Reads the rows of one part.
+/// A verifier for the rows of one part.
 struct Reader {
     part: Part,
-    whole: u64,
-    /// Rows that were reached and cannot be opened.
-    broken: u64,
+    verified: u64,
+    /// Number of rows that were read but failed verification.
+    corrupt: u64,
     bytes: u64,
     total_bytes: u64,
-    /// What was said of broken blocks; one of them may be met several times.
+    /// Errors already reported, since one corrupt block can be hit repeatedly.
     seen: HashSet<String>,
 }
 
 impl Reader {
-    /// Reads a family. Behind a broken block it goes on with the next one, or, if the file does not say where
-    /// that begins, with the next file, which begins with one of `starts`.
+    /// Verifies a column family. After a corrupt block, resumes at the next block or, failing that,
+    /// at the next file's first key from `starts`.
     fn family(
         &mut self,
         view: &View,
         family: ColumnFamily,
         mut starts: Vec<Vec<u8>>,
-        found: &mut Verification,
-        watcher: Watcher<'_>,
+        report: &mut Verification,
+        on_progress: ProgressFn<'_>,
     ) {
         starts.sort_unstable();
         starts.dedup();
         let path = view.db().path();
         let mut stored = match view.all_rows(family) {
             Ok(stored) => stored,
-            Err(error) => return found.fault(self.part, path, None, error),
+            Err(error) => return report.fault(self.part, path, None, error),
         };
         let mut last = Vec::new();
         loop {
@@ -449,25 +447,26 @@ impl Reader {
                 Ok(Some((key, value))) => {
                     last.clear();
                     last.extend_from_slice(key);
-                    self.row(view, family, key, value, found, watcher);
+                    self.row(view, family, key, value, report, on_progress);
                 }
                 Ok(None) => return,
                 Err(error) => {
                     let text = error.to_string();
-                    let (file, offset) = place_in(&text);
-                    let behind = match (&file, offset) {
+                    let (file, offset) = parse_location(&text);
+                    let resume_key = match (&file, offset) {
                         (Some(file), Some(offset)) => table_file::end_of_block(file, offset),
                         _ => None,
                     };
-                    let place = file.clone().zip(offset);
-                    let is_known = place.is_some_and(|place| found.places.contains(&place));
+                    let location = file.clone().zip(offset);
+                    let is_known =
+                        location.is_some_and(|location| report.reported.contains(&location));
                     if self.seen.insert(text.clone()) && !is_known {
                         let file = file.unwrap_or_else(|| path.to_owned());
-                        found.fault(self.part, &file, offset, text);
+                        report.fault(self.part, &file, offset, text);
                     }
-                    let behind = behind.filter(|behind| *behind > last);
+                    let resume_key = resume_key.filter(|resume_key| *resume_key > last);
                     let next_file = || starts.iter().find(|start| **start > last).cloned();
-                    let Some(next) = behind.or_else(next_file) else {
+                    let Some(next) = resume_key.or_else(next_file) else {
                         return;
                     };
                     stored.seek(&next);
@@ -477,18 +476,18 @@ impl Reader {
         }
     }
 
-    /// Compares the number of rows with the recorded one: a broken block hides what lies around it, also in
-    /// other files.
-    fn count(&self, view: &View, found: &mut Verification) {
-        // A record that cannot be read is a fault of the local records.
+    /// Checks the row count against the recorded one. A corrupt block can hide neighbouring rows,
+    /// even in other files.
+    fn count(&self, view: &View, report: &mut Verification) {
+        // An unreadable count is reported with the local records.
         let Ok(counts) = records::table_counts(view) else {
             return;
         };
         let recorded: u64 = counts.0.iter().sum();
-        let read = self.whole + self.broken;
+        let read = self.verified + self.corrupt;
         if read != recorded {
-            let reason = format!("{read} rows could be reached, {recorded} should be there");
-            found.fault(self.part, view.db().path(), None, reason);
+            let reason = format!("found {read} rows, expected {recorded}");
+            report.fault(self.part, view.db().path(), None, reason);
         }
     }
 
@@ -498,19 +497,19 @@ impl Reader {
         family: ColumnFamily,
         key: &[u8],
         value: &[u8],
-        found: &mut Verification,
-        watcher: Watcher<'_>,
+        report: &mut Verification,
+        on_progress: ProgressFn<'_>,
     ) {
         match verify_row(view, family, key, value) {
-            Ok(()) => self.whole += 1,
+            Ok(()) => self.verified += 1,
             Err(error) => {
-                self.broken += 1;
-                found.fault(self.part, view.db().path(), None, error);
+                self.corrupt += 1;
+                report.fault(self.part, view.db().path(), None, error);
             }
         }
         self.bytes += (key.len() + value.len()) as u64;
-        if self.whole.is_multiple_of(PROGRESS_ROWS) {
-            watcher(Progress {
+        if self.verified.is_multiple_of(PROGRESS_ROWS) {
+            on_progress(Progress {
                 part: self.part,
                 done_bytes: self.bytes,
                 total_bytes: self.total_bytes.max(self.bytes),
@@ -519,7 +518,7 @@ impl Reader {
     }
 }
 
-/// Opens one row of any family.
+/// Verifies one row of any column family.
 fn verify_row(
     view: &View,
     family: ColumnFamily,
@@ -533,19 +532,20 @@ fn verify_row(
                 .into_iter()
                 .any(|table| table == object.table() && rows::family_of(table) == family)
                 && key.get(1..) == Some(object.id().as_bytes());
-            match is_own {
-                true => Ok(()),
-                false => Err(StoreError::Disk(format!(
+            if is_own {
+                Ok(())
+            } else {
+                Err(StoreError::Disk(format!(
                     "{} holds another object, {}; {}",
                     rows::describe(key),
                     object.id(),
                     rows::ADVICE
-                ))),
+                )))
             }
         }
         ColumnFamily::Uniq => rows::id_of(value).map(drop),
         ColumnFamily::Idx => records::verify(view.db(), key, value),
-        // Each kind is read by its name afterwards.
+        // Verified by `local_records`.
         ColumnFamily::Meta => Ok(()),
     }
 }
@@ -559,8 +559,8 @@ fn local_records(view: &View) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// The file and offset that the engine names in an error.
-fn place_in(text: &str) -> (Option<PathBuf>, Option<u64>) {
+/// Extracts the file and offset from a RocksDB error message.
+fn parse_location(text: &str) -> (Option<PathBuf>, Option<u64>) {
     let Some((_, rest)) = text.split_once(" in /") else {
         return (None, None);
     };
@@ -572,12 +572,12 @@ fn place_in(text: &str) -> (Option<PathBuf>, Option<u64>) {
     (Some(Path::new("/").join(file)), offset)
 }
 
-/// The files with an extension, by name.
+/// Lists the files with an extension, sorted by name.
 fn files_of(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
-        if file.extension().is_some_and(|found| found == extension) {
+        if file.extension().is_some_and(|report| report == extension) {
             files.push(file);
         }
     }
@@ -585,11 +585,11 @@ fn files_of(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Bytes of the files whose name is wanted.
-fn file_bytes(path: &Path, wanted: impl Fn(&str) -> bool) -> u64 {
+/// Returns the total size of the files whose name matches.
+fn file_bytes(path: &Path, matching: impl Fn(&str) -> bool) -> u64 {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let wanted = entries.filter(|entry| wanted(&entry.file_name().to_string_lossy()));
-    wanted
+    let matching = entries.filter(|entry| matching(&entry.file_name().to_string_lossy()));
+    matching
         .filter_map(|entry| entry.metadata().ok())
         .map(|metadata| metadata.len())
         .sum()

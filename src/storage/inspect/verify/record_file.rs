@@ -1,40 +1,40 @@
-//! Files of records: the database's write-ahead logs and its manifest.
+//! A verifier for RocksDB's log format, used by WALs and the manifest.
 //!
-//! When the database opens, it takes a broken record for the end of the file. Here every record is compared
-//! with its checksum, and a broken place is looked behind. Format (RocksDB's log files): blocks of 32 KiB;
-//! a record is `CRC-32C 4 | length 2 | type 1 | [number of the log 4] | data` and never crosses a block.
+//! RocksDB treats a corrupt record as the end of the file; this parser searches past it. A file
+//! consists of 32 KiB blocks, and a record never spans two: `CRC-32C 4 | length 2 | type 1 | [log
+//! number 4] | data`.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::table_file::{Broken, masked};
+use super::table_file::{CorruptRegion, masked};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const LOG_NUMBER_BYTES: usize = 4;
-/// Whole, first, middle and last part of a record.
+/// Record types: full, first, middle and last.
 const PLAIN: std::ops::RangeInclusive<u8> = 1..=4;
-/// The same in files that are used again.
+/// The same types in recycled files.
 const RECYCLED: std::ops::RangeInclusive<u8> = 5..=8;
-/// Says how the records behind it are compressed.
+/// The record type that sets the compression of later records.
 const COMPRESSION: u8 = 9;
-/// Broken places that are kept per file.
-const PLACES_MAX: usize = 100;
+/// Maximum number of errors recorded per file.
+const ERRORS_MAX: usize = 100;
 
-/// What was found in a file.
+/// The result of verifying a file.
 #[derive(Debug, Default)]
 pub struct Walk {
     pub bytes: u64,
     /// Records whose checksums match.
     pub records: u64,
-    /// Broken places in front of readable records.
-    pub damages: Vec<Broken>,
-    /// A broken place with nothing readable behind it.
-    pub end: Option<Broken>,
+    /// Errors followed by readable records.
+    pub corruptions: Vec<CorruptRegion>,
+    /// An error with nothing readable after it.
+    pub end: Option<CorruptRegion>,
 }
 
-/// Walks a file. Holds one block in memory.
+/// Verifies a file one block at a time.
 pub fn walk(path: &Path) -> io::Result<Walk> {
     let mut file = File::open(path)?;
     let mut found = Walk::default();
@@ -57,24 +57,24 @@ impl Walk {
         let mut at = 0;
         while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) {
             if let Some(bytes) = record_bytes(rest) {
-                // What was broken before is not the end.
-                if let Some(broken) = self.end.take() {
-                    self.damage(broken);
+                // The previous error was not a torn tail.
+                if let Some(corrupt) = self.end.take() {
+                    self.corruption(corrupt);
                 }
                 self.records += 1;
                 at += bytes;
                 continue;
             }
-            // Space that was reserved, or is too short for a record.
+            // Preallocated space or block padding.
             if rest.iter().all(|byte| *byte == 0) {
                 return;
             }
-            let broken = Broken {
+            let corrupt = CorruptRegion {
                 offset: self.bytes + at as u64,
                 reason: "a record does not match its checksum".into(),
             };
             if self.end.is_none() {
-                self.end = Some(broken);
+                self.end = Some(corrupt);
             }
             let next = (at + 1..block.len()).find(|next| record_bytes(&block[*next..]).is_some());
             match next {
@@ -84,14 +84,14 @@ impl Walk {
         }
     }
 
-    fn damage(&mut self, broken: Broken) {
-        if self.damages.len() < PLACES_MAX {
-            self.damages.push(broken);
+    fn corruption(&mut self, corrupt: CorruptRegion) {
+        if self.corruptions.len() < ERRORS_MAX {
+            self.corruptions.push(corrupt);
         }
     }
 }
 
-/// Bytes of the record in front, if it is whole.
+/// Returns the length of the leading record if it is intact.
 fn record_bytes(bytes: &[u8]) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [c0, c1, c2, c3, low, high, kind] = *header;

@@ -1,21 +1,21 @@
-//! Damaged and missing files: refused by name, or, on request, given up with the loss reported.
+//! Corrupt and missing files are either rejected by name or, on request, discarded with a report.
 
 use super::*;
 
 #[test]
-fn a_flipped_byte_in_an_entry_is_refused_by_file_and_index() {
+fn corrupt_entry_error_names_file_and_index() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 5);
     for index in 6..=12 {
         append(&mut engines, index);
     }
     engines.log.mark().unwrap();
-    let place = scan::locate(engines.log.dir(), 8).unwrap();
+    let location = scan::locate(engines.log.dir(), 8).unwrap();
     drop(engines);
-    flip(&place.file, place.offset as usize + 30, 1);
+    flip(&location.file, location.offset as usize + 30, 1);
 
     let error = open(temp.path(), &options()).err().unwrap().to_string();
-    let name = place.file.file_name().unwrap().to_str().unwrap();
+    let name = location.file.file_name().unwrap().to_str().unwrap();
     assert!(error.contains(name), "{error}");
     assert!(error.contains("entry 8 cannot be read"), "{error}");
     assert!(error.contains("--rejoin"), "{error}");
@@ -37,9 +37,9 @@ fn a_flipped_byte_in_an_entry_is_refused_by_file_and_index() {
     assert_eq!(engines.loss, None);
 }
 
-/// An orderly stop leaves a record behind the newest entry, so that the end of the log is whole.
+/// A clean shutdown writes a record after the last entry, so this cannot be a torn write.
 #[test]
-fn an_unreadable_newest_entry_is_given_up_on_request() {
+fn corrupt_last_entry_is_discarded_on_request() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 9);
     let committed = HardState {
@@ -48,9 +48,9 @@ fn an_unreadable_newest_entry_is_given_up_on_request() {
     };
     engines.log.append(&[], Some(&committed)).unwrap();
     engines.log.close().unwrap();
-    let place = scan::locate(engines.log.dir(), 9).unwrap();
+    let location = scan::locate(engines.log.dir(), 9).unwrap();
     drop(engines);
-    flip(&place.file, place.offset as usize + 30, 1);
+    flip(&location.file, location.offset as usize + 30, 1);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("entry 9 cannot be read"), "{error}");
     assert!(error.contains("--accept-log-loss"), "{error}");
@@ -66,9 +66,9 @@ fn an_unreadable_newest_entry_is_given_up_on_request() {
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
-/// The last applied entry tells whether log and database belong together, and it may be among the damaged.
+/// Validation reads the applied entry's term, and that entry may itself be corrupt.
 #[test]
-fn unreadable_entries_around_the_applied_one_are_given_up_on_request() {
+fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 5);
     let together = [entry(6), entry(7), entry(8)];
@@ -76,9 +76,9 @@ fn unreadable_entries_around_the_applied_one_are_given_up_on_request() {
     apply(&engines, 6);
     append(&mut engines, 9);
     engines.log.mark().unwrap();
-    let place = scan::locate(engines.log.dir(), 7).unwrap();
+    let location = scan::locate(engines.log.dir(), 7).unwrap();
     drop(engines);
-    flip(&place.file, place.offset as usize + 30, 1);
+    flip(&location.file, location.offset as usize + 30, 1);
     assert!(open(temp.path(), &options()).is_err());
 
     let engines = open(temp.path(), &accepting()).unwrap();
@@ -90,7 +90,7 @@ fn unreadable_entries_around_the_applied_one_are_given_up_on_request() {
 }
 
 #[test]
-fn a_damaged_footer_that_would_hide_later_entries_is_refused() {
+fn corrupt_footer_hiding_later_entries_is_rejected() {
     let temp = TempDir::new().unwrap();
     let engines = member(temp.path(), 30);
     let (first, second) = (
@@ -104,13 +104,13 @@ fn a_damaged_footer_that_would_hide_later_entries_is_refused() {
 
     let error = open(temp.path(), &options()).err().unwrap();
     let OpenError::Refused {
-        refusal: ValidationError::Damage(damage),
+        refusal: ValidationError::Corruption(corruption),
         ..
     } = &error
     else {
         panic!("{error}");
     };
-    assert_eq!(damage.place, first);
+    assert_eq!(corruption.location, first);
     assert!(error.to_string().contains("--accept-log-loss"), "{error}");
     let before = files_below(&temp.path().join("raft"));
 
@@ -132,9 +132,8 @@ fn a_damaged_footer_that_would_hide_later_entries_is_refused() {
     check_log(&open(temp.path(), &options()).unwrap(), 30);
 }
 
-/// A member of a group must not forget what it promised.
 #[test]
-fn log_loss_is_accepted_only_by_a_manager_that_is_alone() {
+fn accept_log_loss_requires_single_voter() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 30);
     append(&mut engines, 31);
@@ -148,56 +147,56 @@ fn log_loss_is_accepted_only_by_a_manager_that_is_alone() {
     let mut changes = engines.db.changes();
     rows::put_membership(&mut changes, &engines.db, &membership).unwrap();
     changes.commit().unwrap();
-    let place = scan::locate(engines.log.dir(), 21).unwrap();
+    let location = scan::locate(engines.log.dir(), 21).unwrap();
     let unapplied = scan::locate(engines.log.dir(), 31).unwrap();
     drop(engines);
-    for place in [place, unapplied] {
+    for location in [location, unapplied] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
         let file = copy
             .path()
-            .join(place.file.strip_prefix(temp.path()).unwrap());
+            .join(location.file.strip_prefix(temp.path()).unwrap());
         fs::OpenOptions::new()
             .write(true)
             .open(&file)
             .unwrap()
-            .set_len(place.offset)
+            .set_len(location.offset)
             .unwrap();
         let before = files_below(&copy.path().join("raft/log"));
         match open(copy.path(), &accepting()) {
-            // Nothing proves that the last entry was there: it was neither applied nor marked.
+            // This loss is undetectable: the entry was neither applied nor below the watermark.
             Ok(engines) => check_log(&engines, 30),
             Err(error) => {
                 assert!(
                     matches!(
                         &error,
                         OpenError::Refused {
-                            refusal: ValidationError::NotAlone { voters: 3 },
+                            refusal: ValidationError::NotSingleVoter { voters: 3 },
                             ..
                         }
                     ),
                     "{error}"
                 );
-                assert!(error.to_string().contains("2 fellow managers"), "{error}");
+                assert!(error.to_string().contains("2 other managers"), "{error}");
                 assert!(files_below(&copy.path().join("raft/log")) == before);
             }
         }
     }
 }
 
-/// Damage in an older file, which the log engine alone would not open at all.
+/// raft-engine alone cannot open a log with a corrupt older file.
 #[test]
-fn an_older_file_is_cut_on_request_and_the_state_survives() {
+fn corrupt_older_file_is_truncated_on_request() {
     let temp = TempDir::new().unwrap();
     let engines = member(temp.path(), 200);
-    let place = scan::locate(engines.log.dir(), 50).unwrap();
+    let location = scan::locate(engines.log.dir(), 50).unwrap();
     drop(engines);
-    assert!(place.file < *log_files(temp.path()).last().unwrap());
-    flip(&place.file, place.offset as usize + 2, 0x80);
+    assert!(location.file < *log_files(temp.path()).last().unwrap());
+    flip(&location.file, location.offset as usize + 2, 0x80);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
-    assert!(error.contains(place.file.to_str().unwrap()), "{error}");
+    assert!(error.contains(location.file.to_str().unwrap()), "{error}");
     assert!(
-        error.contains(&format!("offset {}", place.offset)),
+        error.contains(&format!("offset {}", location.offset)),
         "{error}"
     );
     let mut engines = open(temp.path(), &accepting()).unwrap();
@@ -211,9 +210,8 @@ fn an_older_file_is_cut_on_request_and_the_state_survives() {
     check_log(&engines, 201);
 }
 
-// P186, a hole
 #[test]
-fn a_missing_log_file_is_refused() {
+fn missing_log_file_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(member(temp.path(), 200));
     let files = log_files(temp.path());
@@ -228,7 +226,7 @@ fn a_missing_log_file_is_refused() {
             "{error}"
         );
     }
-    // All of them, and the whole database.
+    // Remove the entire log, then the entire database.
     for gone in ["log", "db"] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
@@ -247,8 +245,7 @@ fn a_missing_log_file_is_refused() {
     }
 }
 
-/// One flipped bit anywhere: the opening finds everything that was acknowledged, or it refuses. It never
-/// panics and never serves anything wrong.
+/// After any single bit flip, opening either recovers all acknowledged data or fails cleanly.
 #[test]
 fn random_flips_lose_nothing_silently() {
     let scale: f64 = std::env::var("SWARM_TEST_SCALE")
@@ -276,15 +273,15 @@ fn random_flips_lose_nothing_silently() {
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());
         flip(&copy.path().join(file), offset, 1 << bit);
-        let place = format!("{} offset {offset} bit {bit}", file.display());
+        let location = format!("{} offset {offset} bit {bit}", file.display());
         let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {place}"));
+            .unwrap_or_else(|_| panic!("opening panicked: {location}"));
         match outcome {
             Ok(engines) => {
                 opened += 1;
                 check_rows(&engines);
-                assert!(engines.log.identity() == Some(&identity()), "{place}");
-                assert!(engines.log.hard_state().term == 1, "{place}");
+                assert!(engines.log.identity() == Some(&identity()), "{location}");
+                assert!(engines.log.hard_state().term == 1, "{location}");
                 check_log(&engines, last);
             }
             Err(error) => {
@@ -292,7 +289,7 @@ fn random_flips_lose_nothing_silently() {
                 let text = error.to_string();
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
-                    "{place}: {text}"
+                    "{location}: {text}"
                 );
             }
         }
@@ -303,32 +300,30 @@ fn random_flips_lose_nothing_silently() {
     );
 }
 
-/// What one file of a killed member's directory may suffer as a whole: nothing is lost, or it is refused.
-/// It never panics and never serves anything wrong.
 #[test]
-fn a_file_that_is_missing_cut_or_of_another_directory_loses_nothing_silently() {
+fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     let scale: f64 = std::env::var("SWARM_TEST_SCALE")
         .ok()
         .and_then(|scale| scale.parse().ok())
         .unwrap_or(0.1);
     let template = TempDir::new().unwrap();
     let last = killed_member(template.path());
-    let stranger = TempDir::new().unwrap();
-    let mut engines = member(stranger.path(), 140);
+    let foreign = TempDir::new().unwrap();
+    let mut engines = member(foreign.path(), 140);
     engines.db.flush().unwrap();
     engines.log.mark().unwrap();
     drop(engines);
-    let judge = |place: &str, damage: &dyn Fn(&Path)| {
+    let opens_after = |location: &str, corruption: &dyn Fn(&Path)| {
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());
-        damage(copy.path());
+        corruption(copy.path());
         let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {place}"));
+            .unwrap_or_else(|_| panic!("opening panicked: {location}"));
         match outcome {
             Ok(engines) => {
                 check_rows(&engines);
-                assert!(engines.log.identity() == Some(&identity()), "{place}");
-                assert_eq!(engines.log.last_index(), last, "{place}");
+                assert!(engines.log.identity() == Some(&identity()), "{location}");
+                assert_eq!(engines.log.last_index(), last, "{location}");
                 check_log(&engines, last);
                 true
             }
@@ -336,12 +331,12 @@ fn a_file_that_is_missing_cut_or_of_another_directory_loses_nothing_silently() {
                 let text = error.to_string();
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
-                    "{place}: {text}"
+                    "{location}: {text}"
                 );
-                let advised = ["backup", "rejoin", "disk", "release", "alone"];
+                let advised = ["backup", "rejoin", "disk", "release", "single manager"];
                 assert!(
                     advised.iter().any(|word| text.contains(word)),
-                    "{place}: {text}"
+                    "{location}: {text}"
                 );
                 false
             }
@@ -350,30 +345,30 @@ fn a_file_that_is_missing_cut_or_of_another_directory_loses_nothing_silently() {
     const SEED: u64 = 20_261_201;
     let mut random = StdRng::seed_from_u64(SEED);
     let (mut opened, mut refused) = (0, 0);
-    let mut count = |whole: bool| match whole {
-        true => opened += 1,
-        false => refused += 1,
-    };
+    let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
     let cuts = (50.0 * scale).max(1.0) as usize;
     for (path, content) in files_below(&template.path().join("raft")) {
         let file = path.strip_prefix(template.path()).unwrap();
         let name = file.display();
-        count(judge(&format!("{name} is missing"), &|copy| {
+        count(opens_after(&format!("{name} is missing"), &|copy| {
             fs::remove_file(copy.join(file)).unwrap();
         }));
         for _ in 0..cuts.min(content.len()) {
             let keep = random.random_range(0..content.len());
-            let place = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
-            count(judge(&place, &|copy| {
+            let location = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
+            count(opens_after(&location, &|copy| {
                 let cut = fs::OpenOptions::new().write(true).open(copy.join(file));
                 cut.unwrap().set_len(keep as u64).unwrap();
             }));
         }
-        let other = stranger.path().join(file);
+        let other = foreign.path().join(file);
         if other.is_file() {
-            count(judge(&format!("{name} of another directory"), &|copy| {
-                fs::copy(&other, copy.join(file)).unwrap();
-            }));
+            count(opens_after(
+                &format!("{name} of another directory"),
+                &|copy| {
+                    fs::copy(&other, copy.join(file)).unwrap();
+                },
+            ));
         }
     }
     assert!(

@@ -1,9 +1,9 @@
-//! Files of the object database that are missing, cut, exchanged or of another layout.
+//! Missing, truncated, swapped and incompatible database files.
 
 use super::*;
 use crate::storage::db::Schema;
 
-/// The files of the database of a killed member, by path below the state directory.
+/// Lists the database files, relative to the state directory.
 fn database_files(template: &Path) -> Vec<PathBuf> {
     let files = files_below(&template.join("raft/db/1")).into_keys();
     files
@@ -11,19 +11,19 @@ fn database_files(template: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Opens a copy of the template that `damage` has changed: nothing is lost, or it is refused with the
-/// place and what to do. True if it opened.
-fn judge_copy(template: &Path, last: u64, place: &str, damage: impl FnOnce(&Path)) -> bool {
+/// Opens a corrupted copy of `template` and returns true if it opened. Asserts that either nothing
+/// is lost or the error names a path and a remedy.
+fn opens_after(template: &Path, last: u64, location: &str, corruption: impl FnOnce(&Path)) -> bool {
     let copy = TempDir::new().unwrap();
     copy_dir(template, copy.path());
-    damage(copy.path());
+    corruption(copy.path());
     let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())));
-    match outcome.unwrap_or_else(|_| panic!("opening panicked: {place}")) {
+    match outcome.unwrap_or_else(|_| panic!("opening panicked: {location}")) {
         Ok(engines) => {
-            println!("opened at {}: {place}", engines.applied.index);
+            println!("opened at {}: {location}", engines.applied.index);
             assert!(
                 engines.applied.index >= engines.log.truncated().index,
-                "{place}"
+                "{location}"
             );
             check_rows(&engines);
             check_log(&engines, last);
@@ -33,12 +33,12 @@ fn judge_copy(template: &Path, last: u64, place: &str, damage: impl FnOnce(&Path
             let text = error.to_string();
             assert!(
                 text.contains("raft/db") || text.contains("/raft "),
-                "{place}: {text}"
+                "{location}: {text}"
             );
             let advised = ["backup", "rejoin", "disk", "release"];
             assert!(
                 advised.iter().any(|word| text.contains(word)),
-                "{place}: {text}"
+                "{location}: {text}"
             );
             false
         }
@@ -46,35 +46,35 @@ fn judge_copy(template: &Path, last: u64, place: &str, damage: impl FnOnce(&Path
 }
 
 #[test]
-fn a_missing_file_of_the_database_is_noticed() {
+fn missing_file_is_detected() {
     let template = TempDir::new().unwrap();
     let last = killed_member(template.path());
     let mut refused = 0;
     for file in database_files(template.path()) {
-        let place = format!("{} is missing", file.display());
-        let opened = judge_copy(template.path(), last, &place, |copy| {
+        let location = format!("{} is missing", file.display());
+        let opened = opens_after(template.path(), last, &location, |copy| {
             fs::remove_file(copy.join(&file)).unwrap();
         });
         refused += u32::from(!opened);
         let extension = file.extension().unwrap_or_default();
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
         if extension == "sst" || name == "CURRENT" || name.starts_with("MANIFEST") {
-            assert!(!opened, "{place}");
+            assert!(!opened, "{location}");
         }
     }
     assert!(refused >= 3, "{refused}");
 }
 
-/// A power loss may cut the end of what was not synced.
+/// A power loss may truncate unsynced data.
 #[test]
-fn a_cut_file_of_the_database_is_noticed_or_replayed() {
+fn truncated_file_is_detected_or_replayed() {
     let template = TempDir::new().unwrap();
     let last = killed_member(template.path());
     for file in database_files(template.path()) {
         let bytes = fs::metadata(template.path().join(&file)).unwrap().len();
         for keep in [bytes / 2, bytes.saturating_sub(1)] {
-            let place = format!("{} cut to {keep} of {bytes}", file.display());
-            judge_copy(template.path(), last, &place, |copy| {
+            let location = format!("{} cut to {keep} of {bytes}", file.display());
+            opens_after(template.path(), last, &location, |copy| {
                 let cut = fs::OpenOptions::new().write(true).open(copy.join(&file));
                 cut.unwrap().set_len(keep).unwrap();
             });
@@ -83,7 +83,7 @@ fn a_cut_file_of_the_database_is_noticed_or_replayed() {
 }
 
 #[test]
-fn exchanged_files_of_the_database_are_noticed() {
+fn swapped_files_are_detected() {
     let template = TempDir::new().unwrap();
     let last = killed_member(template.path());
     let mut files = database_files(template.path());
@@ -95,8 +95,8 @@ fn exchanged_files_of_the_database_are_noticed() {
     });
     assert!(files.len() >= 3, "{files:?}");
     for pair in files.windows(2) {
-        let place = format!("{} and {} exchanged", pair[0].display(), pair[1].display());
-        judge_copy(template.path(), last, &place, |copy| {
+        let location = format!("{} and {} exchanged", pair[0].display(), pair[1].display());
+        opens_after(template.path(), last, &location, |copy| {
             let [one, other] = [copy.join(&pair[0]), copy.join(&pair[1])];
             let aside = copy.join("aside");
             fs::rename(&one, &aside).unwrap();
@@ -106,21 +106,20 @@ fn exchanged_files_of_the_database_are_noticed() {
     }
 }
 
-/// The database of another member, or of an earlier time, in the place of this one's.
 #[test]
-fn another_database_is_refused() {
+fn foreign_database_is_rejected() {
     let template = TempDir::new().unwrap();
     killed_member(template.path());
-    let stranger = TempDir::new().unwrap();
-    drop(member(stranger.path(), 20));
+    let foreign = TempDir::new().unwrap();
+    drop(member(foreign.path(), 20));
     let copy = TempDir::new().unwrap();
     copy_dir(template.path(), copy.path());
     fs::remove_dir_all(copy.path().join("raft/db/1")).unwrap();
     copy_dir(
-        &stranger.path().join("raft/db/1"),
+        &foreign.path().join("raft/db/1"),
         &copy.path().join("raft/db/1"),
     );
-    // It ends where the log has been forgotten already.
+    // Its applied index is below the log's truncated index.
     let error = open(copy.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("raft"), "{error}");
     assert!(
@@ -129,9 +128,9 @@ fn another_database_is_refused() {
     );
 }
 
-/// Whoever removes too much still has the tables: nothing takes them for the rest of a first start.
+/// The database must not be mistaken for the remains of an interrupted first start.
 #[test]
-fn tables_without_log_and_name_are_left_alone() {
+fn database_is_preserved_when_log_and_active_file_are_missing() {
     let temp = TempDir::new().unwrap();
     drop(member(temp.path(), 5));
     fs::remove_file(temp.path().join("raft/db/ACTIVE")).unwrap();
@@ -148,7 +147,7 @@ fn tables_without_log_and_name_are_left_alone() {
 }
 
 #[test]
-fn another_layout_is_refused() {
+fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(member(temp.path(), 5));
     for version in [1, 3] {
@@ -163,16 +162,16 @@ fn another_layout_is_refused() {
         changes.commit_synced().unwrap();
         drop(db);
         let error = open(temp.path(), &options()).err().unwrap().to_string();
-        let wanted = format!("has layout {version}, this release knows layout 2");
-        assert!(error.contains(&wanted), "{error}");
+        let expected = format!("has layout {version}, this release knows layout 2");
+        assert!(error.contains(&expected), "{error}");
         assert!(error.contains("start the release that wrote it"), "{error}");
-        // Put back what was there, past the check.
+        // Restore the schema, bypassing the version check.
         rocksdb_put_schema(&path);
         assert!(open(temp.path(), &options()).is_ok());
     }
 }
 
-/// Writes the present layout into a database that this program refuses to open.
+/// Writes the current schema version directly through RocksDB.
 fn rocksdb_put_schema(path: &Path) {
     use crate::storage::codec;
     let schema = Schema {

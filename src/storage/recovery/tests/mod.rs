@@ -91,7 +91,7 @@ fn open(path: &Path, options: &EngineOptions) -> Result<Engines, OpenError> {
     Engines::open(&StateDir::open(path).unwrap(), &ring(), options)
 }
 
-/// A member with `last` entries, all applied.
+/// Creates a member with `last` entries, all applied.
 fn member(path: &Path, last: u64) -> Engines {
     let mut engines = open(path, &options()).unwrap();
     engines
@@ -105,7 +105,7 @@ fn member(path: &Path, last: u64) -> Engines {
     engines
 }
 
-/// One moment of a directory, also of one whose database removes and adds files by itself.
+/// Copies a directory, retrying until RocksDB's background work did not change it meanwhile.
 fn copy_dir(from: &Path, to: &Path) {
     for _ in 0..100 {
         let before = sizes_below(from);
@@ -114,7 +114,7 @@ fn copy_dir(from: &Path, to: &Path) {
         }
         fs::remove_dir_all(to).unwrap();
     }
-    panic!("{} is never still", from.display());
+    panic!("{} keeps changing", from.display());
 }
 
 fn copy_files(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -131,7 +131,7 @@ fn copy_files(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Nothing where a file went while it was looked at.
+/// Returns all file sizes, or `None` if a file disappeared during the walk.
 fn sizes_below(path: &Path) -> Option<BTreeMap<PathBuf, u64>> {
     let mut sizes = BTreeMap::new();
     for item in fs::read_dir(path).ok()? {
@@ -164,7 +164,7 @@ fn log_files(path: &Path) -> Vec<PathBuf> {
     files.into_iter().map(|file| file.path).collect()
 }
 
-/// Every row is right or its damage is reported; nothing wrong is served.
+/// Asserts that each row is either correct or fails to read.
 fn check_rows(engines: &Engines) {
     for index in 1..=engines.applied.index {
         let key = key(index);
@@ -178,7 +178,7 @@ fn check_rows(engines: &Engines) {
     }
 }
 
-/// Everything behind the applied index is in the log, up to `last`.
+/// Asserts that the log holds all entries after the applied index, up to `last`.
 fn check_log(engines: &Engines, last: u64) {
     assert_eq!(engines.log.last_index(), last);
     for index in engines.applied.index + 1..=last {
@@ -194,7 +194,7 @@ fn flip(path: &Path, offset: usize, mask: u8) {
 }
 
 #[test]
-fn a_new_directory_is_laid_out_and_found_again() {
+fn new_directory_is_initialized_and_reopens() {
     let temp = TempDir::new().unwrap();
     let engines = member(temp.path(), 3);
     for name in ["FORMAT", "MARK", "log", "db/ACTIVE", "db/1/CURRENT"] {
@@ -209,9 +209,8 @@ fn a_new_directory_is_laid_out_and_found_again() {
     check_log(&engines, 3);
 }
 
-/// A kill after many files were purged at once leaves a log without a gap.
 #[test]
-fn a_purge_of_many_files_leaves_no_gap() {
+fn purge_of_many_files_leaves_no_gap() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 2000);
     engines.db.sync_wal().unwrap();
@@ -224,9 +223,9 @@ fn a_purge_of_many_files_leaves_no_gap() {
     check_log(&open(image.path(), &options()).unwrap(), 2000);
 }
 
-/// A start may be killed anywhere before the log belongs to a member.
+/// The first start may crash at any point before the log is claimed.
 #[test]
-fn an_interrupted_first_start_is_repeated() {
+fn interrupted_first_start_is_repeated() {
     let temp = TempDir::new().unwrap();
     drop(open(temp.path(), &options()).unwrap());
     for lost in ["db/ACTIVE", "FORMAT"] {
@@ -243,22 +242,22 @@ fn an_interrupted_first_start_is_repeated() {
     check_log(&engines, 1);
 }
 
-/// A write that was under way when the machine stopped is dropped; it was never acknowledged.
+/// A torn write was never acknowledged.
 #[test]
-fn a_torn_last_write_is_dropped() {
+fn torn_last_write_is_dropped() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 9);
     engines.log.mark().unwrap();
     append(&mut engines, 10);
-    let place = scan::locate(engines.log.dir(), 10).unwrap();
+    let location = scan::locate(engines.log.dir(), 10).unwrap();
     drop(engines);
-    let whole = fs::metadata(&place.file).unwrap().len();
-    for cut in [place.offset + 1, place.offset + 20, whole - 1] {
+    let full_len = fs::metadata(&location.file).unwrap().len();
+    for cut in [location.offset + 1, location.offset + 20, full_len - 1] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
         let file = copy
             .path()
-            .join(place.file.strip_prefix(temp.path()).unwrap());
+            .join(location.file.strip_prefix(temp.path()).unwrap());
         let file = fs::OpenOptions::new().write(true).open(file).unwrap();
         file.set_len(cut).unwrap();
         check_log(&open(copy.path(), &options()).unwrap(), 9);
@@ -269,18 +268,18 @@ fn a_torn_last_write_is_dropped() {
 }
 
 #[test]
-fn the_watermark_notices_a_lost_end_that_was_not_applied() {
+fn watermark_detects_lost_unapplied_tail() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 5);
     append(&mut engines, 6);
     engines.log.mark().unwrap();
-    let place = scan::locate(engines.log.dir(), 6).unwrap();
+    let location = scan::locate(engines.log.dir(), 6).unwrap();
     drop(engines);
     let file = fs::OpenOptions::new()
         .write(true)
-        .open(&place.file)
+        .open(&location.file)
         .unwrap();
-    file.set_len(place.offset).unwrap();
+    file.set_len(location.offset).unwrap();
     let error = open(temp.path(), &options()).err().unwrap();
     assert!(
         matches!(
@@ -303,7 +302,7 @@ fn the_watermark_notices_a_lost_end_that_was_not_applied() {
 }
 
 #[test]
-fn data_of_another_cluster_or_format_is_refused() {
+fn data_of_another_cluster_or_format_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(member(temp.path(), 2));
     let other = EngineOptions {
@@ -333,7 +332,8 @@ fn data_of_another_cluster_or_format_is_refused() {
     }
 }
 
-/// A member with 9 entries of its own, killed when its database held a snapshot that its log had not followed.
+/// Simulates a member with 9 entries that crashed after installing a snapshot in the database but
+/// before resetting the log.
 fn interrupted_installation(path: &Path, snapshot: Applied) {
     let engines = member(path, 9);
     let mut changes = engines.db.changes();
@@ -343,7 +343,7 @@ fn interrupted_installation(path: &Path, snapshot: Applied) {
 }
 
 #[test]
-fn an_interrupted_snapshot_installation_is_finished() {
+fn interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();
     interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
     let mut engines = open(temp.path(), &options()).unwrap();
@@ -366,7 +366,7 @@ fn an_interrupted_snapshot_installation_is_finished() {
     assert_eq!(open(temp.path(), &options()).unwrap().log.last_index(), 41);
 }
 
-/// The log's own entries are no part of the installed state, also where they reach further.
+/// Old log entries are hidden even if they extend past the snapshot.
 #[test]
 fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
     for index in [6, 40] {
@@ -384,8 +384,8 @@ fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
     }
 }
 
-/// The image of a member whose process was killed: several log files, a compaction, rows in table files
-/// and in the write-ahead log, and something still to be applied.
+/// Creates a crash image with several log files, a compaction, rows in both SST files and the WAL,
+/// and unapplied entries. Returns the last index.
 fn killed_member(path: &Path) -> u64 {
     let mut engines = member(path, 150);
     engines.db.flush().unwrap();
@@ -412,9 +412,8 @@ fn killed_member(path: &Path) -> u64 {
     310
 }
 
-/// Reading leaves every byte as it is, also after a kill and on files that cannot be written.
 #[test]
-fn reading_changes_nothing() {
+fn read_only_open_modifies_no_file() {
     let temp = TempDir::new().unwrap();
     let last = killed_member(temp.path());
     let before = files_below(temp.path());
@@ -439,12 +438,12 @@ fn reading_changes_nothing() {
 }
 
 #[test]
-fn reading_a_damaged_directory_says_what_a_start_would_say() {
+fn read_only_open_reports_the_startup_error() {
     let temp = TempDir::new().unwrap();
     let engines = member(temp.path(), 30);
-    let place = scan::locate(engines.log.dir(), 21).unwrap();
+    let location = scan::locate(engines.log.dir(), 21).unwrap();
     drop(engines);
-    flip(&place.file, place.offset as usize + 3, 1);
+    flip(&location.file, location.offset as usize + 3, 1);
     let started = open(temp.path(), &options()).err().unwrap().to_string();
     let before = files_below(temp.path());
     let dir = StateDir::open_shared(temp.path()).unwrap();

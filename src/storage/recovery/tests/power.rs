@@ -1,5 +1,4 @@
-//! Power losses: what was synced is there, the rest of the database's own log may be gone, and the last write
-//! to the raft log may be torn.
+//! Simulated power loss: the unsynced part of the WAL may be lost and the last log write torn.
 
 use super::*;
 use crate::storage::tests::support::scaled;
@@ -9,8 +8,8 @@ fn set_len(path: &Path, bytes: u64) {
     file.set_len(bytes).unwrap();
 }
 
-/// The newest write-ahead log below a state directory, and its length.
-fn write_ahead(path: &Path) -> (PathBuf, u64) {
+/// Returns the relative path and length of the newest WAL file.
+fn newest_wal(path: &Path) -> (PathBuf, u64) {
     let files = fs::read_dir(path.join("raft/db/1")).unwrap();
     let logs = files.map(|file| file.unwrap().path());
     let newest = logs.filter(|path| path.extension().is_some_and(|e| e == "log"));
@@ -20,11 +19,10 @@ fn write_ahead(path: &Path) -> (PathBuf, u64) {
     (name, bytes)
 }
 
-/// A member that writes, flushes, compacts and purges, and loses power again and again: each time it starts on
-/// what is left, with everything that was acknowledged, and no gap between tables and log.
-// P168 P024
+/// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must find
+/// all acknowledged entries and no gap between the database and the log.
 #[test]
-fn no_power_loss_needs_a_repair() {
+fn power_loss_never_requires_repair() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 20);
     let mut random = StdRng::seed_from_u64(500);
@@ -41,24 +39,24 @@ fn no_power_loss_needs_a_repair() {
             0 => engines.db.flush().unwrap(),
             1 => {
                 engines.db.sync_wal().unwrap();
-                synced = write_ahead(temp.path());
+                synced = newest_wal(temp.path());
                 engines.log.compact(last - 10).unwrap();
                 engines.log.purge().unwrap();
             }
             2 => engines.log.mark().unwrap(),
             _ => {}
         }
-        // This one is under way and acknowledged to nobody.
+        // This entry is in flight and unacknowledged.
         append(&mut engines, last + 1);
-        let place = scan::locate(engines.log.dir(), last + 1).unwrap();
+        let location = scan::locate(engines.log.dir(), last + 1).unwrap();
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
         apply(&engines, last + 1);
 
-        let file = place.file.strip_prefix(temp.path()).unwrap();
+        let file = location.file.strip_prefix(temp.path()).unwrap();
         let written = random.random_range(0..200);
-        set_len(&copy.path().join(file), place.offset + written);
-        let (name, bytes) = write_ahead(copy.path());
+        set_len(&copy.path().join(file), location.offset + written);
+        let (name, bytes) = newest_wal(copy.path());
         let least = if name == synced.0 { synced.1 } else { 0 };
         set_len(&copy.path().join(name), random.random_range(least..=bytes));
 
@@ -70,7 +68,7 @@ fn no_power_loss_needs_a_repair() {
         replayed += u32::from(started.applied.index < last);
         check_rows(&started);
         check_log(&started, found);
-        // It goes on as if nothing had happened.
+        // Normal operation resumes.
         for index in started.applied.index + 1..=found {
             apply(&started, index);
         }
@@ -80,21 +78,20 @@ fn no_power_loss_needs_a_repair() {
     assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
 }
 
-/// The end of the log is cut by a few bytes: a write that nobody was told of is dropped, one that the mark
-/// knows is missed by its number.
+/// An entry above the watermark is dropped as torn; one at or below it is reported by index.
 #[test]
-fn a_log_cut_by_a_few_bytes_starts_or_names_what_is_lost() {
+fn truncated_tail_is_dropped_or_reported() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 9);
     engines.log.mark().unwrap();
     append(&mut engines, 10);
-    let place = scan::locate(engines.log.dir(), 10).unwrap();
-    let name = place.file.strip_prefix(temp.path()).unwrap();
+    let location = scan::locate(engines.log.dir(), 10).unwrap();
+    let name = location.file.strip_prefix(temp.path()).unwrap();
     for is_marked in [false, true] {
         if is_marked {
             engines.log.mark().unwrap();
         }
-        let content = fs::read(&place.file).unwrap();
+        let content = fs::read(&location.file).unwrap();
         let end = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
         for cut in 1..=64 {
             let copy = TempDir::new().unwrap();
@@ -106,7 +103,9 @@ fn a_log_cut_by_a_few_bytes_starts_or_names_what_is_lost() {
                     let text = error.to_string();
                     assert!(text.contains("10") && text.contains("raft"), "{text}");
                 }
-                (Ok(_), true) => panic!("{cut} bytes less, and nobody misses entry 10"),
+                (Ok(_), true) => {
+                    panic!("truncated by {cut} bytes, but the loss of entry 10 went undetected")
+                }
                 (Err(error), false) => panic!("{cut} bytes less: {error}"),
             }
         }

@@ -1,4 +1,4 @@
-//! One manager, processes of simulated nodes, and the service that is worked on.
+//! The benchmark cluster: one manager, simulated node processes and one service.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tonic::transport::Channel;
 
 use super::usage::{self, Usage};
-use super::{Measured, row};
+use super::{Measurement, row};
 use crate::group::{Group, Plan, join_tokens};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::service_spec::Mode;
@@ -18,21 +18,20 @@ use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
 
-/// How long one row may take before the run is given up.
-const ROW_WITHIN: Duration = Duration::from_secs(900);
-/// How long a busy manager may take to answer.
-const STATUS_WITHIN: Duration = Duration::from_secs(30);
-/// Pause between two looks at the store: the resolution of the figures.
-const PAUSE: Duration = Duration::from_millis(5);
-/// The same where a look is expensive.
-const LONG_PAUSE: Duration = Duration::from_millis(200);
-/// A new task counts as good when it has run for so long.
+const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(900);
+/// Long, because the manager is under heavy load.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Determines the resolution of the measurements.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Poll interval for expensive queries.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The update monitor period.
 const MONITOR_NANOS: i32 = 1_000_000;
 
-/// Everything is killed and removed when this is dropped.
-pub struct Scene {
+/// A running benchmark cluster. Dropping it kills its processes and removes its state.
+pub struct Testbed {
     control: ControlClient<Channel>,
-    nodes: Vec<Nodes>,
+    nodes: Vec<NodeProcess>,
     service: Option<Service>,
     networks: Vec<NetworkAttachmentConfig>,
     replicas: usize,
@@ -40,16 +39,21 @@ pub struct Scene {
 }
 
 /// A process of simulated nodes.
-struct Nodes {
+struct NodeProcess {
     process: Child,
     count: usize,
     name: String,
 }
 
-impl Nodes {
+impl NodeProcess {
     /// Starts a process and waits until all its nodes are ready.
-    async fn start(name: &str, count: usize, addr: &str, token: &str) -> anyhow::Result<Nodes> {
-        let program = std::env::current_exe().context("cannot tell where this program is")?;
+    async fn start(
+        name: &str,
+        count: usize,
+        addr: &str,
+        token: &str,
+    ) -> anyhow::Result<NodeProcess> {
+        let program = std::env::current_exe().context("cannot locate this executable")?;
         let mut process = Command::new(program)
             .args(["agents", &count.to_string(), "--name", name])
             .args(["--join-addr", addr, "--join-token", token])
@@ -62,7 +66,7 @@ impl Nodes {
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line).await?;
         anyhow::ensure!(!line.is_empty(), "the simulated nodes did not start");
-        Ok(Nodes {
+        Ok(NodeProcess {
             process,
             count,
             name: name.to_owned(),
@@ -70,18 +74,18 @@ impl Nodes {
     }
 }
 
-impl Scene {
-    /// A new cluster with as many processes of nodes as there are counts.
-    pub async fn start(plan: &Plan, counts: &[usize]) -> anyhow::Result<Scene> {
+impl Testbed {
+    /// Starts a cluster with one node process per element of `counts`.
+    pub async fn start(plan: &Plan, counts: &[usize]) -> anyhow::Result<Testbed> {
         let group = Group::start(plan).await?;
         let manager = &group.members[0];
         let token = join_tokens(&manager.socket).await?.worker;
         let mut nodes = Vec::new();
         for (number, count) in counts.iter().enumerate() {
             let name = format!("sim{number}-");
-            nodes.push(Nodes::start(&name, *count, manager.addr(), &token).await?);
+            nodes.push(NodeProcess::start(&name, *count, manager.addr(), &token).await?);
         }
-        Ok(Scene {
+        Ok(Testbed {
             control: ControlClient::new(control_socket(&manager.socket).await?),
             nodes,
             service: None,
@@ -117,7 +121,7 @@ impl Scene {
     }
 
     /// Creates the service and waits until all its replicas run.
-    pub async fn create(&mut self, replicas: usize) -> anyhow::Result<Measured> {
+    pub async fn create(&mut self, replicas: usize) -> anyhow::Result<Measurement> {
         self.replicas = replicas;
         let stopwatch = self.begin().await?;
         let request = CreateServiceRequest {
@@ -140,15 +144,15 @@ impl Scene {
     }
 
     /// Replaces all tasks at once.
-    pub async fn update_at_once(&mut self) -> anyhow::Result<Measured> {
+    pub async fn update_at_once(&mut self) -> anyhow::Result<Measurement> {
         let stopwatch = self.begin().await?;
         self.update(0).await?;
         let work = format!("update of all {} at once", self.replicas);
         self.end(stopwatch, work, 1).await
     }
 
-    /// Replaces one task after another; the figures are those of one step.
-    pub async fn update_in_steps(&mut self) -> anyhow::Result<Measured> {
+    /// Replaces tasks one at a time and reports the average per step.
+    pub async fn update_in_steps(&mut self) -> anyhow::Result<Measurement> {
         let stopwatch = self.begin().await?;
         self.update(1).await?;
         let steps = self.replicas;
@@ -157,8 +161,8 @@ impl Scene {
     }
 
     async fn update(&mut self, parallelism: u64) -> anyhow::Result<()> {
-        // Its bookkeeping may have changed since it was created.
-        let now = self.read_service().await?;
+        // Fetch the current version.
+        let current = self.read_service().await?;
         let request = UpdateServiceRequest {
             service_id: now.id,
             service_version: now.meta.and_then(|meta| meta.version),
@@ -166,13 +170,13 @@ impl Scene {
             ..Default::default()
         };
         self.control.update_service(request).await?;
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
             let status = self.read_service().await?.update_status;
             match status.map(|status| status.state()) {
                 Some(UpdateState::Completed) => return Ok(()),
                 Some(UpdateState::Paused) => anyhow::bail!("the update has stopped"),
-                _ => pause(begin, "the update").await?,
+                _ => pause(start, "the update").await?,
             }
         }
     }
@@ -192,15 +196,15 @@ impl Scene {
     }
 
     /// Removes the service and waits until none of its tasks is left in the store.
-    pub async fn remove(&mut self) -> anyhow::Result<Measured> {
+    pub async fn remove(&mut self) -> anyhow::Result<Measurement> {
         let stopwatch = self.begin().await?;
         let request = RemoveServiceRequest {
             service_id: self.service()?.id.clone(),
         };
         self.control.remove_service(request).await?;
-        let begin = Instant::now();
+        let start = Instant::now();
         while self.task_count().await? > 0 {
-            pause(begin, "the removal").await?;
+            pause(start, "the removal").await?;
         }
         self.service = None;
         let work = format!("removal of {} tasks", self.replicas);
@@ -208,12 +212,14 @@ impl Scene {
     }
 
     async fn task_count(&self) -> anyhow::Result<u64> {
-        let status = self.group.members[0].status_within(STATUS_WITHIN).await?;
+        let status = self.group.members[0]
+            .status_with_timeout(STATUS_TIMEOUT)
+            .await?;
         Ok(status.object_counts.get("task").copied().unwrap_or(0))
     }
 
     /// Kills the last process of nodes and waits until all its tasks run elsewhere.
-    pub async fn vanish(&mut self) -> anyhow::Result<Measured> {
+    pub async fn kill_nodes(&mut self) -> anyhow::Result<Measurement> {
         let nodes = self.node_count();
         let mut vanishing = self.nodes.pop().context("there are no nodes")?;
         let lost = self.tasks_of(&vanishing.name).await?;
@@ -223,7 +229,7 @@ impl Scene {
             .kill()
             .await
             .context("cannot end the nodes")?;
-        // What dead nodes said last stays in the store.
+        // Tasks on the dead nodes keep their last reported state.
         self.until_running((self.replicas + lost) as u64).await?;
         let work = format!(
             "{} of {nodes} nodes vanish with {lost} tasks",
@@ -232,34 +238,37 @@ impl Scene {
         self.end(stopwatch, work, 1).await
     }
 
-    /// Watches the nodes do nothing. One that was taken as down would be an entry in the log.
-    pub async fn rest(&mut self, length: Duration) -> anyhow::Result<Measured> {
+    /// Measures idle nodes. A node wrongly marked down would show up as a log entry.
+    pub async fn rest(&mut self, duration: Duration) -> anyhow::Result<Measurement> {
         let stopwatch = self.begin().await?;
-        tokio::time::sleep(length).await;
+        tokio::time::sleep(duration).await;
         let work = format!("{} nodes at rest", self.node_count());
         self.end(stopwatch, work, 1).await
     }
 
-    /// Kills the manager, starts it again, and waits until every node is ready as before.
-    pub async fn come_back(&mut self, plan: &Plan) -> anyhow::Result<Measured> {
+    /// Kills and restarts the manager, then waits until every node is ready.
+    pub async fn restart_manager(&mut self, plan: &Plan) -> anyhow::Result<Measurement> {
         let nodes = self.node_count();
         let manager = &mut self.group.members[0];
         manager.kill()?;
-        let begin = Instant::now();
-        manager.start_again(&plan.swarmd)?;
-        self.group.wait_complete().await?;
+        let start = Instant::now();
+        manager.restart(&plan.swarmd)?;
+        self.group.wait_healthy().await?;
         let socket = &self.group.members[0].socket;
         self.control = ControlClient::new(control_socket(socket).await?);
         while self.ready_count().await? < nodes {
-            anyhow::ensure!(begin.elapsed() < ROW_WITHIN, "nodes stay away");
-            tokio::time::sleep(LONG_PAUSE).await;
+            anyhow::ensure!(
+                start.elapsed() < WORKLOAD_TIMEOUT,
+                "timed out waiting for nodes to reconnect"
+            );
+            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
         }
         let used = Usage {
             log_entries: 0,
             ..self.usage().await?
         };
         let work = format!("{nodes} nodes ready again after a crash");
-        Ok(row(work, 0, nodes, begin.elapsed(), used))
+        Ok(row(work, 0, nodes, start.elapsed(), used))
     }
 
     async fn ready_count(&mut self) -> anyhow::Result<usize> {
@@ -276,7 +285,7 @@ impl Scene {
             .count())
     }
 
-    /// How many tasks run on the nodes of one process.
+    /// Counts the tasks on the nodes of one process.
     async fn tasks_of(&mut self, name: &str) -> anyhow::Result<usize> {
         let nodes = self.control.list_nodes(ListNodesRequest::default()).await?;
         let nodes = nodes.into_inner().nodes.into_iter();
@@ -304,10 +313,10 @@ impl Scene {
         let request = ListServiceStatusesRequest {
             services: vec![self.service()?.id.clone()],
         };
-        let begin = Instant::now();
+        let start = Instant::now();
         loop {
-            let answer = self.control.list_service_statuses(request.clone()).await?;
-            let running = answer
+            let response = self.control.list_service_statuses(request.clone()).await?;
+            let running = response
                 .into_inner()
                 .statuses
                 .first()
@@ -316,14 +325,17 @@ impl Scene {
                 return Ok(());
             }
             let what = format!("{count} running tasks (now {})", running.unwrap_or(0));
-            pause(begin, &what).await?;
+            pause(start, &what).await?;
         }
     }
 
     async fn usage(&self) -> anyhow::Result<Usage> {
         let manager = &self.group.members[0];
         Ok(Usage {
-            log_entries: manager.status_within(STATUS_WITHIN).await?.last_index,
+            log_entries: manager
+                .status_with_timeout(STATUS_TIMEOUT)
+                .await?
+                .last_index,
             ..usage::of_process(manager.pid())?
         })
     }
@@ -334,14 +346,14 @@ impl Scene {
         Ok((Instant::now(), before))
     }
 
-    /// The figures of some work, or of each of its equal parts.
+    /// Finishes a measurement, averaging over `parts` equal steps.
     async fn end(
         &self,
-        (begin, before): (Instant, Usage),
+        (start, before): (Instant, Usage),
         work: String,
         parts: u32,
-    ) -> anyhow::Result<Measured> {
-        let time = begin.elapsed();
+    ) -> anyhow::Result<Measurement> {
+        let time = start.elapsed();
         let mut used = self.usage().await?.since(before);
         used.cpu /= parts;
         used.log_entries /= u64::from(parts);
@@ -355,13 +367,13 @@ impl Scene {
     }
 }
 
-/// Waits a little, unless the work has taken too long already.
-async fn pause(begin: Instant, what: &str) -> anyhow::Result<()> {
+/// Sleeps for one poll interval, or fails if the workload has timed out.
+async fn pause(start: Instant, what: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
-        begin.elapsed() < ROW_WITHIN,
-        "no end after {ROW_WITHIN:?}: {what}"
+        start.elapsed() < WORKLOAD_TIMEOUT,
+        "timed out after {WORKLOAD_TIMEOUT:?} waiting for {what}"
     );
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())
 }
 

@@ -1,8 +1,7 @@
-//! Compares the compiled descriptors with the facts, in both directions.
+//! Compares the compiled descriptors with the recorded SwarmKit schema, in both directions.
 //!
-//! Both sides are first brought into one form: an ordered map from a name, such as
-//! `docker.swarmkit.v1.Node.spec`, to a line of text that describes the thing. Two such maps are
-//! equal or the test lists the names that differ.
+//! Each side is flattened to a map from a name, such as `docker.swarmkit.v1.Node.spec`, to a
+//! one-line description, so that a failure lists the names that differ.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ use swarm_manager::api::{FILE_DESCRIPTOR_SET, roles};
 
 type Lines = BTreeMap<String, String>;
 
-fn facts() -> Value {
+fn schema() -> Value {
     serde_json::from_str(include_str!("../data/swarmkit-wire.json")).unwrap()
 }
 
@@ -25,29 +24,29 @@ fn descriptors() -> Vec<FileDescriptorProto> {
     FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file
 }
 
-/// Our files of the packages that the facts speak of.
-fn described_files(facts: &Value) -> Vec<FileDescriptorProto> {
-    let packages = facts["packages"].as_object().unwrap();
+/// Returns the descriptors of the packages that the schema covers.
+fn described_files(schema: &Value) -> Vec<FileDescriptorProto> {
+    let packages = schema["packages"].as_object().unwrap();
     let mut files = descriptors();
     files.retain(|file| packages.contains_key(file.package()));
     files
 }
 
-fn assert_same(what: &str, ours: &Lines, facts: &Lines) {
-    assert!(!facts.is_empty(), "no facts about {what}");
+fn assert_same(what: &str, ours: &Lines, schema: &Lines) {
+    assert!(!schema.is_empty(), "schema has no {what}");
     let mut differences = Vec::new();
-    for (name, fact) in facts {
+    for (name, recorded) in schema {
         match ours.get(name) {
-            None => differences.push(format!("missing: {name}: {fact}")),
-            Some(line) if line != fact => {
-                differences.push(format!("differs: {name}: {line} instead of {fact}"));
+            None => differences.push(format!("missing: {name}: {recorded}")),
+            Some(line) if line != recorded => {
+                differences.push(format!("differs: {name}: {line} instead of {recorded}"));
             }
             Some(_) => {}
         }
     }
     for (name, line) in ours {
-        if !facts.contains_key(name) {
-            differences.push(format!("in addition: {name}: {line}"));
+        if !schema.contains_key(name) {
+            differences.push(format!("unexpected: {name}: {line}"));
         }
     }
     assert!(
@@ -59,7 +58,7 @@ fn assert_same(what: &str, ours: &Lines, facts: &Lines) {
 
 // ---- descriptors as lines ----
 
-/// Calls `visit` with the full name of each message, except for those that stand for map entries.
+/// Calls `visit` with the full name of each message, skipping map entries.
 fn each_message(
     scope: &str,
     list: &[DescriptorProto],
@@ -110,7 +109,7 @@ fn field_line(message: &DescriptorProto, field: &FieldDescriptorProto) -> String
     line
 }
 
-fn fact_field_line(field: &Value) -> String {
+fn schema_field_line(field: &Value) -> String {
     let mut line = format!("{} ", field["number"]);
     if field["repeated"].as_bool().unwrap_or(false) {
         line += "repeated ";
@@ -140,9 +139,9 @@ fn each_enum(file: &FileDescriptorProto, visit: &mut dyn FnMut(&str, &EnumDescri
 // ---- the comparisons ----
 
 #[test]
-fn packages_have_their_syntax_and_number_of_files() {
-    let facts = facts();
-    for (package, content) in facts["packages"].as_object().unwrap() {
+fn packages_match_schema() {
+    let schema = schema();
+    for (package, content) in schema["packages"].as_object().unwrap() {
         let files: Vec<_> = descriptors()
             .into_iter()
             .filter(|f| f.package() == package)
@@ -173,10 +172,10 @@ fn packages_have_their_syntax_and_number_of_files() {
 }
 
 #[test]
-fn messages_and_fields_are_the_recorded_ones() {
-    let facts = facts();
+fn messages_match_schema() {
+    let schema = schema();
     let (mut ours, mut theirs) = (Lines::new(), Lines::new());
-    for file in described_files(&facts) {
+    for file in described_files(&schema) {
         each_message(file.package(), &file.message_type, &mut |name, message| {
             ours.insert(name.to_owned(), "message".to_owned());
             for field in &message.field {
@@ -185,12 +184,12 @@ fn messages_and_fields_are_the_recorded_ones() {
             }
         });
     }
-    for (package, content) in facts["packages"].as_object().unwrap() {
-        for (message, fact) in content["messages"].as_object().unwrap() {
+    for (package, content) in schema["packages"].as_object().unwrap() {
+        for (message, recorded) in content["messages"].as_object().unwrap() {
             let name = format!("{package}.{message}");
-            for field in fact["fields"].as_array().unwrap() {
+            for field in recorded["fields"].as_array().unwrap() {
                 let field_name = field["name"].as_str().unwrap();
-                theirs.insert(format!("{name}.{field_name}"), fact_field_line(field));
+                theirs.insert(format!("{name}.{field_name}"), schema_field_line(field));
             }
             theirs.insert(name, "message".to_owned());
         }
@@ -199,10 +198,10 @@ fn messages_and_fields_are_the_recorded_ones() {
 }
 
 #[test]
-fn enums_and_values_are_the_recorded_ones() {
-    let facts = facts();
+fn enums_match_schema() {
+    let schema = schema();
     let (mut ours, mut theirs) = (Lines::new(), Lines::new());
-    for file in described_files(&facts) {
+    for file in described_files(&schema) {
         each_enum(&file, &mut |name, item| {
             for value in &item.value {
                 ours.insert(
@@ -212,7 +211,7 @@ fn enums_and_values_are_the_recorded_ones() {
             }
         });
     }
-    for (package, content) in facts["packages"].as_object().unwrap() {
+    for (package, content) in schema["packages"].as_object().unwrap() {
         for (item, values) in content["enums"].as_object().unwrap() {
             for (value, number) in values.as_object().unwrap() {
                 theirs.insert(format!("{package}.{item}.{value}"), number.to_string());
@@ -235,10 +234,10 @@ fn method_line(
 }
 
 #[test]
-fn services_and_methods_are_the_recorded_ones() {
-    let facts = facts();
+fn services_match_schema() {
+    let schema = schema();
     let (mut ours, mut theirs) = (Lines::new(), Lines::new());
-    for file in described_files(&facts) {
+    for file in described_files(&schema) {
         for service in &file.service {
             for method in &service.method {
                 let line = method_line(
@@ -253,30 +252,30 @@ fn services_and_methods_are_the_recorded_ones() {
             }
         }
     }
-    each_fact_method(&facts, |path, fact| {
+    each_schema_method(&schema, |path, recorded| {
         let line = method_line(
-            fact["request"].as_str().unwrap(),
-            fact["response"].as_str().unwrap(),
-            fact["client_stream"].as_bool().unwrap(),
-            fact["server_stream"].as_bool().unwrap(),
-            fact["deprecated"].as_bool().unwrap(),
+            recorded["request"].as_str().unwrap(),
+            recorded["response"].as_str().unwrap(),
+            recorded["client_stream"].as_bool().unwrap(),
+            recorded["server_stream"].as_bool().unwrap(),
+            recorded["deprecated"].as_bool().unwrap(),
         );
         theirs.insert(path, line);
     });
     assert_same("methods", &ours, &theirs);
 }
 
-fn each_fact_method(facts: &Value, mut visit: impl FnMut(String, &Value)) {
-    for (package, content) in facts["packages"].as_object().unwrap() {
+fn each_schema_method(schema: &Value, mut visit: impl FnMut(String, &Value)) {
+    for (package, content) in schema["packages"].as_object().unwrap() {
         for (service, methods) in content["services"].as_object().unwrap() {
-            for (method, fact) in methods.as_object().unwrap() {
-                visit(format!("/{package}.{service}/{method}"), fact);
+            for (method, recorded) in methods.as_object().unwrap() {
+                visit(format!("/{package}.{service}/{method}"), recorded);
             }
         }
     }
 }
 
-/// The facts do not record packing; these are the lists that the specification calls unpacked.
+/// The schema does not record packing, so SwarmKit's unpacked fields are listed here.
 #[test]
 fn only_known_lists_are_unpacked() {
     let mut unpacked = Vec::new();
@@ -302,7 +301,7 @@ fn only_known_lists_are_unpacked() {
 // ---- the authorization table ----
 
 #[test]
-fn the_role_table_is_the_recorded_one() {
+fn role_table_matches_schema() {
     let ours: Lines = roles::all()
         .iter()
         .filter(|method| !method.path.starts_with("/swarmmanager."))
@@ -316,15 +315,15 @@ fn the_role_table_is_the_recorded_one() {
         })
         .collect();
     let mut theirs = Lines::new();
-    each_fact_method(&facts(), |path, fact| {
-        let mut units: Vec<_> = fact["roles"]
+    each_schema_method(&schema(), |path, recorded| {
+        let mut units: Vec<_> = recorded["roles"]
             .as_array()
             .unwrap()
             .iter()
             .map(|role| role.as_str().unwrap())
             .collect();
         units.sort_unstable();
-        theirs.insert(path, format!("{units:?} insecure={}", fact["insecure"]));
+        theirs.insert(path, format!("{units:?} insecure={}", recorded["insecure"]));
     });
     assert_same("roles", &ours, &theirs);
 }
