@@ -5,7 +5,8 @@ use std::time::Duration;
 /// One CPU in the unit of the API.
 pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 
-/// Parses `64m`, `1.5GiB`, `1048576`: a number and a binary suffix (k, m, g, t; `b` and `ib` ignored).
+/// Parses `64m`, `1.5GiB`, `1048576`: a number and a binary suffix (k, m, g, t; `b` and `ib`
+/// ignored).
 pub fn parse_bytes(text: &str) -> Result<i64, String> {
     let lower = text.trim().to_ascii_lowercase();
     let digits_end = lower

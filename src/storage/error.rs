@@ -1,7 +1,9 @@
 //! Store errors. API clients see these messages verbatim.
 
-use super::ProposeError;
 use super::db::DbError;
+
+/// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
+pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// A read or transaction error. The first six messages match SwarmKit's and must not change.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -42,4 +44,30 @@ impl From<DbError> for StoreError {
     fn from(error: DbError) -> StoreError {
         StoreError::Disk(error.to_string())
     }
+}
+
+/// The reason a proposal failed or has an unknown outcome.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    #[error("raft: failed to process the request: node is stopped")]
+    Stopped,
+    /// Leadership was lost. The proposal may still commit.
+    #[error("raft: failed to process the request: node lost leader status")]
+    LostLeadership,
+    /// This member is not the leader and nothing was proposed. Safe to retry elsewhere.
+    #[error("raft: failed to process the request: node lost leader status")]
+    NotLeader,
+    #[error(
+        "raft: raft message is too large and can't be sent: {0} bytes, limit {MAX_REQUEST_BYTES}"
+    )]
+    TooLarge(usize),
+    /// raft-rs dropped the proposal: there is no leader, or a transfer is in progress.
+    #[error("raft proposal dropped")]
+    Dropped,
+    /// The proposal queue is full; nothing was queued.
+    #[error("too many writes are waiting for the disk; try again")]
+    Busy,
+    /// The disk is nearly full. Writes are rejected to protect the log; reads still work.
+    #[error("writes are refused: {0}")]
+    DiskFull(String),
 }

@@ -22,7 +22,7 @@
 //! * [`db`], [`log`]: wrappers for RocksDB and raft-engine.
 //! * [`tables`]: object schemas and the row and index formats.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
-//! * [`recovery`], [`snapshot`], [`inspect`], [`backup`]: operations on a complete state.
+//! * [`recovery`], [`snapshot`], [`rotation`], [`backup`], [`inspect`]: operations on all data.
 //!
 //! See `docs/design/storage.md` for the design and its rationale.
 
@@ -38,6 +38,7 @@ mod membership;
 pub mod metrics;
 pub mod quarantine;
 pub mod recovery;
+pub mod rotation;
 pub mod safety;
 pub mod snapshot;
 pub mod state_dir;
@@ -49,13 +50,14 @@ mod tests;
 pub mod testutil;
 pub mod watch;
 
-pub use error::StoreError;
+pub use error::{ProposeError, StoreError};
 pub use membership::Membership;
 pub use recovery::{EngineOptions, Engines, OpenError};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
-pub use store::proposal::{Position, Proposal, ProposeError, Proposer};
-pub use store::{Batch, By, ReadTx, Store, StoreOptions, Tx};
+pub use store::history::{ResumeError, Resumption};
+pub use store::proposal::{Position, Proposal, Proposer};
+pub use store::{Batch, ReadTx, Store, StoreOptions, Tx};
+pub use tables::By;
 pub use tables::object::{Action, AnyObject, StoreObject, Table};
 pub use watch::events::{Change, EventBatch, Interest, RecvError, Subscription};
-pub use watch::history::{ResumeError, Resumption};

@@ -34,6 +34,10 @@ use super::files;
 const DIR_MODE: u32 = 0o700;
 /// Default mode of created files.
 pub const FILE_MODE: u32 = 0o600;
+/// Name of the file that makes a directory a backup.
+pub const BACKUP_FILE: &str = "BACKUP";
+/// Name of the file that makes a directory a checkpoint.
+pub const CHECKPOINT_FILE: &str = "CHECKPOINT";
 /// Time to wait for the lock. A killed process may still hold it when its successor starts.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);

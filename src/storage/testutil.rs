@@ -11,10 +11,11 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::ProposeError;
 use super::crypto::seal::{Dek, DekRing};
 use super::db::{Db, DbOptions};
 use super::store::apply::{CommittedEntry, Payload};
-use super::store::proposal::{HistoryError, Position, Proposal, ProposeError, Proposer};
+use super::store::proposal::{HistoryError, Position, Proposal, Proposer};
 use super::store::{Inner, Store};
 
 /// The index increment per proposal.

@@ -15,8 +15,8 @@ use swarm_manager::api::types::{
     Annotations, Config, ConfigSpec, InternalRaftRequest, StoreAction,
 };
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
-use swarm_manager::storage::crypto::rotation::{Phase, rotate};
 use swarm_manager::storage::crypto::seal::DekRing;
+use swarm_manager::storage::rotation::{Phase, rotate};
 use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Payload, Table};

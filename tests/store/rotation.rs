@@ -9,11 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use swarm_manager::api::types::Service;
 use swarm_manager::identity::{Kek, KeyFile};
-use swarm_manager::storage::crypto::rotation::{
-    LogKeys, Phase, RotationError, RotationProgress, rotate,
-};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing, KeyId};
 use swarm_manager::storage::log::RaftLog;
+use swarm_manager::storage::rotation::{LogKeys, Phase, RotationError, RotationProgress, rotate};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{EngineOptions, Engines, Store};
 

@@ -30,7 +30,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let renewal = recertify(&arguments.dir, &keys, &passphrases, &clock)?;
     let format_time = time::rfc3339_secs;
     let before = match renewal.before {
-        Some((from, to)) => format!("The old one was valid from {} to {}", at(from), at(to)),
+        Some((from, to)) => format!(
+            "The old one was valid from {} to {}",
+            format_time(from),
+            format_time(to)
+        ),
         None => "The old one could not be read".to_owned(),
     };
     let _ = writeln!(
@@ -38,9 +42,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         "Manager {} has a certificate that is valid from {} to {}.\n{before}; the current time is {}. Start the manager \
          as usual.",
         renewal.node_id,
-        at(renewal.after.0),
-        at(renewal.after.1),
-        at(clock.unix_secs()),
+        format_time(renewal.after.0),
+        format_time(renewal.after.1),
+        format_time(clock.unix_secs()),
     );
     Ok(true)
 }

@@ -73,7 +73,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
             reason: causes(&error),
         });
     }
-    let index = if arguments.index { Some(inspection.check()?) } else { None };
+    let index = if arguments.index {
+        Some(inspection.check()?)
+    } else {
+        None
+    };
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let clean = verification.is_clean() && index_is_clean;
     print::to_stdout(|out| match arguments.format.format {

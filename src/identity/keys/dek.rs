@@ -28,8 +28,8 @@ use zeroize::Zeroizing;
 use super::key_file::{KeyFile, KeyFileError};
 use crate::api::types::MaybeEncryptedRecord;
 use crate::api::types::maybe_encrypted_record::Algorithm;
-use crate::storage::crypto::rotation::{KeyHolder, RotationError};
 use crate::storage::crypto::seal::{self, DekRing, SealError};
+use crate::storage::rotation::{KeyHolder, RotationError};
 
 /// Length of a new data key.
 pub const DEK_BYTES: usize = 32;

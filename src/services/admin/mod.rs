@@ -34,7 +34,7 @@ use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::raft::{Handle, MemberView};
 use crate::storage::backup::{BackupError, Label, Listed, Manifest, Passphrase, Seen};
-use crate::storage::crypto::rotation::RotationProgress;
+use crate::storage::rotation::RotationProgress;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;

@@ -18,7 +18,7 @@ use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
 use crate::storage::Store;
 use crate::storage::backup::checkpoints::Checkpoints;
-use crate::storage::crypto::rotation::{self, Phase, RotationError, RotationProgress};
+use crate::storage::rotation::{self, Phase, RotationError, RotationProgress};
 
 /// Time between two looks into the key file's state, and before a failed exchange is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(5);

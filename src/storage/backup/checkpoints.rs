@@ -24,12 +24,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
-use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
+use crate::storage::db::active;
+use crate::storage::state_dir::{self, CHECKPOINT_FILE, FILE_MODE, StateDir, StateDirError};
 use crate::storage::store::Store;
 use crate::storage::{backup, files, recovery};
 
-/// Name of the file that makes a directory a checkpoint.
-pub const CHECKPOINT_FILE: &str = "CHECKPOINT";
 /// Upper limit on retained checkpoints, regardless of the cluster setting.
 pub const KEPT_MAX: u64 = 100;
 /// The staging directory.
@@ -100,14 +99,14 @@ impl Checkpoints {
             .map_err(|error| StateDirError::io("remove", partial, error))?;
         let tables = partial.join("raft/db");
         state_dir::create_dir(&tables)?;
-        let database = tables.join(recovery::FIRST_NUMBER.to_string());
+        let database = tables.join(active::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
         let found = backup::read_checkpoint_info(&database, &store.data_keys())?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
         write(
             "raft/db/ACTIVE",
-            recovery::active_text(recovery::FIRST_NUMBER).as_bytes(),
+            active::active_text(active::FIRST_NUMBER).as_bytes(),
         )?;
         write("raft/FORMAT", recovery::format_text().as_bytes())?;
         let link = partial.join("certificates");
@@ -147,11 +146,6 @@ impl Checkpoints {
     fn path(&self, index: u64) -> PathBuf {
         self.root.join(index.to_string())
     }
-}
-
-/// Returns true if the directory is a checkpoint.
-pub fn is_checkpoint(dir: &Path) -> bool {
-    dir.join(CHECKPOINT_FILE).exists()
 }
 
 /// Lists checkpoints, oldest first, skipping those with unreadable metadata.

@@ -39,6 +39,7 @@ use super::log::LogError;
 use super::state_dir::StateDirError;
 use super::{OpenError, StoreError};
 
+pub use super::state_dir::BACKUP_FILE;
 pub use cipher::{Passphrase, PassphraseError};
 pub use files::require_reserve;
 pub use manifest::{FileEntry, Label, Manifest, ManifestMember};
@@ -48,9 +49,6 @@ pub use restore::{Restored, restore};
 pub use retention::{Claim, Pruned, prune, remove_partials};
 pub(super) use write::read_checkpoint_info;
 pub use write::{Facts, Plan, SmallFile, Written, prepare_directory, read_small_files, write};
-
-/// Name of the file that makes a directory a backup.
-pub const BACKUP_FILE: &str = "BACKUP";
 
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]

@@ -13,10 +13,10 @@ use super::write::linked_rocksdb_version;
 use super::{Backup, BackupError, Observer, Progress, Step};
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, DbOptions};
+use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::files;
 use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
 use crate::storage::state_dir::{self, StateDir};
-use crate::storage::{files, recovery};
 
 /// The staging directory.
 const STAGING: &str = ".restoring";
@@ -178,7 +178,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
 fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let (label, manifest) = (backup.label(), backup.manifest());
     let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
-    let path = recovery::database_path(dir, recovery::FIRST_NUMBER);
+    let path = active::database_path(dir, active::FIRST_NUMBER);
     let at = {
         let info_log_dir = tempfile::tempdir_in(dir.path())
             .map_err(BackupError::io("create a directory in", dir.path()))?;

@@ -14,12 +14,12 @@ use super::name::BackupName;
 use super::retention::Claim;
 use super::{BACKUP_FILE, Backup, BackupError, Observer, Progress, Step};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, DbOptions, rows};
+use crate::storage::db::{Db, DbOptions, active};
 use crate::storage::state_dir::{self, FILE_MODE};
 use crate::storage::store::{Store, summary};
 use crate::storage::tables::object::Table;
-use crate::storage::{AnyObject, StoreError};
-use crate::storage::{files, recovery};
+use crate::storage::tables::rows;
+use crate::storage::{AnyObject, StoreError, files};
 
 /// Limits on the files that are copied through memory.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
@@ -209,8 +209,8 @@ fn fill(
 ) -> Result<(Label, Manifest), BackupError> {
     let found = read_checkpoint_info(database, ring)?;
     let tables = files_of(database)?;
-    let active = recovery::active_text(recovery::FIRST_NUMBER);
-    let numbered = format!("raft/db/{}", recovery::FIRST_NUMBER);
+    let active = active::active_text(active::FIRST_NUMBER);
+    let numbered = format!("raft/db/{}", active::FIRST_NUMBER);
     for directory in ["certificates", "raft", "raft/db", &numbered] {
         state_dir::create_dir(&partial.join(directory))?;
     }

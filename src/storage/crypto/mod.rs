@@ -1,4 +1,3 @@
-//! Encryption at rest and rotation of the data encryption key.
+//! Encryption at rest. Data key rotation is in [`super::rotation`].
 
-pub mod rotation;
 pub mod seal;

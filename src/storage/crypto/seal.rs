@@ -378,7 +378,8 @@ impl Sealer {
         Ok(sealed)
     }
 
-    /// Opens a value that was sealed under the same `context` with a header of `header_bytes` bytes.
+    /// Opens a value that was sealed under the same `context` with a header of `header_bytes`
+    /// bytes.
     pub fn open<'a>(
         &self,
         context: &[&[u8]],

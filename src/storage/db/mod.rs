@@ -8,11 +8,9 @@
 //! another. Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB
 //! compression is enabled only for indexes.
 
+pub(super) mod active;
 mod error;
-pub mod keys;
 mod options;
-pub(super) mod records;
-pub(super) mod rows;
 #[cfg(test)]
 mod tests;
 mod view;

@@ -11,13 +11,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 
-use crate::storage::Store;
-use crate::storage::StoreError;
 use crate::storage::crypto::seal::INDEX_HASH_BYTES;
-use crate::storage::db::keys::{self, Form, Index, KeyRef, take_text};
-use crate::storage::db::{ColumnFamily, View, records, rows};
-use crate::storage::store::summary::{self, ServiceTasks, TableCounts};
+use crate::storage::db::{ColumnFamily, View};
+use crate::storage::store::summary::{self};
+use crate::storage::tables::digest::{ServiceTasks, TableCounts};
+use crate::storage::tables::keys::{self, Form, Index, KeyRef, take_text};
 use crate::storage::tables::object::{AnyObject, Table};
+use crate::storage::tables::{records, rows};
+use crate::storage::{Store, StoreError};
 
 /// Maximum number of faults listed. Further ones are only counted.
 pub const LISTED_FAULTS_MAX: usize = 100;

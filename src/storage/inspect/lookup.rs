@@ -7,10 +7,10 @@ use super::Inspection;
 use super::check::entry_owner;
 use crate::api::naming::lower;
 use crate::api::types::{NodeRole, TaskState, node_spec};
-use crate::storage::db::keys::{self, Index, ValueBuilder};
-use crate::storage::db::{ColumnFamily, View, records, rows};
+use crate::storage::db::{ColumnFamily, View};
+use crate::storage::tables::keys::{self, Index, ValueBuilder};
 use crate::storage::tables::object::{AnyObject, Table};
-use crate::storage::tables::{self, NameRule, check_selector};
+use crate::storage::tables::{self, NameRule, check_selector, records, rows};
 use crate::storage::{By, StoreError};
 
 /// Size of the slot number in a service and slot key.

@@ -8,7 +8,7 @@
 //! [`check`] compares indexes with objects, and [`state_hash`] compares replicas with each other.
 
 pub mod check;
-pub mod diff;
+mod diff;
 mod entries;
 mod lookup;
 pub mod state_hash;
@@ -26,20 +26,20 @@ use serde::Serialize;
 
 use super::backup::checkpoints::{self, Label};
 use super::crypto::seal::DekRing;
-use super::db::{Applied, Db, rows};
-use super::log::RESTORED_MARKER;
+use super::db::{Applied, Db};
 use super::log::scan::{self, Queue};
-use super::log::{LogPosition, Overlay, RaftLog};
+use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
 use super::recovery::{self, EngineOptions, OpenError, ReadOnlyEngines};
 use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
 use super::state_dir::{StateDir, StateDirError};
+use super::tables::rows;
 use super::{AnyObject, StoreError, Table};
 use crate::api::time::rfc3339_secs;
 use crate::api::types::{NodeRole, TaskState};
 
-pub(super) use diff::diff_table;
-pub use diff::{Difference, Summary as DiffSummary, diff};
+pub use super::tables::diff::{Difference, Side, Summary as DiffSummary};
+pub use diff::diff;
 pub use entries::{ActionLine, EntryKind, EntryLine, MemberChange};
 pub use lookup::{LookupError, check_lookup, index_of_name};
 pub use stats::{

@@ -17,12 +17,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::storage::StoreError;
 use crate::storage::backup::throttle;
-use crate::storage::db::{ColumnFamily, rows};
-use crate::storage::store::MarkedState;
-use crate::storage::store::Store;
-use crate::storage::store::proposal::{Proposal, ProposeError};
+use crate::storage::db::ColumnFamily;
+use crate::storage::store::proposal::Proposal;
+use crate::storage::store::{MarkedState, Store};
+use crate::storage::tables::rows;
+use crate::storage::{ProposeError, StoreError};
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -272,7 +272,7 @@ pub(crate) mod tests {
         let other = fingerprint(|store| overwrite(store, "b", "another")).await;
         assert_ne!(other.unwrap(), intact);
         let corrupt = fingerprint(|store| {
-            let key = crate::storage::db::keys::row(crate::storage::Table::Service, "b");
+            let key = crate::storage::tables::keys::row(crate::storage::Table::Service, "b");
             let db = store.db();
             let mut row = db.get(ColumnFamily::Obj, &key).unwrap().unwrap();
             *row.last_mut().unwrap() ^= 1;
@@ -287,7 +287,7 @@ pub(crate) mod tests {
     /// Renames a service directly in the database, bypassing the store.
     pub fn overwrite(store: &TestStore, id: &str, name: &str) {
         use prost::Message as _;
-        let key = crate::storage::db::keys::row(crate::storage::Table::Service, id);
+        let key = crate::storage::tables::keys::row(crate::storage::Table::Service, id);
         let db = store.db();
         let mut changes = db.changes();
         let payload = service(id, name).encode_to_vec();

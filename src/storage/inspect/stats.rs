@@ -9,9 +9,10 @@ use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
 use super::Inspection;
-use crate::storage::db::{ColumnFamily, Db, rows};
+use crate::storage::db::{ColumnFamily, Db};
 use crate::storage::store::proposal;
 use crate::storage::tables::object::Table;
+use crate::storage::tables::rows;
 use crate::storage::{OpenError, StoreError};
 
 /// Disk usage of a state directory.

@@ -24,7 +24,7 @@ impl<F: FileSystem> RaftLog<F> {
             attempt: "read the epoch of",
             dir: self.dir.display().to_string(),
             reason: error.to_string(),
-            advice: super::ADVICE_DAMAGED,
+            advice: super::ADVICE_CORRUPT,
         })
     }
 }
@@ -116,7 +116,7 @@ impl RaftLog {
         self.put_marker(&mut batch, FORCED_MARKER, at)?;
         self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;
         if let Some(first) = entries.first() {
-            self.lower_mark(first.index - 1)?;
+            self.lower_watermark(first.index - 1)?;
         }
         self.write(batch, "start a new epoch in")?;
         self.identity = Some(identity);

@@ -20,13 +20,15 @@ use std::{fs, io};
 use raft_engine::env::FileSystem;
 
 use super::crypto::seal::DekRing;
-use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta, rows};
+use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
+use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
     Disk, LogError, LogOptions, MarkFile, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog, Watermark,
 };
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
+use super::tables::rows;
 use validate::{DiskState, RecoveryAction, validate};
 
 pub use loss::LogLoss;
@@ -37,8 +39,6 @@ pub use validate::ValidationError;
 const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
 /// Disk space needed to open both engines: a 9 MiB WAL, 2 MiB of raft log and small files.
 const OPEN_BYTES_MIN: u64 = 16 << 20;
-/// Number of the first database; each installed snapshot takes the next.
-pub(super) const FIRST_NUMBER: u64 = 1;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
 /// Bound on repair iterations. Each kind of loss occurs at most once.
@@ -460,42 +460,17 @@ fn is_empty(path: &Path) -> Result<bool, OpenError> {
     Ok(entries.next().is_none())
 }
 
-/// Returns the directory of the database with this number.
-pub(super) fn database_path(dir: &StateDir, number: u64) -> PathBuf {
-    dir.raft_db().join(number.to_string())
-}
-
-/// Durably selects the active database.
-pub(super) fn set_active(dir: &StateDir, number: u64) -> Result<(), StateDirError> {
-    state_dir::write_atomic(
-        &dir.raft_active(),
-        active_text(number).as_bytes(),
-        FILE_MODE,
-    )
-}
-
-/// Returns the contents of `ACTIVE` for a database number.
-pub(super) fn active_text(number: u64) -> String {
-    format!("{number}\n")
-}
-
 /// Returns the path of the active database, or `None` if `ACTIVE` is missing.
 pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenError> {
     let number = active_number(dir)?;
     Ok(number.map(|number| database_path(dir, number)))
 }
 
-pub(super) fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
-    let path = dir.raft_active();
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(StateDirError::read(&path, error).into()),
-    };
-    let number = String::from_utf8_lossy(&text).trim_end().parse::<u64>();
-    let number =
-        number.map_err(|error| refused(dir, ValidationError::NoDatabase(error.to_string())))?;
-    Ok(Some(number))
+fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
+    read_active(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => refused(dir, ValidationError::NoDatabase(error.to_string())),
+        _ => StateDirError::read(&dir.raft_active(), error).into(),
+    })
 }
 
 /// Installs a snapshot that was accepted before the restart.

@@ -15,13 +15,11 @@ use super::{
     EngineOptions, OpenError, ValidationError, active_database, read_disk_state, read_format,
     refused,
 };
-use crate::storage::backup::BACKUP_FILE;
-use crate::storage::backup::checkpoints::is_checkpoint;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Applied, Db};
 use crate::storage::log::scan::{self, Queue};
 use crate::storage::log::{MarkFile, Overlay, RaftLog};
-use crate::storage::state_dir::{StateDir, StateDirError};
+use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only engines, and the predicted outcome of starting the node.
 pub struct ReadOnlyEngines {
@@ -119,7 +117,7 @@ pub fn without_log(dir: &StateDir) -> Option<&'static str> {
             "a backup, which has no log; use `swarm-db restore` to create a state directory",
         );
     }
-    is_checkpoint(dir.path()).then_some(
+    dir.path().join(CHECKPOINT_FILE).exists().then_some(
         "a checkpoint, which has no log; use `swarm-db backup` to create a restorable backup",
     )
 }

@@ -8,14 +8,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::{SnapshotError, build_accepted, clear, discard_if_corrupt};
-use crate::storage::db::{ColumnFamily, meta, rows};
-use crate::storage::inspect::{Difference, diff_table};
+use crate::storage::db::{ColumnFamily, active, meta};
 use crate::storage::state_dir::StateDir;
-use crate::storage::store::proposal::ProposeError;
 use crate::storage::store::read::State;
+use crate::storage::tables::diff::{Difference, diff_table};
 use crate::storage::tables::object::{Action, Table};
+use crate::storage::tables::rows;
 use crate::storage::watch::events::{Change, QUEUE_CHANGES_MAX};
-use crate::storage::{Membership, Store, StoreError, recovery};
+use crate::storage::{Membership, ProposeError, Store, StoreError};
 
 impl Store {
     /// Durably installs the accepted snapshot and returns its membership. A corrupt snapshot is
@@ -31,11 +31,11 @@ impl Store {
     ) -> Result<Option<Membership>, SnapshotError> {
         let _applier = self.inner.applier.lock();
         let old = self.inner.state.load_full();
-        let number = recovery::active_number(dir).map_err(super::corrupt)?;
+        let number = active::read_active(dir).map_err(super::corrupt)?;
         let old_db = old.view.db();
         let built = build_accepted(
             dir,
-            number.unwrap_or(recovery::FIRST_NUMBER),
+            number.unwrap_or(active::FIRST_NUMBER),
             old_db.sealer(),
             &old_db.sealer().keys(),
             old_db.options(),

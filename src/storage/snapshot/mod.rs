@@ -25,13 +25,14 @@ use prost::bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::crypto::seal::{DekRing, Sealer};
-use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, View, meta, rows};
+use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, View, active, meta};
 use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal;
 use super::store::read::State;
 use super::tables::object::{Action, Table};
-use super::{Membership, Store, StoreError, files, recovery};
+use super::tables::rows;
+use super::{Membership, Store, StoreError, files};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
 use decode::Decoder;
@@ -459,7 +460,7 @@ fn build_accepted(
         path: accepted,
         sealer: sealer.clone(),
     };
-    let path = recovery::database_path(dir, number + 1);
+    let path = active::database_path(dir, number + 1);
     remove(&path)?;
     let built = Db::create(&path, ring, &options)
         .map(Arc::new)
@@ -470,7 +471,7 @@ fn build_accepted(
             // The database has no other user: the store that built it is gone.
             db.flush()?;
             fail::fail_point!("snapshot::before_active");
-            recovery::set_active(dir, number + 1)?;
+            active::set_active(dir, number + 1)?;
             fail::fail_point!("snapshot::after_active", |_| {
                 let failed = failed("sync the directory of", &path);
                 Err(failed(io::Error::other("injected")))
@@ -479,8 +480,7 @@ fn build_accepted(
         });
     // Remove a failed build, which may have filled the disk. Keep it if `ACTIVE` already names it
     // (only the sync failed), because the next start needs it.
-    let is_inactive =
-        || recovery::active_number(dir).is_ok_and(|active| active != Some(number + 1));
+    let is_inactive = || active::read_active(dir).is_ok_and(|active| active != Some(number + 1));
     if built.is_err() && is_inactive() {
         remove(&path)?;
     }

@@ -16,16 +16,17 @@ use prost::bytes::Bytes;
 
 use super::overlay::{Overlay, TxChange};
 use super::pipeline::WakeList;
-use super::proposal::{self, ProposeError, RawRequest};
+use super::proposal::{self, RawRequest};
 use super::read::State;
 use super::summary::{Dirty, Summary};
 use super::tx::{Mode, ReplayError, Tx};
 use super::{MarkedState, Store};
-use crate::storage::StoreError;
-use crate::storage::db::keys::{Id, IndexKey};
-use crate::storage::db::{Applied, ColumnFamily, Db, meta, records, rows};
+use crate::storage::db::{Applied, ColumnFamily, Db, meta};
 use crate::storage::membership::Membership;
+use crate::storage::tables::keys::{Id, IndexKey};
 use crate::storage::tables::object::Table;
+use crate::storage::tables::{records, rows};
+use crate::storage::{ProposeError, StoreError};
 
 /// The contents of a committed entry.
 #[derive(Debug, Clone)]

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::Store;
-use super::pipeline::{Outcome, TxStart, Writer};
-use super::proposal::{MAX_REQUEST_BYTES, ProposeError, REQUEST_ID_BYTES};
+use super::pipeline::{Outcome, TxStart};
+use super::proposal::{MAX_REQUEST_BYTES, REQUEST_ID_BYTES};
 use super::tx::{Savepoint, Tx};
-use crate::storage::StoreError;
+use super::{Store, Writer};
+use crate::storage::{ProposeError, StoreError};
 
 /// Number of changes at which the open transaction is proposed.
 pub const BATCH_CHANGES_MAX: usize = 200;

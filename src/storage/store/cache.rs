@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::storage::db::keys::Key;
+use crate::storage::tables::keys::Key;
 use crate::storage::tables::object::{AnyObject, Table};
 
 /// Number of shards per half, to reduce lock contention.
@@ -205,7 +205,7 @@ mod tests {
 
     use super::*;
     use crate::api::types::Node;
-    use crate::storage::db::keys;
+    use crate::storage::tables::keys;
 
     fn node(id: &str) -> (Key, AnyObject) {
         let object = AnyObject::Node(Arc::new(Node {

@@ -8,6 +8,7 @@
 pub mod apply;
 pub(super) mod batch;
 mod cache;
+pub(super) mod history;
 mod overlay;
 mod pipeline;
 pub mod proposal;
@@ -24,62 +25,23 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc};
 
-use super::db::keys::Id;
-use super::db::{Db, rows};
+use super::db::Db;
+use super::tables::keys::Id;
+use super::tables::{By, rows};
 
 use super::membership::Membership;
+use super::tables::digest::{TaskCounts, TaskDigest};
 use super::tables::object::{StoreObject, Table};
 use super::watch::events::{Interest, Registry, Subscription};
-use super::{StoreError, metrics};
-use crate::api::types::{NodeRole, TaskState};
+use super::{ProposeError, StoreError, metrics};
 use apply::ApplyErrors;
 use overlay::Overlay;
-use pipeline::{Outcome, Pipeline, Writer};
-use proposal::{ProposeError, Proposer};
+use pipeline::{Outcome, Pipeline};
+use proposal::Proposer;
 use read::{Reader, State};
-use summary::{TaskCounts, TaskDigest};
 
 pub use batch::Batch;
 pub use tx::Tx;
-
-/// A selector. Using it on a table that does not support it fails with `InvalidFindBy`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum By {
-    All,
-    Or(Vec<By>),
-    IdPrefix(String),
-    /// Case-insensitive.
-    Name(String),
-    /// Case-insensitive.
-    NamePrefix(String),
-    Custom {
-        index: String,
-        value: String,
-    },
-    CustomPrefix {
-        index: String,
-        value: String,
-    },
-    /// Observed role (`node.role`), as enum value.
-    Role(NodeRole),
-    Membership(i32),
-    Kind(String),
-    Runtime(String),
-    ReferencedNetwork(String),
-    ReferencedSecret(String),
-    ReferencedConfig(String),
-    ServiceId(String),
-    NodeId(String),
-    Slot {
-        service_id: String,
-        slot: u64,
-    },
-    DesiredState(TaskState),
-    TaskState(TaskState),
-    VolumeAttachment(String),
-    VolumeGroup(String),
-    Driver(String),
-}
 
 /// The store's memory limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,10 +88,17 @@ pub(super) struct Inner {
     pub applier: Mutex<()>,
     pub apply_errors: ApplyErrors,
     pub membership: RwLock<Membership>,
-    /// The next request ID, without its top bit. A random start keeps requests of different runs and
-    /// members apart.
+    /// The next request ID, without its top bit. A random start keeps requests of different runs
+    /// and members apart.
     pub next_request: AtomicU64,
     pub closed: AtomicBool,
+}
+
+/// The state guarded by the writer lock.
+#[derive(Default)]
+pub(super) struct Writer {
+    /// The part of a batch that is not proposed yet.
+    open: Option<batch::OpenBatch>,
 }
 
 /// The result of running a transaction closure.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use prost::bytes::Bytes;
 
-use crate::storage::db::keys::{self, Id, IndexKey, Key};
+use crate::storage::tables::keys::{self, Id, IndexKey, Key};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::watch::events::Change;
 

@@ -16,14 +16,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::Store;
-use super::batch::OpenBatch;
 use super::overlay::{Overlay, TxChange};
-use super::proposal::{self, MAX_REQUEST_BYTES, Proposal, ProposeError};
+use super::proposal::{self, MAX_REQUEST_BYTES, Proposal};
 use super::tx::{Mode, Tx};
+use super::{Store, Writer};
 use crate::api::time;
-use crate::storage::StoreError;
 use crate::storage::tables::object::Action;
+use crate::storage::{ProposeError, StoreError};
 
 /// Maximum number of pending transactions. Reached only when the disk stalls.
 pub const PENDING_MAX: usize = 4096;
@@ -32,13 +31,6 @@ pub const PENDING_MAX: usize = 4096;
 pub const PENDING_BYTES_MAX: usize = 14 << 20;
 /// Maximum time that an async task blocks its thread on the writer lock.
 const BLOCK_MAX: Duration = Duration::from_millis(1);
-
-/// The state guarded by the writer lock.
-#[derive(Default)]
-pub(crate) struct Writer {
-    /// The part of a batch that is not proposed yet.
-    pub open: Option<OpenBatch>,
-}
 
 /// The pending transactions and their combined changes.
 pub(crate) struct Pipeline {

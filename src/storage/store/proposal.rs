@@ -15,6 +15,8 @@ use prost::encoding::{
 };
 
 use crate::api::types::StoreActionKind;
+use crate::storage::ProposeError;
+pub use crate::storage::error::MAX_REQUEST_BYTES;
 use crate::storage::tables::object::{Action, Table};
 
 /// An encoded transaction to append to the log.
@@ -28,9 +30,6 @@ pub struct Proposal {
     pub term: u64,
 }
 
-/// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
-pub const MAX_REQUEST_BYTES: usize = 1_572_864;
-
 /// The local member's log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
@@ -40,32 +39,6 @@ pub struct Position {
     pub commit: u64,
     /// Index of the last entry in the local log.
     pub last: u64,
-}
-
-/// The reason a proposal failed or has an unknown outcome.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
-    #[error("raft: failed to process the request: node is stopped")]
-    Stopped,
-    /// Leadership was lost. The proposal may still commit.
-    #[error("raft: failed to process the request: node lost leader status")]
-    LostLeadership,
-    /// This member is not the leader and nothing was proposed. Safe to retry elsewhere.
-    #[error("raft: failed to process the request: node lost leader status")]
-    NotLeader,
-    #[error(
-        "raft: raft message is too large and can't be sent: {0} bytes, limit {MAX_REQUEST_BYTES}"
-    )]
-    TooLarge(usize),
-    /// raft-rs dropped the proposal: there is no leader, or a transfer is in progress.
-    #[error("raft proposal dropped")]
-    Dropped,
-    /// The proposal queue is full; nothing was queued.
-    #[error("too many writes are waiting for the disk; try again")]
-    Busy,
-    /// The disk is nearly full. Writes are rejected to protect the log; reads still work.
-    #[error("writes are refused: {0}")]
-    DiskFull(String),
 }
 
 /// An error reading past changes from the log.

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use super::cache::ObjectCache;
 use super::overlay::{IndexState, Overlay, RowState};
-use super::summary::{Summary, TaskDigest};
+use super::summary::Summary;
 use crate::api::naming::lower;
-use crate::storage::db::keys::{self, Id, Index, Key, ValueBuilder};
-use crate::storage::db::{Db, View, records, rows};
+use crate::storage::db::{Db, View};
+use crate::storage::tables::digest::TaskDigest;
+use crate::storage::tables::keys::{self, Id, Index, Key, ValueBuilder};
 use crate::storage::tables::object::{AnyObject, StoreObject, Table};
-use crate::storage::tables::{self, NameRule, check_selector};
+use crate::storage::tables::{self, NameRule, check_selector, records, rows};
 use crate::storage::{By, StoreError};
 
 /// Number of rows fetched per multi-get during an index lookup.

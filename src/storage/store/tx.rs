@@ -19,7 +19,7 @@ use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use crate::api::naming::lower;
 use crate::api::types::{Meta, Version};
-use crate::storage::db::keys::{self, Id, Index, IndexKey, Key, KeyList, KeyRef, ValueBuilder};
+use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, KeyRef, ValueBuilder};
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 use crate::storage::tables::{self, NameRule};
 use crate::storage::watch::events::Change;

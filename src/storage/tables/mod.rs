@@ -3,19 +3,63 @@
 //! [`AnyObject::index_keys`] is the single definition of what each index contains. Transactions,
 //! snapshot installs, checks and tools all use it, so they cannot disagree.
 
+pub(super) mod diff;
+pub mod digest;
+pub mod keys;
 pub mod object;
+pub(super) mod records;
+pub(super) mod rows;
 mod schemas;
 
 use std::borrow::Cow;
 
-use super::db::keys::{self, Index, KeyList};
-use super::{By, StoreError};
+use super::StoreError;
 use crate::api::naming::lower;
 use crate::api::types::task_spec::Runtime;
-use crate::api::types::{Annotations, TaskSpec};
+use crate::api::types::{Annotations, NodeRole, TaskSpec, TaskState};
+use keys::{Index, KeyList};
 use object::{AnyObject, StoreObject, Table};
 
 pub use schemas::service_name;
+
+/// A selector. Using it on a table that does not support it fails with `InvalidFindBy`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum By {
+    All,
+    Or(Vec<By>),
+    IdPrefix(String),
+    /// Case-insensitive.
+    Name(String),
+    /// Case-insensitive.
+    NamePrefix(String),
+    Custom {
+        index: String,
+        value: String,
+    },
+    CustomPrefix {
+        index: String,
+        value: String,
+    },
+    /// Observed role (`node.role`), as enum value.
+    Role(NodeRole),
+    Membership(i32),
+    Kind(String),
+    Runtime(String),
+    ReferencedNetwork(String),
+    ReferencedSecret(String),
+    ReferencedConfig(String),
+    ServiceId(String),
+    NodeId(String),
+    Slot {
+        service_id: String,
+        slot: u64,
+    },
+    DesiredState(TaskState),
+    TaskState(TaskState),
+    VolumeAttachment(String),
+    VolumeGroup(String),
+    Driver(String),
+}
 
 /// The uniqueness of names within a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use crate::api::naming::task_name;
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
 };
-use crate::storage::db::keys::Index;
+use crate::storage::tables::keys::Index;
 use crate::storage::{By, StoreError};
 
 impl Schema for Cluster {

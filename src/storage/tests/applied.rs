@@ -7,7 +7,8 @@ use prost::Message;
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::db::{ColumnFamily, keys, rows};
+use crate::storage::db::ColumnFamily;
+use crate::storage::tables::{keys, rows};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
 

@@ -4,9 +4,10 @@ use std::ops::ControlFlow;
 
 use super::support::*;
 use crate::api::types::*;
-use crate::storage::crypto::rotation::{KeyHolder, LogKeys, RotationError, rotate};
 use crate::storage::crypto::seal::{Dek, DekRing};
-use crate::storage::db::{ColumnFamily, keys};
+use crate::storage::db::ColumnFamily;
+use crate::storage::rotation::{KeyHolder, LogKeys, RotationError, rotate};
+use crate::storage::tables::keys;
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{By, Interest, StoreError, Table};
 

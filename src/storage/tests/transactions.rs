@@ -3,7 +3,8 @@
 use super::support::*;
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
-use crate::storage::db::{ColumnFamily, keys};
+use crate::storage::db::ColumnFamily;
+use crate::storage::tables::keys;
 use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, ProposeError, StoreError, Table};
 
@@ -151,7 +152,7 @@ async fn read_only_results_wait_for_pending_transactions() {
 async fn failed_apply_changes_nothing_and_can_be_retried() {
     let store = TestStore::new();
     let outcome: Result<(), StoreError> = store
-        .update(|tx| tx.create(service("damaged", "damaged")).map(drop))
+        .update(|tx| tx.create(service("corrupt", "corrupt")).map(drop))
         .await;
     outcome.unwrap();
     // A corrupt row makes the second entry fail with a disk error.
@@ -159,7 +160,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     let mut changes = db.changes();
     changes.put(
         ColumnFamily::Obj,
-        &keys::row(Table::Service, "damaged"),
+        &keys::row(Table::Service, "corrupt"),
         b"?",
     );
     changes.commit().unwrap();
@@ -169,8 +170,8 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     let waiting = held_create(&store, service("a", "web")).await;
     let mut entries = store.proposer().take_waiting();
     let own = entries[0].clone();
-    let damaged = Target::Service(service("damaged", "damaged"));
-    entries.push(entry(own.index + 1, [(REMOVE, damaged)]));
+    let corrupt = Target::Service(service("corrupt", "corrupt"));
+    entries.push(entry(own.index + 1, [(REMOVE, corrupt)]));
     assert!(matches!(store.apply(entries), Err(StoreError::Disk(_))));
     assert_eq!(store.pending().0, 1);
     store.end_term(ProposeError::DiskFull("full".into()));

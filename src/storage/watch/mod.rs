@@ -1,4 +1,3 @@
 //! Subscriptions to committed changes.
 
 pub mod events;
-pub mod history;

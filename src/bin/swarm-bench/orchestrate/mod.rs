@@ -1,8 +1,9 @@
 //! `swarm-bench orchestrate`: measures service convergence with one real manager and simulated
 //! nodes in separate processes.
 //!
-//! Each [`Workload`] is timed from the request until the store shows the desired state. All processes
-//! share the same CPUs, so the manager's CPU time is more meaningful than wall-clock time.
+//! Each [`Workload`] is timed from the request until the store shows the desired state. All
+//! processes share the same CPUs, so the manager's CPU time is more meaningful than wall-clock
+//! time.
 
 mod testbed;
 mod usage;
@@ -155,7 +156,10 @@ pub async fn measure(
         row.work.push_str(", on an overlay");
         record(row);
     }
-    for (work, tasks, nodes) in [(Workload::Dense, 10_000, 10), (Workload::Wide, 30_000, 1_000)] {
+    for (work, tasks, nodes) in [
+        (Workload::Dense, 10_000, 10),
+        (Workload::Wide, 30_000, 1_000),
+    ] {
         if selected(work) {
             let mut testbed = Testbed::start(plan, &[scale.of(nodes, 2)]).await?;
             record(testbed.create(scale.of(tasks, 10)).await?);

@@ -164,8 +164,8 @@ impl Testbed {
         // Fetch the current version.
         let current = self.read_service().await?;
         let request = UpdateServiceRequest {
-            service_id: now.id,
-            service_version: now.meta.and_then(|meta| meta.version),
+            service_id: current.id,
+            service_version: current.meta.and_then(|meta| meta.version),
             spec: Some(spec(self.replicas, parallelism, 1, &self.networks)),
             ..Default::default()
         };
@@ -377,7 +377,7 @@ async fn pause(start: Instant, what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The service; another `round` has other tasks.
+/// Builds the service spec. Changing `round` forces an update.
 fn spec(
     replicas: usize,
     parallelism: u64,

@@ -17,10 +17,11 @@ use std::{fs, io};
 use serde::Serialize;
 
 use super::Inspection;
-use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta, records, rows};
+use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::log::{MarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::object::Table;
+use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
 use table_file::CorruptRegion;
 

@@ -10,12 +10,12 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
-use super::events::{Change, EventBatch, Interest, RecvError, Subscription};
 use crate::storage::StoreError;
-use crate::storage::db::records;
 use crate::storage::store::Store;
 use crate::storage::store::proposal::{self, HistoryError, Proposer};
 use crate::storage::tables::object::AnyObject;
+use crate::storage::tables::records;
+use crate::storage::watch::events::{Change, EventBatch, Interest, RecvError, Subscription};
 
 /// Entries per read. Even at maximum size they fit the log's 64 MiB read limit.
 const CHUNK_ENTRIES: u64 = 32;

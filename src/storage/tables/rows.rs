@@ -6,11 +6,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Changes, ColumnFamily, Db, View, keys, meta};
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::crypto::seal::Sealer;
+use crate::storage::db::{Changes, ColumnFamily, Db, View, meta};
 use crate::storage::membership::Membership;
+use crate::storage::tables::keys;
 use crate::storage::tables::object::{AnyObject, Table};
 
 /// Size of a row header: u64be entry index and u32be payload length.

@@ -14,11 +14,11 @@
 
 use super::keys::Key;
 use super::rows::{ADVICE, id_of};
-use super::{Changes, ColumnFamily, Db, View};
 use crate::api::types::Task;
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
-use crate::storage::store::summary::{Discarded, ServiceTasks, TableCounts, TaskDigest};
+use crate::storage::db::{Changes, ColumnFamily, Db, View};
+use crate::storage::tables::digest::{Discarded, ServiceTasks, TableCounts, TaskDigest};
 use crate::storage::tables::object::{AnyObject, Table};
 
 const DIGEST: u8 = 0x80;

@@ -19,11 +19,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::seal::{DekRing, KeyId, SealError};
-use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta, records, rows};
+use super::crypto::seal::{DekRing, KeyId, SealError};
+use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta};
 use crate::storage::store::Store;
 use crate::storage::store::read::State;
 use crate::storage::tables::object::Table;
+use crate::storage::tables::{records, rows};
 use crate::storage::{StoreError, files};
 
 /// Maximum rows resealed per step. A step blocks the applier for a few milliseconds.

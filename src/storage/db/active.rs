@@ -1,0 +1,39 @@
+//! Numbered database directories and the `ACTIVE` file that selects one of them.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
+
+/// Number of the first database; each installed snapshot takes the next.
+pub const FIRST_NUMBER: u64 = 1;
+
+/// Returns the directory of the database with this number.
+pub fn database_path(dir: &StateDir, number: u64) -> PathBuf {
+    dir.raft_db().join(number.to_string())
+}
+
+/// Durably selects the active database.
+pub fn set_active(dir: &StateDir, number: u64) -> Result<(), StateDirError> {
+    state_dir::write_atomic(
+        &dir.raft_active(),
+        active_text(number).as_bytes(),
+        FILE_MODE,
+    )
+}
+
+/// Returns the contents of `ACTIVE` for a database number.
+pub fn active_text(number: u64) -> String {
+    format!("{number}\n")
+}
+
+/// Reads the active database's number. Returns `None` if `ACTIVE` is missing, and an
+/// `InvalidData` error if it is malformed.
+pub fn read_active(dir: &StateDir) -> io::Result<Option<u64>> {
+    let text = match fs::read_to_string(dir.raft_active()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => text?,
+    };
+    let number = text.trim_end().parse().map(Some);
+    number.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}

@@ -1,0 +1,173 @@
+//! Comparison of the objects in two databases, as a constant-memory merge in ID order. Objects are
+//! equal if their decrypted bytes are. Logs are not compared.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::storage::StoreError;
+use crate::storage::db::{Db, Rows, View};
+use crate::storage::tables::object::{AnyObject, Table};
+use crate::storage::tables::rows::{self, OpenRow};
+
+/// An object that differs between the two sides.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Difference {
+    /// Only the second side has it.
+    Added(AnyObject),
+    /// Only the first side has it.
+    Removed(AnyObject),
+    Changed {
+        old: AnyObject,
+        new: AnyObject,
+    },
+    /// The row cannot be read on one side.
+    Unreadable {
+        side: Side,
+        reason: String,
+    },
+}
+
+/// One of the two directories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Side {
+    First,
+    Second,
+}
+
+/// Per-table counts of equal and differing objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Summary {
+    pub table: &'static str,
+    pub same: u64,
+    pub added: u64,
+    pub removed: u64,
+    pub changed: u64,
+    pub unreadable: u64,
+}
+
+impl Summary {
+    /// Returns true if all readable objects are equal.
+    pub fn is_same(&self) -> bool {
+        self.added + self.removed + self.changed == 0
+    }
+}
+
+/// A row iterator with one row of lookahead.
+struct Cursor<'a> {
+    db: &'a Arc<Db>,
+    rows: Rows<'a>,
+    /// Key and content of the next row.
+    next: Option<(Vec<u8>, Result<OpenRow, StoreError>)>,
+}
+
+impl Cursor<'_> {
+    fn advance(&mut self) -> Result<(), StoreError> {
+        self.next = self.rows.next_row()?.map(|(key, sealed)| {
+            let opened = rows::open(self.db, key, sealed);
+            (key.to_vec(), opened)
+        });
+        Ok(())
+    }
+}
+
+/// Calls `f` with each difference in a table, in ID order. Returns `None` if `f` stops early.
+pub(in crate::storage) fn diff_table(
+    table: Table,
+    first: &View,
+    second: &View,
+    f: &mut impl FnMut(Table, Difference) -> ControlFlow<()>,
+) -> Result<Option<Summary>, StoreError> {
+    let mut summary = Summary {
+        table: table.name(),
+        same: 0,
+        added: 0,
+        removed: 0,
+        changed: 0,
+        unreadable: 0,
+    };
+    let family = rows::family_of(table);
+    let prefix = [table as u8];
+    let mut old = Cursor {
+        db: first.db(),
+        rows: first.rows_with_prefix(family, &prefix)?,
+        next: None,
+    };
+    let mut new = Cursor {
+        db: second.db(),
+        rows: second.rows_with_prefix(family, &prefix)?,
+        next: None,
+    };
+    old.advance()?;
+    new.advance()?;
+    loop {
+        let order = match (&old.next, &new.next) {
+            (None, None) => return Ok(Some(summary)),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            (Some((old, _)), Some((new, _))) => old.cmp(new),
+        };
+        let old_row = match order {
+            Ordering::Greater => None,
+            _ => old.next.take(),
+        };
+        let new_row = match order {
+            Ordering::Less => None,
+            _ => new.next.take(),
+        };
+        for difference in compare(&old_row, &new_row, &mut summary) {
+            if f(table, difference).is_break() {
+                return Ok(None);
+            }
+        }
+        if old_row.is_some() {
+            old.advance()?;
+        }
+        if new_row.is_some() {
+            new.advance()?;
+        }
+    }
+}
+
+type KeyedRow = Option<(Vec<u8>, Result<OpenRow, StoreError>)>;
+
+/// Compares the two rows of one ID.
+fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {
+    if let (Some((_, Ok(old))), Some((_, Ok(new)))) = (old, new)
+        && old.payload == new.payload
+    {
+        summary.same += 1;
+        return Vec::new();
+    }
+    let decoded = |row: &KeyedRow, side| {
+        let (key, row) = row.as_ref()?;
+        let row = row.as_ref().map_err(Clone::clone);
+        let object = row.and_then(|row| row.decode(key));
+        Some(object.map_err(|error| Difference::Unreadable {
+            side,
+            reason: error.to_string(),
+        }))
+    };
+    match (decoded(old, Side::First), decoded(new, Side::Second)) {
+        (Some(Ok(old)), Some(Ok(new))) => {
+            summary.changed += 1;
+            vec![Difference::Changed { old, new }]
+        }
+        (Some(Ok(old)), None) => {
+            summary.removed += 1;
+            vec![Difference::Removed(old)]
+        }
+        (None, Some(Ok(new))) => {
+            summary.added += 1;
+            vec![Difference::Added(new)]
+        }
+        (old, new) => {
+            summary.unreadable += 1;
+            let reasons = [old, new].into_iter().flatten();
+            reasons.filter_map(Result::err).collect()
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Compact task summaries and table counts, which can be read without decoding any object.
+//!
+//! They are written in the same batch as the objects that they describe.
+
+use serde::{Deserialize, Serialize};
+
+use super::object::Table;
+use crate::api::types::{Task, TaskState};
+use crate::storage::codec::Record;
+
+/// Maximum names tracked per service. Beyond this, the service is a candidate for every name.
+pub const SERVICE_NAMES_MAX: usize = 32;
+/// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
+pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
+
+/// The most frequently read fields of a task. Contains no user strings, so it is not sealed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskDigest {
+    pub service_id: String,
+    pub node_id: String,
+    pub slot: u64,
+    /// The desired `TaskState`.
+    pub desired_state: i32,
+    /// The observed `TaskState`.
+    pub state: i32,
+    /// `meta.version.index`.
+    pub version: u64,
+    /// Set only for jobs.
+    pub job_iteration: Option<u64>,
+}
+
+impl Record for TaskDigest {
+    const KIND: &'static str = "task digest";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 1 << 20;
+}
+
+impl TaskDigest {
+    pub fn of(task: &Task) -> TaskDigest {
+        let version = task.meta.as_ref().and_then(|meta| meta.version.as_ref());
+        TaskDigest {
+            service_id: task.service_id.clone(),
+            node_id: task.node_id.clone(),
+            slot: task.slot,
+            desired_state: task.desired_state,
+            state: task.status.as_ref().map_or(0, |status| status.state),
+            version: version.map_or(0, |version| version.index),
+            job_iteration: task.job_iteration.as_ref().map(|version| version.index),
+        }
+    }
+}
+
+/// Task counts by desired and observed state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskCounts {
+    /// Sorted (desired, observed, count) triples with non-zero counts.
+    cells: Vec<(i32, i32, u64)>,
+}
+
+impl TaskCounts {
+    /// Counts all tasks.
+    pub fn total(&self) -> u64 {
+        self.cells.iter().map(|(_, _, count)| count).sum()
+    }
+
+    /// Counts the tasks with this observed state.
+    pub fn observed(&self, state: TaskState) -> u64 {
+        self.sum(|_, observed| observed == state as i32)
+    }
+
+    /// Counts the tasks with this desired state.
+    pub fn desired(&self, state: TaskState) -> u64 {
+        self.sum(|desired, _| desired == state as i32)
+    }
+
+    /// Counts the tasks whose desired and observed states satisfy a predicate.
+    pub fn sum(&self, predicate: impl Fn(i32, i32) -> bool) -> u64 {
+        self.cells
+            .iter()
+            .filter(|(desired, observed, _)| predicate(*desired, *observed))
+            .map(|(_, _, count)| count)
+            .sum()
+    }
+
+    pub(crate) fn add(&mut self, task: &Task) {
+        let (desired, observed) = states(task);
+        match self.find(desired, observed) {
+            Ok(at) => self.cells[at].2 += 1,
+            Err(at) => self.cells.insert(at, (desired, observed, 1)),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, task: &Task) {
+        let (desired, observed) = states(task);
+        if let Ok(at) = self.find(desired, observed) {
+            self.cells[at].2 -= 1;
+            if self.cells[at].2 == 0 {
+                self.cells.remove(at);
+            }
+        }
+    }
+
+    pub(crate) fn add_all(&mut self, other: &TaskCounts) {
+        for &(desired, observed, count) in &other.cells {
+            match self.find(desired, observed) {
+                Ok(at) => self.cells[at].2 += count,
+                Err(at) => self.cells.insert(at, (desired, observed, count)),
+            }
+        }
+    }
+
+    fn find(&self, desired: i32, observed: i32) -> Result<usize, usize> {
+        self.cells
+            .binary_search_by_key(&(desired, observed), |(d, o, _)| (*d, *o))
+    }
+}
+
+fn states(task: &Task) -> (i32, i32) {
+    let observed = task.status.as_ref().map_or(0, |status| status.state);
+    (task.desired_state, observed)
+}
+
+/// A summary of one service's tasks. Sealed, because it contains names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTasks {
+    pub counts: TaskCounts,
+    /// Lower-cased service names from which task names derive. May contain stale names.
+    pub names: Vec<String>,
+    /// True if `names` overflowed, so the tasks may have any name.
+    pub any_name: bool,
+}
+
+impl Record for ServiceTasks {
+    const KIND: &'static str = "service tasks";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 1 << 20;
+}
+
+/// Number of objects in each table, in table order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableCounts(pub [u64; 10]);
+
+impl Record for TableCounts {
+    const KIND: &'static str = "table counts";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 128;
+}
+
+impl TableCounts {
+    /// Returns the number of objects in a table.
+    pub fn of(&self, table: Table) -> u64 {
+        self.0[table as usize - 1]
+    }
+}
+
+/// The indexes of the most recently discarded entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discarded(pub Vec<u64>);
+
+impl Record for Discarded {
+    const KIND: &'static str = "discarded entries";
+    const VERSION: u8 = 1;
+    const BYTES_MAX: usize = 16 << 10;
+}
+
+impl Discarded {
+    /// Each index takes at most 9 bytes, so the record stays within its limit.
+    const MAX: usize = 1024;
+
+    pub fn note(&mut self, index: u64) {
+        self.0.push(index);
+        let excess = self.0.len().saturating_sub(Discarded::MAX);
+        self.0.drain(..excess);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{TaskStatus, Version};
+    use crate::storage::codec;
+
+    fn task(desired: TaskState, observed: TaskState) -> Task {
+        Task {
+            desired_state: desired as i32,
+            status: Some(TaskStatus {
+                state: observed as i32,
+                ..Default::default()
+            }),
+            job_iteration: Some(Version { index: 4 }),
+            slot: 7,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn counts_track_adds_and_removes() {
+        let running = task(TaskState::Running, TaskState::Running);
+        let failed = task(TaskState::Shutdown, TaskState::Failed);
+        let mut counts = TaskCounts::default();
+        for task in [&running, &running, &failed] {
+            counts.add(task);
+        }
+        assert_eq!(counts.observed(TaskState::Running), 2);
+        assert_eq!(counts.desired(TaskState::Shutdown), 1);
+        let mut twice = counts.clone();
+        twice.add_all(&counts);
+        assert_eq!((counts.total(), twice.total()), (3, 6));
+        for task in [&failed, &running, &running] {
+            counts.remove(task);
+        }
+        assert_eq!(counts, TaskCounts::default());
+        counts.remove(&running);
+        assert_eq!(counts.total(), 0);
+    }
+
+    #[test]
+    fn records_round_trip_and_stay_small() {
+        let digest = TaskDigest::of(&task(TaskState::Running, TaskState::Pending));
+        let bytes = codec::encode(&digest).unwrap();
+        assert_eq!(codec::decode::<TaskDigest>(&bytes).unwrap(), digest);
+        assert_eq!((digest.slot, digest.job_iteration), (7, Some(4)));
+
+        let mut discarded = Discarded::default();
+        for index in 0..5000 {
+            discarded.note(u64::MAX - 5000 + index);
+        }
+        assert_eq!(discarded.0.len(), Discarded::MAX);
+        assert_eq!(discarded.0.last(), Some(&(u64::MAX - 1)));
+        codec::encode(&discarded).unwrap();
+    }
+}
