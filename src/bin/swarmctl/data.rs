@@ -16,6 +16,7 @@ use swarm_manager::cli::units::age;
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Args)]
+#[group(skip)]
 pub struct Create {
     name: String,
     /// Read the data from this file instead of standard input
