@@ -164,12 +164,17 @@ Suggestions:
     let summary = "\
 Service:  db (db)
 Running:  0 of 3
-Reason:   0 of 3 tasks run; 3 tasks: no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
+Reason:   0 of 3 tasks are running; 3 tasks: no suitable node: 3 with less than 1.5 GiB of memory free, 1 drained
 
 3 tasks are waiting for the same reason, for example:
 ";
     assert_eq!(fixture.service("db").await, format!("{summary}{explained}"));
-    assert!(fixture.service("old").await.contains("all 3 tasks run"));
+    assert!(
+        fixture
+            .service("old")
+            .await
+            .contains("all 3 tasks are running")
+    );
 }
 
 #[tokio::test]
@@ -238,7 +243,7 @@ async fn failed_job_task_in_slot_zero_names_its_replacement() {
     let nodes = vec![node("worker-1", 0), node("worker-2", 0)];
     let fixture = Fixture::new(nodes, vec![job], vec![failed, successor, neighbour]).await;
     let output = fixture.task("job0").await;
-    assert!(output.contains("task successor has its place"), "{output}");
+    assert!(output.contains("replaced by task successor"), "{output}");
 }
 
 #[tokio::test]
@@ -292,19 +297,15 @@ async fn each_stage_is_explained() {
             "scheduling",
             "swarmctl node update worker-1 --label zone=a",
         ),
-        ("web2", "node", "node worker-1 has not taken it up yet"),
+        ("web2", "node", "node worker-1 has not accepted it yet"),
         (
             "web3",
-            "silent node",
-            "node worker-2 is down: what the task does is not known",
+            "unreachable node",
+            "node worker-2 is down: the task's state is unknown",
         ),
-        ("web4", "running", "it runs"),
-        (
-            "web5",
-            "ended",
-            "non-zero exit (1); nothing has taken its place",
-        ),
-        ("web6", "start delay", "starts 5s after it"),
+        ("web4", "running", "running"),
+        ("web5", "ended", "non-zero exit (1); not replaced"),
+        ("web6", "start delay", "restart delay of 5s"),
     ] {
         let output = fixture.task(id).await;
         assert!(output.contains(&format!("Stage:   {stage}\n")), "{output}");
