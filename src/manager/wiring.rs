@@ -66,6 +66,7 @@ pub struct Parts {
     logs: LogServices,
     store: Store,
     raft: RaftRpc,
+    allow_engine_managers: bool,
     node_id: String,
     member: Handle,
     roles: Arc<RoleManager>,
@@ -134,6 +135,7 @@ impl Parts {
             dispatcher: Dispatcher::new(Settings::default(), managers),
             logs: LogServices::default(),
             store: store.clone(),
+            allow_engine_managers: config.allow_engine_managers,
             raft: RaftRpc::new(
                 member.clone(),
                 Arc::new(SecureDialBack(config.security.clone())),
@@ -198,7 +200,7 @@ impl Parts {
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())
-            .add_service(self.raft.membership_server())
+            .add_service(self.raft.membership_server(self.allow_engine_managers))
     }
 
     /// Returns the routes of the control socket.

@@ -1,19 +1,12 @@
-//! Raft messages and entries between two dialects of one protocol.
+//! Conversion between SwarmKit's wire types (`raftpb`) and those of raft-rs (`eraftpb`).
 //!
-//! On the wire we speak `raftpb`, the peer's dialect; the consensus library has its own, `eraftpb`. The
-//! field numbers agree, the meanings do not always: the library keeps extensions where the peer keeps
-//! other things, and the two number the kinds of configuration changes differently, so that "update this
-//! member's address" read with the library's types becomes "take this member's vote away".
+//! The field numbers agree but some meanings do not. In particular, SwarmKit's UpdateNode has the
+//! number of AddLearnerNode in raft-rs, so decoding with the wrong type would demote a voter.
 //!
-//! Guarantees, in both directions:
-//!
-//! * library extensions (priority, requested snapshot, entry context) are dropped, never sent;
-//! * unknown message types, entry types and kinds of configuration change are errors, never guessed;
-//! * what we send writes zero scalars explicitly, as the peer does, and leaves absent data absent;
-//! * entries keep the peer's encoding in the log. [`conf_change_to_library`] translates at the one place
-//!   where a change is handed to the library.
-//!
-//! Nothing here performs I/O or keeps state.
+//! * raft-rs extensions (priority, snapshot requests, entry context) are never sent.
+//! * Unknown message, entry and configuration change types are errors.
+//! * Zero scalars are written explicitly, as SwarmKit does, and empty data is omitted.
+//! * Entries keep SwarmKit's encoding in the log, and are translated only when they are applied.
 
 use prost::Message as _;
 use protobuf::ProtobufEnum as _;
@@ -22,7 +15,7 @@ use raft::eraftpb;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 
-/// Why a message or entry from outside is refused.
+/// An invalid message or entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
     #[error("raft message type {0} is not one that members exchange")]
@@ -41,21 +34,18 @@ pub enum ConvertError {
     SnapshotConfiguration(u64),
 }
 
-/// The kinds of configuration change that members of this group exchange.
+/// The type of a configuration change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
     /// Add a voter, or promote a learner.
     Add,
     AddLearner,
     Remove,
-    /// A new address for a member. The library must never see it.
+    /// Change a member's address. This is never passed to raft-rs.
     Update,
 }
 
-// ---------------------------------------------------------------------------------------------------
-// From the wire
-
-/// A message from a member, for the library.
+/// Validates and converts a peer's message.
 pub fn message_from_wire(message: raftpb::Message) -> Result<eraftpb::Message, ConvertError> {
     let kind = message.r#type.unwrap_or_default();
     let msg_type = message_type(kind)?;
@@ -101,12 +91,12 @@ fn carries_commit_term(kind: eraftpb::MessageType) -> bool {
     )
 }
 
-/// The library's message type, which must be one of the nineteen that both dialects share.
+/// Converts a message type. Only the nineteen types common to both are valid.
 fn message_type(kind: i32) -> Result<eraftpb::MessageType, ConvertError> {
     eraftpb::MessageType::from_i32(kind).ok_or(ConvertError::MessageType(kind))
 }
 
-/// The library trusts the entries of an append to follow each other; a gap would end the process.
+/// Checks that appended entries are consecutive. raft-rs panics on a gap.
 fn check_consecutive(before: u64, entries: &[raftpb::Entry]) -> Result<(), ConvertError> {
     let mut after = before;
     for entry in entries {
@@ -119,7 +109,7 @@ fn check_consecutive(before: u64, entries: &[raftpb::Entry]) -> Result<(), Conve
     Ok(())
 }
 
-/// An entry from a member, checked so that it can be applied once it is committed.
+/// Converts a peer's entry, checking that it could be applied once committed.
 pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertError> {
     let index = entry.index.unwrap_or_default();
     let kind = entry.r#type.unwrap_or_default();
@@ -130,7 +120,7 @@ pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertEr
             out.set_entry_type(eraftpb::EntryType::EntryConfChange);
             decode_conf_change(index, entry.data.as_deref().unwrap_or_default())?;
         }
-        // The peer ignores a version 2 change without changing its configuration; we would not.
+        // SwarmKit ignores version 2 changes, so applying one would diverge from it.
         Ok(raftpb::EntryType::EntryConfChangeV2) | Err(_) => {
             return Err(ConvertError::EntryType { index, kind });
         }
@@ -161,14 +151,11 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
     out.mut_metadata().index = index;
     out.mut_metadata().term = metadata.term.unwrap_or_default();
     out.mut_metadata()
-        .set_conf_state(conf_state_to_library(conf_state));
+        .set_conf_state(conf_state_to_raft_rs(conf_state));
     Ok(out)
 }
 
-// ---------------------------------------------------------------------------------------------------
-// To the wire
-
-/// A message of the library's, for a member. `None` for proposals: members never forward them.
+/// Converts an outgoing message. Returns `None` for proposals, which are never forwarded.
 pub fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message> {
     if message.get_msg_type() == eraftpb::MessageType::MsgPropose {
         return None;
@@ -187,7 +174,7 @@ pub fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message>
         index: Some(message.index),
         entries: entries.collect(),
         commit: Some(message.commit),
-        // Field 13 is younger than most engines and only for messages that stay inside a process.
+        // Only local messages use this field, and most Engines predate it.
         vote: None,
         snapshot: snapshot.map(snapshot_to_wire),
         reject: Some(message.reject),
@@ -197,7 +184,7 @@ pub fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message>
     })
 }
 
-/// An entry for a member, without the library's own fields.
+/// Converts an outgoing entry.
 pub fn entry_to_wire(entry: eraftpb::Entry) -> raftpb::Entry {
     raftpb::Entry {
         term: Some(entry.term),
@@ -212,22 +199,19 @@ fn snapshot_to_wire(mut snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     raftpb::Snapshot {
         data: some_bytes(&snapshot.data),
         metadata: Some(raftpb::SnapshotMetadata {
-            conf_state: Some(conf_state_from_library(metadata.take_conf_state())),
+            conf_state: Some(conf_state_from_raft_rs(metadata.take_conf_state())),
             index: Some(metadata.index),
             term: Some(metadata.term),
         }),
     }
 }
 
-/// No data is absent data, not empty data: both libraries then see an entry without effect.
+/// Omits empty data, so that both implementations see a no-op entry.
 fn some_bytes(bytes: &[u8]) -> Option<Vec<u8>> {
     (!bytes.is_empty()).then(|| bytes.to_vec())
 }
 
-// ---------------------------------------------------------------------------------------------------
-// Configuration
-
-/// Decodes a configuration change in the peer's encoding and names its kind.
+/// Decodes a configuration change in SwarmKit's encoding.
 pub fn decode_conf_change(
     index: u64,
     data: &[u8],
@@ -262,7 +246,7 @@ pub fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::Co
     }
 }
 
-/// The log entry of a configuration change; its place in the log is still to be filled in.
+/// Returns the entry for a configuration change, without index and term.
 pub fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
     let mut entry = eraftpb::Entry::default();
     entry.set_entry_type(eraftpb::EntryType::EntryConfChange);
@@ -270,9 +254,8 @@ pub fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
     entry
 }
 
-/// The library's form of a change, or `None` when the library has nothing to do for it: an update of
-/// an address, or a change of a kind that neither side knows.
-pub fn conf_change_to_library(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
+/// Converts a change for raft-rs. Returns `None` for an address update or an unknown type.
+pub fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
     let kind = raftpb::ConfChangeType::try_from(change.r#type.unwrap_or_default()).ok()?;
     let kind = match kind {
         raftpb::ConfChangeType::ConfChangeAddNode => eraftpb::ConfChangeType::AddNode,
@@ -288,22 +271,7 @@ pub fn conf_change_to_library(change: &raftpb::ConfChange) -> Option<eraftpb::Co
     Some(out)
 }
 
-/// The peer's form of one of the library's changes.
-pub fn conf_change_from_library(change: &eraftpb::ConfChange) -> raftpb::ConfChange {
-    let kind = match change.get_change_type() {
-        eraftpb::ConfChangeType::AddNode => raftpb::ConfChangeType::ConfChangeAddNode,
-        eraftpb::ConfChangeType::RemoveNode => raftpb::ConfChangeType::ConfChangeRemoveNode,
-        eraftpb::ConfChangeType::AddLearnerNode => raftpb::ConfChangeType::ConfChangeAddLearnerNode,
-    };
-    raftpb::ConfChange {
-        id: Some(change.id),
-        r#type: Some(kind as i32),
-        node_id: Some(change.node_id),
-        context: some_bytes(&change.context),
-    }
-}
-
-pub fn conf_state_to_library(state: raftpb::ConfState) -> eraftpb::ConfState {
+pub fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {
     eraftpb::ConfState {
         voters: state.voters,
         learners: state.learners,
@@ -314,7 +282,7 @@ pub fn conf_state_to_library(state: raftpb::ConfState) -> eraftpb::ConfState {
     }
 }
 
-pub fn conf_state_from_library(state: eraftpb::ConfState) -> raftpb::ConfState {
+pub fn conf_state_from_raft_rs(state: eraftpb::ConfState) -> raftpb::ConfState {
     raftpb::ConfState {
         voters: state.voters,
         learners: state.learners,
@@ -363,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_written_like_the_peer_writes_them() {
+    fn zeros_are_encoded_like_swarmkit() {
         let bytes = [
             0x08, 0x03, 0x10, 0x01, 0x18, 0x02, 0x20, 0x05, 0x28, 0x00, 0x30, 0x00, 0x3a, 0x0b,
             0x08, 0x00, 0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
@@ -380,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_survives_the_round_trip() {
+    fn messages_round_trip() {
         let wire = message_to_wire(append()).unwrap();
         assert_eq!(message_from_wire(wire).unwrap(), append());
 
@@ -397,13 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_without_data_has_no_data_field() {
+    fn empty_entry_has_no_data_field() {
         let wire = entry_to_wire(eraftpb::Entry::default());
         assert_eq!(wire.encode_to_vec(), [0x08, 0, 0x10, 0, 0x18, 0]);
     }
 
     #[test]
-    fn an_absent_field_means_zero() {
+    fn absent_field_means_zero() {
         let wire = raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),
             ..Default::default()
@@ -415,29 +383,29 @@ mod tests {
 
     #[test]
     fn configuration_changes_keep_their_meaning() {
-        let learner = conf_change_to_library(&conf_change(3, 5)).unwrap();
+        use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+        let converted = [0, 1, 2, 3].map(|kind| {
+            conf_change_to_raft_rs(&conf_change(kind, 5)).map(|change| change.change_type)
+        });
         assert_eq!(
-            learner.get_change_type(),
-            eraftpb::ConfChangeType::AddLearnerNode
+            converted,
+            [Some(AddNode), Some(RemoveNode), None, Some(AddLearnerNode)]
         );
-        assert_eq!(conf_change_to_library(&conf_change(2, 5)), None);
-        for kind in [
-            eraftpb::ConfChangeType::AddNode,
-            eraftpb::ConfChangeType::RemoveNode,
-            eraftpb::ConfChangeType::AddLearnerNode,
-        ] {
-            let mut change = eraftpb::ConfChange::default();
-            change.set_change_type(kind);
-            change.id = 3;
-            change.node_id = 9;
-            change.context = vec![1].into();
-            let wire = conf_change_from_library(&change);
-            assert_eq!(conf_change_to_library(&wire), Some(change));
-        }
     }
 
     #[test]
-    fn message_types_that_never_travel_are_refused() {
+    fn vote_request_keeps_its_commit_term() {
+        let mut vote = eraftpb::Message::default();
+        vote.set_msg_type(eraftpb::MessageType::MsgRequestPreVote);
+        (vote.commit, vote.commit_term) = (9, 4);
+        assert_eq!(
+            message_from_wire(message_to_wire(vote.clone()).unwrap()),
+            Ok(vote)
+        );
+    }
+
+    #[test]
+    fn local_message_types_are_rejected() {
         for kind in 19..=23 {
             let wire = raftpb::Message {
                 r#type: Some(kind),
@@ -451,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_nested_too_deeply_is_a_decoding_error() {
+    fn deep_nesting_is_a_decode_error() {
         let mut bytes = raftpb::Message::default().encode_to_vec();
         for _ in 0..200 {
             let mut outer = vec![0x72]; // field 14, responses
@@ -463,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn library_extensions_are_stripped() {
+    fn raft_rs_extensions_are_stripped() {
         let mut message = append();
         message.priority = 3;
         message.deprecated_priority = 3;
@@ -475,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_we_cannot_apply_are_refused() {
+    fn unsupported_entries_are_rejected() {
         for kind in [2, 3, -1] {
             assert_eq!(
                 entry_from_wire(entry(kind, Vec::new())),
@@ -498,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_between_entries_is_refused() {
+    fn gap_between_entries_is_rejected() {
         let mut wire = message_to_wire(append()).unwrap();
         wire.index = Some(3);
         assert_eq!(
@@ -515,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_snapshot_is_no_snapshot() {
+    fn empty_snapshot_is_treated_as_absent() {
         let mut wire = message_to_wire(append()).unwrap();
         wire.snapshot = Some(raftpb::Snapshot::default());
         assert_eq!(message_from_wire(wire.clone()).unwrap(), append());

@@ -57,7 +57,7 @@ impl Leadership {
 }
 
 /// The local view of one member.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct MemberView {
     pub raft_id: u64,
     pub node_id: String,

@@ -55,6 +55,8 @@ pub trait LogStore: Send + 'static {
     /// Writes entries and the hard state atomically and durably, replacing any conflicting suffix.
     /// A change of only the commit index may stay in memory until the next write.
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError>;
+    /// Makes a commit index that is only in memory durable.
+    fn sync_commit(&mut self) -> Result<(), DiskError>;
     /// Drops the entries up to and including `index`, which must be durable in the state machine.
     fn compact(&mut self, index: u64) -> Result<(), DiskError>;
     /// Durably drops all entries and restarts the log after an installed snapshot.
@@ -105,6 +107,10 @@ impl LogStore for RaftLog {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
         Ok(RaftLog::append(self, entries, Some(hard_state))?)
+    }
+
+    fn sync_commit(&mut self) -> Result<(), DiskError> {
+        Ok(RaftLog::sync_commit(self)?)
     }
 
     fn compact(&mut self, index: u64) -> Result<(), DiskError> {
@@ -190,7 +196,7 @@ impl<L: LogStore> LogView<L> {
         LogView {
             log,
             cache: Cache::default(),
-            conf_state: convert::conf_state_to_library(membership.conf_state.clone()),
+            conf_state: convert::conf_state_to_raft_rs(membership.conf_state.clone()),
             applied,
             withhold_committed: false,
             corruption: RefCell::default(),
@@ -258,7 +264,7 @@ impl<L: LogStore> LogView<L> {
     ) -> Result<(), DiskError> {
         self.log.reset(index, term)?;
         self.cache = Cache::default();
-        self.conf_state = convert::conf_state_to_library(membership.conf_state.clone());
+        self.conf_state = convert::conf_state_to_raft_rs(membership.conf_state.clone());
         Ok(())
     }
 

@@ -1,7 +1,7 @@
-//! Doubles for the tests of the member: a log in memory and a state machine that notes what it is told.
+//! Test doubles for the threaded member: an in-memory log and a recording state machine.
 //!
-//! Both share their state with the test, which can look at it, make them fail, hold them up, and start a
-//! second member on what the first one left.
+//! Both share their state with the test, which can inspect it, inject failures, block calls, and
+//! restart a member on it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use super::config::Retention;
 use super::storage::{DiskError, LogStore};
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
-/// No test waits longer than this for anything.
+/// The timeout for every wait in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Something that threads change and a test waits for.
+/// A shared value whose changes a test can wait for.
 pub struct Watched<T> {
     value: Mutex<T>,
     changed: Condvar,
@@ -37,7 +37,7 @@ impl<T> Watched<T> {
         result
     }
 
-    /// Waits until `found` finds what it looks for.
+    /// Waits until `found` returns a value.
     pub fn wait<R>(&self, what: &str, mut found: impl FnMut(&mut T) -> Option<R>) -> R {
         let deadline = Instant::now() + PATIENCE;
         let mut value = self.value.lock();
@@ -56,7 +56,7 @@ impl<T> Watched<T> {
 pub struct MemState {
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
-    /// Index and term of the last forgotten entry.
+    /// The index and term of the last compacted entry.
     pub truncated: (u64, u64),
     /// Entries per durable write, in order.
     pub writes: Vec<usize>,
@@ -152,6 +152,10 @@ impl LogStore for MemLog {
         })
     }
 
+    fn sync_commit(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
     fn compact(&mut self, index: u64) -> Result<(), DiskError> {
         let term = self.term(index)?;
         self.0.with(|log| {
@@ -189,7 +193,7 @@ impl LogStore for MemLog {
     }
 }
 
-/// What a [`NotingMachine`] was told.
+/// A call recorded by a [`NotingMachine`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Told {
     Empty(u64),
@@ -217,7 +221,7 @@ pub struct Notes {
     pub poison: Option<Vec<u8>>,
 }
 
-/// A state machine that notes what it is told.
+/// A state machine that records its calls.
 #[derive(Clone)]
 pub struct NotingMachine(pub Arc<Watched<Notes>>);
 
@@ -238,7 +242,7 @@ impl NotingMachine {
         })
     }
 
-    /// Waits until it was told this.
+    /// Waits until this call is recorded.
     pub fn wait_told(&self, wanted: &Told) {
         self.0.wait(&format!("{wanted:?}"), |notes| {
             notes.told.contains(wanted).then_some(())

@@ -148,3 +148,27 @@ fn an_address_that_is_not_here_is_told() {
     let plain = nodes[0].drain();
     assert!(!plain.iter().any(|line| line.contains("no interface of")));
 }
+
+/// Of four managers, one is down and two have moved. The one that knows both addresses missed a
+/// write and cannot be elected, so it has to introduce them.
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_managers_find_each_other_through_a_third() {
+    let mut nodes = group(4);
+    nodes[2].kill();
+    create(&nodes[0], "missed").await;
+    for at in [0, 1, 3] {
+        nodes[at].kill();
+        nodes[at].port = free_port();
+    }
+    for node in &mut nodes[..3] {
+        node.spawn();
+    }
+    wait_for("a leader", SOON, || {
+        let leader = nodes[..2]
+            .iter()
+            .find(|node| status(node)["isLeader"] == true);
+        leader
+            .map(drop)
+            .ok_or_else(|| status(&nodes[2]).to_string())
+    });
+}

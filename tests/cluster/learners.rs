@@ -3,8 +3,10 @@
 
 use std::os::unix::fs::FileExt as _;
 
+use crate::harness::group::Group;
 use crate::harness::members::{IDLE, config_count, create, status, wait_whole};
 use crate::harness::mounts::SmallDisk;
+use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
 
@@ -105,4 +107,39 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     nodes[0].revive();
     wait_whole(&nodes);
     assert_eq!(config_count(&nodes[0]).await, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_transfer_resumes_after_a_broken_connection() {
+    let mut group = Group::start_apart(1).await;
+    let leader = &group.nodes[0];
+    leader.compact_often().await;
+    fill(leader, 25);
+    let (addr, token) = (group.address(leader), leader.token("manager"));
+    let mut joiner = group.prepare();
+    joiner
+        .extra
+        .extend(["--join-addr", &addr, "--join-token", &token].map(str::to_owned));
+    joiner.hold_at("snapshot::later_chunk");
+    joiner.spawn();
+    wait_for_status(leader, "received 1 MiB of a snapshot");
+
+    group.network().between(0, 1, Link::Cut);
+    group.nodes[0].wait_line("snapshot transfer interrupted");
+    create(&group.nodes[0], "during-transfer").await;
+    // The joiner stores the second chunk, but its acknowledgement is lost.
+    joiner.release();
+    group.network().heal();
+    group.nodes[0].wait_line("resumed snapshot transfer");
+    group.nodes.push(joiner);
+    group.wait_whole().await;
+    assert_eq!(status(&group.nodes[1])["objectCounts"]["config"], 26);
+    let log = group.nodes[0].drain();
+    assert_eq!(
+        log.iter()
+            .filter(|line| line.contains("sent snapshot"))
+            .count(),
+        1,
+        "{log:#?}"
+    );
 }

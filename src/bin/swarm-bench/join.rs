@@ -13,9 +13,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
+use tonic::transport::Channel;
 
 use crate::group::{Group, Member, Plan};
-use crate::{ClusterArgs, failover, percentile, plan};
+use crate::{ClusterArgs, percentile, plan};
+use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 use swarm_manager::cli::connect::control_socket;
@@ -87,18 +89,26 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
 async fn fill(leader: &Member, bytes: u64) -> anyhow::Result<()> {
     let mut control = ControlClient::new(control_socket(&leader.socket).await?);
     let data: Vec<u8> = rand::random_iter().take(OBJECT_BYTES).collect();
-    for number in 0..bytes.div_ceil(OBJECT_BYTES as u64) {
-        let name = format!("state-{number}");
-        let spec = Some(ConfigSpec {
-            annotations: Some(Annotations {
-                name,
-                ..Default::default()
-            }),
-            data: data.clone(),
-            ..Default::default()
-        });
-        control.create_config(CreateConfigRequest { spec }).await?;
+    for _ in 0..bytes.div_ceil(OBJECT_BYTES as u64) {
+        write(&mut control, data.clone()).await?;
     }
+    Ok(())
+}
+
+async fn write(control: &mut ControlClient<Channel>, data: Vec<u8>) -> anyhow::Result<()> {
+    let spec = Some(ConfigSpec {
+        annotations: Some(Annotations {
+            name: new_id(),
+            ..Default::default()
+        }),
+        data,
+        ..Default::default()
+    });
+    tokio::time::timeout(
+        JOIN_TIMEOUT,
+        control.create_config(CreateConfigRequest { spec }),
+    )
+    .await??;
     Ok(())
 }
 
@@ -127,7 +137,7 @@ async fn measure(
     let mut took = None;
     loop {
         let sent = Instant::now();
-        failover::write(&mut control)
+        write(&mut control, vec![0])
             .await
             .context("write failed during the join")?;
         latencies.push(sent.elapsed());

@@ -56,8 +56,10 @@ impl Monitor {
     /// Keeps the split-brain alarm current until the manager has to stop.
     pub async fn run(self) -> Finding {
         let (mut round, mut leaderless) = (0, 0);
+        // Addresses reported by peers. They are used for raft only after a probe confirms them.
+        let mut reported = Vec::new();
         loop {
-            let targets = self.targets(round);
+            let targets = self.targets(round, std::mem::take(&mut reported));
             let peers = probe_all(
                 &self.security,
                 self.directory.hello(),
@@ -71,6 +73,7 @@ impl Monitor {
                     return Finding::MemberRemoved;
                 }
                 self.directory.announce(peer.raft_id, &peer.addr);
+                reported.extend_from_slice(&peer.peer_addrs);
             }
             let status = self.member.status();
             leaderless = if has_leader(&status) {
@@ -89,7 +92,7 @@ impl Monitor {
         }
     }
 
-    fn targets(&self, round: u64) -> BTreeSet<String> {
+    fn targets(&self, round: u64, reported: Vec<String>) -> BTreeSet<String> {
         let status = self.member.status();
         let has_leader = has_leader(&status);
         let mut targets = self.directory.take_foreign();
@@ -104,7 +107,7 @@ impl Monitor {
             targets.extend(former.iter().map(|member| member.addr.clone()));
         }
         if !has_leader {
-            targets.extend(self.managers.iter().cloned());
+            targets.extend(self.managers.iter().cloned().chain(reported));
         }
         for member in &status.members {
             if member.reachable && has_leader {

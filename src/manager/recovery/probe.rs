@@ -14,6 +14,9 @@ use crate::raft::membership::epoch::Epoch;
 use crate::raft::membership::start_mode::{PeerReport, Standing};
 use crate::raft::transport::handshake::{self, Hello};
 
+/// The most addresses taken from one peer's response.
+const PEER_ADDRS_MAX: usize = 64;
+
 /// Probes `addrs` concurrently, and returns the members that respond within `timeout`.
 pub async fn probe_all(
     security: &SecurityConfig,
@@ -59,6 +62,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
         raft_id: peer.raft_id,
+        peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
         standing: if peer.caller_removed {
             Standing::MemberRemoved

@@ -1,12 +1,10 @@
-//! `RaftMembership`: who comes into the group and who goes, on its leader.
+//! The leader's `RaftMembership` service: `Join` and `Leave`.
 //!
-//! A newcomer is dialled before it is admitted, because a member that nobody can reach only weakens the group.
-//! Who is asking comes from the certificate, never from the request. The newcomer tells what it has on its disk
-//! ([`handshake`]). A manager that has lost raft data gets another raft ID: with its old one and less than it
-//! once acknowledged it could break promises that its votes were part of.
+//! A joiner's identity comes from its certificate. The leader dials it back to check its address
+//! and to read its raft ID and last index, and then adds it as a learner.
 //!
-//! A Docker Engine cannot be told apart by its certificate, but it has nothing to tell. It is
-//! refused: its clock runs ten times slower than ours, so it would see its leader deposed again and again. So is a copy of a member that is alive, which would take its place.
+//! Docker Engines, recognized by their missing `Peer` service, are rejected: they do not support
+//! learners, and their ticks are ten times longer. So is a copy of a running member.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,36 +22,34 @@ use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Caller, SecurityConfig};
 use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
-use crate::raft::handle::MemberView;
-use crate::raft::transport::handshake::{self, Capabilities};
-use crate::raft::transport::server::{RaftRpc, plain};
+use crate::raft::handle::{Handle, MemberView};
+use crate::raft::transport::handshake::{self, Capabilities, Hello, Rejection};
 
-/// Metadata of a refusal: the same request will be refused again.
+/// The metadata key that marks a rejection as permanent.
 pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
-/// Longest wait for a newcomer to answer.
+/// The timeout for dialing a joiner back.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member is looked for at the address that it is said to have left.
-const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for probing a member's previous address.
+const DUPLICATE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The feature level that introduced learners.
 const LEARNER_FEATURE_LEVEL: u32 = 2;
-/// How the refusal of a newcomer begins that cannot be reached; Docker's users know it.
+/// SwarmKit's error text for an unreachable joiner.
 const UNREACHABLE: &str =
     "could not connect to prospective new cluster member using its advertised address";
 
-/// Finds out about the manager at an address.
+/// A probe of the manager at an address.
 pub trait DialBack: Send + Sync + 'static {
-    /// What it says of itself, if it can be reached and its raft member serves; nothing from a manager that is
-    /// not one of ours.
+    /// Returns the capabilities of a healthy manager, or `None` for a Docker Engine.
     fn ask(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>>;
 }
 
-/// With this manager's certificate.
+/// A [`DialBack`] that authenticates with this manager's certificate.
 pub struct SecureDialBack(pub Arc<SecurityConfig>);
 
 impl DialBack for SecureDialBack {
     fn ask(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>> {
         Box::pin(async move {
-            let asking = async {
+            let probe = async {
                 let channel = connect_manager(&self.0, &addr).await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
                 match handshake::serves(channel.clone()).await? {
@@ -61,31 +57,35 @@ impl DialBack for SecureDialBack {
                     false => Err(Status::unknown(handshake::NOT_SERVING)),
                 }
             };
-            tokio::time::timeout(DIAL_BACK_TIMEOUT, asking)
+            tokio::time::timeout(DIAL_BACK_TIMEOUT, probe)
                 .await
                 .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in 5 s")))
         })
     }
 }
 
-fn refusal(error: RaftError) -> Status {
+/// Converts an error to `UNKNOWN`, as SwarmKit returns it.
+pub fn plain(error: RaftError) -> Status {
+    Status::unknown(error.to_string())
+}
+
+fn rejection(error: RaftError) -> Status {
     Status::failed_precondition(error.to_string())
 }
 
-/// A refusal that asking again does not change.
-fn final_refusal(text: String) -> Status {
+/// Returns a rejection that the caller should not retry.
+fn permanent_rejection(text: String) -> Status {
     let mut status = Status::failed_precondition(text);
     let yes = MetadataValue::from_static("yes");
     status.metadata_mut().insert(METADATA_NO_RETRY, yes);
     status
 }
 
-/// The address that a newcomer is reached at: what it asks for, with its own IP in place of an unspecified
-/// one.
-fn joiner_address(wanted: &str, caller: Option<SocketAddr>) -> Result<String, Status> {
+/// Validates a joiner's address, replacing an unspecified IP with the caller's.
+fn joiner_address(requested: &str, caller: Option<SocketAddr>) -> Result<String, Status> {
     let invalid =
-        || Status::invalid_argument(format!("invalid address {wanted} in raft join request"));
-    let (host, port) = wanted.rsplit_once(':').ok_or_else(invalid)?;
+        || Status::invalid_argument(format!("invalid address {requested} in raft join request"));
+    let (host, port) = requested.rsplit_once(':').ok_or_else(invalid)?;
     let port: u16 = port.parse().map_err(|_| invalid())?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if host.is_empty() || port == 0 {
@@ -96,7 +96,7 @@ fn joiner_address(wanted: &str, caller: Option<SocketAddr>) -> Result<String, St
             Ok(SocketAddr::new(caller.ip(), port).to_string())
         }
         (Ok(ip), None) if ip.is_unspecified() => Err(invalid()),
-        _ => Ok(wanted.to_owned()),
+        _ => Ok(requested.to_owned()),
     }
 }
 
@@ -151,7 +151,7 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
         .filter_map(|view| view.about.as_deref())
         .chain([joiner]);
     match all.find(|manager| manager.feature_level < LEARNER_FEATURE_LEVEL) {
-        Some(old) => Err(final_refusal(format!(
+        Some(old) => Err(permanent_rejection(format!(
             "cannot add a manager: node {} runs version {}, which does not support learners; \
              upgrade it first",
             old.node_id, old.version
@@ -160,9 +160,56 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
     }
 }
 
-impl RaftRpc {
-    /// Fails unless this member leads.
-    fn check_leads(&self) -> Result<(), RaftError> {
+/// Returns whether a follower may be a Docker Engine, which cannot process learner entries. Engines
+/// report no capabilities. If they are `allowed`, a peer that was never reached counts as one.
+fn has_engine_manager(views: &[MemberView], allowed: bool) -> bool {
+    views.iter().any(|view| {
+        !view.leader && !view.learner && view.about.is_none() && (view.reachable || allowed)
+    })
+}
+
+/// A predicate for whether the cluster has a node with this ID.
+pub type KnownNodes = dyn Fn(&str) -> bool + Send + Sync;
+
+/// The `RaftMembership` service of one member.
+pub struct MembershipService {
+    member: Handle,
+    epoch: u64,
+    dial_back: Arc<dyn DialBack>,
+    is_known: Arc<KnownNodes>,
+    allow_engine_managers: bool,
+    /// Serializes joins and leaves, which may take several configuration changes.
+    serial: tokio::sync::Mutex<()>,
+}
+
+impl MembershipService {
+    pub fn new(
+        member: Handle,
+        epoch: u64,
+        dial_back: Arc<dyn DialBack>,
+        is_known: Arc<KnownNodes>,
+        allow_engine_managers: bool,
+    ) -> MembershipService {
+        MembershipService {
+            member,
+            epoch,
+            dial_back,
+            is_known,
+            allow_engine_managers,
+            serial: Default::default(),
+        }
+    }
+
+    /// Rejects a request from a member of another epoch. A joiner has no epoch yet.
+    fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        match Hello::of(request)? {
+            Some(hello) if hello.epoch != self.epoch => Err(Rejection::OtherEpoch.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless this member is leader.
+    fn check_leader(&self) -> Result<(), RaftError> {
         if !self.member.is_member() {
             return Err(RaftError::NoRaftMember);
         }
@@ -172,15 +219,15 @@ impl RaftRpc {
         }
     }
 
-    /// The members that are this node: one, or none.
+    /// Returns the members with this node ID; normally at most one.
     fn known(&self, node_id: &str) -> Vec<RaftMember> {
         let book = self.member.book();
         let known = book.members().filter(|member| member.node_id == node_id);
         known.cloned().collect()
     }
 
-    /// What the newcomer at `addr` says of itself, if it may be a member.
-    async fn examine(&self, node_id: &str, addr: &str) -> Result<Capabilities, Status> {
+    /// Dials a joiner back, validates it and returns its capabilities.
+    async fn probe_joiner(&self, node_id: &str, addr: &str) -> Result<Capabilities, Status> {
         let found = self.dial_back.ask(addr.to_owned()).await;
         let found = match found {
             Ok(Some(found)) if found.node_id != node_id => Err(Status::unavailable(format!(
@@ -194,13 +241,13 @@ impl RaftRpc {
                 node_id,
                 addr,
                 error = status.message(),
-                "a node is to be a manager but cannot be reached; it stays out until it can"
+                "cannot reach joining manager"
             );
             let text = format!("{UNREACHABLE}: {}", status.message());
             Status::new(status.code(), text)
         })?;
         let Some(found) = found else {
-            return Err(final_refusal(
+            return Err(permanent_rejection(
                 "a Docker Engine cannot be a manager beside this product's managers: let it join as a \
                  worker, with a worker token"
                     .to_owned(),
@@ -209,37 +256,41 @@ impl RaftRpc {
         let tick_ms = self.member.tick().as_millis();
         let known = self.known(node_id);
         if known.is_empty() && u128::from(found.raft_tick_ms) != tick_ms {
-            return Err(final_refusal(format!(
+            return Err(permanent_rejection(format!(
                 "the managers of this cluster have raft ticks of {tick_ms} ms, this node of {} ms: start it \
                  with --raft-tick {tick_ms}ms",
                 found.raft_tick_ms
             )));
         }
         for old in known.iter().filter(|old| old.addr != addr) {
-            self.check_gone(old, &found).await?;
+            self.check_not_duplicate(old, &found).await?;
         }
         Ok(found)
     }
 
-    /// Fails if a member still runs at its address while another process speaks in its name.
-    async fn check_gone(&self, old: &RaftMember, newcomer: &Capabilities) -> Result<(), Status> {
-        let asking = self.dial_back.ask(old.addr.clone());
-        match tokio::time::timeout(TWIN_TIMEOUT, asking).await {
+    /// Fails if another process still runs as this member at its previous address.
+    async fn check_not_duplicate(
+        &self,
+        old: &RaftMember,
+        joiner: &Capabilities,
+    ) -> Result<(), Status> {
+        let probe = self.dial_back.ask(old.addr.clone());
+        match tokio::time::timeout(DUPLICATE_PROBE_TIMEOUT, probe).await {
             Ok(Ok(Some(other)))
-                if other.node_id == old.node_id && other.instance != newcomer.instance =>
+                if other.node_id == old.node_id && other.instance != joiner.instance =>
             {
                 tracing::error!(
                     node_id = old.node_id,
                     addr = old.addr,
-                    "another process runs with the identity of this manager; it is kept out"
+                    "rejected duplicate of a running manager"
                 );
-                Err(final_refusal(format!(
+                Err(permanent_rejection(format!(
                     "node {} runs at {}: a copy of its state directory cannot take its place while it is \
                      alive. Start with an empty state directory and a join token",
                     old.node_id, old.addr
                 )))
             }
-            // Something of it hangs, but it is alive.
+            // The process is unhealthy but alive.
             Ok(Err(status)) if status.message() == handshake::NOT_SERVING => {
                 Err(Status::unavailable(format!(
                     "node {} runs at {}, where {}: stop that process first",
@@ -254,24 +305,24 @@ impl RaftRpc {
 }
 
 #[tonic::async_trait]
-impl RaftMembership for RaftRpc {
+impl RaftMembership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        self.check_leads().map_err(refusal)?;
+        self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;
         self.check_epoch(&request)?;
         if !(self.is_known)(&caller.node_id) {
-            return Err(final_refusal(format!(
+            return Err(permanent_rejection(format!(
                 "the cluster has no node {}: it was removed. It can join as a new one, with an empty state directory and \
                  a join token",
                 caller.node_id
             )));
         }
         let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
-        let _alone = self.membership.lock().await;
-        self.check_leads().map_err(refusal)?;
-        // Before the newcomer is asked: what it has acknowledged by now is in its log.
+        let _guard = self.serial.lock().await;
+        self.check_leader().map_err(rejection)?;
+        // Read before the probe, so that the joiner's log covers every acknowledgement in it.
         let before = self.member.status();
-        let found = self.examine(&caller.node_id, &addr).await?;
+        let found = self.probe_joiner(&caller.node_id, &addr).await?;
         let joiner = RaftMember {
             raft_id: found.raft_id,
             node_id: caller.node_id.clone(),
@@ -291,8 +342,13 @@ impl RaftMembership for RaftRpc {
         {
             check_learner_support(&found, &before.members)?;
         }
-        for (kind, member) in changes {
-            self.member.change(kind, member).await.map_err(refusal)?;
+        let has_engine = has_engine_manager(&before.members, self.allow_engine_managers);
+        for (mut kind, member) in changes {
+            if kind == ChangeKind::AddLearner && has_engine {
+                tracing::warn!("group has Docker Engine managers; adding a voter directly");
+                kind = ChangeKind::Add;
+            }
+            self.member.change(kind, member).await.map_err(rejection)?;
         }
         tracing::info!(
             node_id = caller.node_id,
@@ -315,12 +371,12 @@ impl RaftMembership for RaftRpc {
         let Some(node) = request.into_inner().node else {
             return Err(Status::invalid_argument("no node information provided"));
         };
-        self.check_leads().map_err(plain)?;
-        let _alone = self.membership.lock().await;
+        self.check_leader().map_err(plain)?;
+        let _guard = self.serial.lock().await;
         tracing::info!(
             by = by.unwrap_or_default(),
             raft_id = format!("{:x}", node.raft_id),
-            "a manager is to leave the raft group"
+            "removing manager on request"
         );
         self.member
             .remove_member(node.raft_id)
@@ -334,18 +390,99 @@ impl RaftMembership for RaftRpc {
 mod tests {
     use super::*;
 
+    fn member(raft_id: u64, node_id: &str, addr: &str) -> RaftMember {
+        RaftMember {
+            raft_id,
+            node_id: node_id.into(),
+            addr: addr.into(),
+            status: None,
+        }
+    }
+
     #[test]
-    fn addresses_of_newcomers() {
+    fn joiner_keeps_its_raft_id_only_if_that_is_safe() {
+        use ChangeKind::{AddLearner, Remove, Update};
+        let members = Members::new(vec![member(1, "a", "a:1"), member(2, "b", "b:1")], vec![3]);
+        let views = [MemberView {
+            raft_id: 2,
+            promised_index: 10,
+            ..Default::default()
+        }];
+        for (case, joiner, last_index, expected) in [
+            ("new", member(4, "c", "c:1"), 0, vec![(AddLearner, 4)]),
+            ("repeated", member(2, "b", "b:1"), 10, vec![]),
+            ("moved", member(2, "b", "b:2"), 10, vec![(Update, 2)]),
+            (
+                "wiped",
+                member(4, "b", "b:1"),
+                0,
+                vec![(Remove, 2), (AddLearner, 4)],
+            ),
+            (
+                "rolled back",
+                member(2, "b", "b:1"),
+                9,
+                vec![(Remove, 2), (AddLearner, 99)],
+            ),
+            (
+                "removed ID",
+                member(3, "c", "c:1"),
+                0,
+                vec![(AddLearner, 99)],
+            ),
+            ("taken ID", member(1, "c", "c:1"), 0, vec![(AddLearner, 99)]),
+            (
+                "foreign log",
+                member(4, "c", "c:1"),
+                5,
+                vec![(AddLearner, 99)],
+            ),
+        ] {
+            let plan = plan_join(&members, &views, joiner, last_index, 99);
+            let changes = plan
+                .changes
+                .iter()
+                .map(|(kind, member)| (*kind, member.raft_id));
+            assert_eq!(Vec::from_iter(changes), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn older_peers_get_no_learner_entries() {
+        let level = |feature_level| Capabilities {
+            feature_level,
+            ..Default::default()
+        };
+        let peer = |reachable, about: Option<u32>| {
+            let about = about.map(level).map(Arc::new);
+            [MemberView {
+                node_id: "peer".into(),
+                reachable,
+                about,
+                ..Default::default()
+            }]
+        };
+        assert!(has_engine_manager(&peer(true, None), false));
+        assert!(has_engine_manager(&peer(false, None), true));
+        assert!(!has_engine_manager(&peer(false, None), false));
+        assert!(!has_engine_manager(&peer(true, Some(2)), true));
+        assert!(check_learner_support(&level(2), &peer(true, Some(2))).is_ok());
+        assert!(check_learner_support(&level(2), &peer(true, Some(1))).is_err());
+        assert!(check_learner_support(&level(1), &peer(true, Some(2))).is_err());
+    }
+
+    #[test]
+    fn joiner_addresses_are_validated() {
         let caller: Option<SocketAddr> = Some("192.0.2.7:4000".parse().unwrap());
-        let ok = |wanted: &str| joiner_address(wanted, caller).unwrap();
+        let ok = |requested: &str| joiner_address(requested, caller).unwrap();
         assert_eq!(ok("0.0.0.0:4242"), "192.0.2.7:4242");
         assert_eq!(ok("[::]:4242"), "192.0.2.7:4242");
         assert_eq!(ok("10.0.0.1:2377"), "10.0.0.1:2377");
         assert_eq!(ok("[fd00::1]:2377"), "[fd00::1]:2377");
         assert_eq!(ok("manager.example:1"), "manager.example:1");
         for bad in ["bad", "", ":2377", "host:", "host:0", "host:99999"] {
-            let refused = joiner_address(bad, caller).unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{bad}");
+            let rejected = joiner_address(bad, caller).unwrap_err();
+            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{bad}");
         }
         assert!(joiner_address("0.0.0.0:1", None).is_err());
     }

@@ -56,6 +56,8 @@ pub struct PeerReport {
     pub leader: Option<u64>,
     /// The peer's view of the probing manager.
     pub standing: Standing,
+    /// The addresses at which the peer knows other members.
+    pub peer_addrs: Vec<String>,
 }
 
 /// The standing of a manager with one of its peers.

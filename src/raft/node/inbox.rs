@@ -274,6 +274,13 @@ impl Inbox {
         state.take(wake_on)
     }
 
+    /// Takes a batch if [`Inbox::wait`] would return now.
+    #[cfg(test)]
+    pub fn poll(&self, wake_on: WakeOn, deadline_passed: bool) -> Option<InboxBatch> {
+        let mut state = self.state.lock();
+        (deadline_passed || state.satisfies(wake_on)).then(|| state.take(wake_on))
+    }
+
     /// Drops all queued inputs and rejects new ones.
     pub fn close(&self) {
         let mut state = self.state.lock();

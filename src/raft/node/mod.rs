@@ -110,6 +110,8 @@ pub(super) struct Node<L: LogStore> {
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
     pending: Option<PendingReady>,
+    /// The commit index that the log is known to hold durably.
+    synced_commit: u64,
     /// Set once a graceful stop was requested.
     drain_deadline: Option<Instant>,
     removed: bool,
@@ -152,6 +154,7 @@ impl<L: LogStore> Node<L> {
             watchdog: ApplyWatchdog::new(config.wedged_after, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
             pending: None,
+            synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
             removed: members.is_removed(config.raft_id),
             members,
@@ -419,7 +422,9 @@ impl<L: LogStore> Node<L> {
 
     fn handle_ready(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut ready = self.with_backpressure(RawNode::ready);
-        self.send(ready.take_messages());
+        if !self.commits_conf_change(&ready) {
+            self.send(ready.take_messages());
+        }
         let stage = if ready.snapshot().is_empty() {
             Stage::Append
         } else {
@@ -435,6 +440,23 @@ impl<L: LogStore> Node<L> {
             },
             now,
         )
+    }
+
+    /// Returns whether the commit index passes a configuration change. It must then be durable before
+    /// any peer learns it: a removed peer discards its data, and a member that forgot the removal in a
+    /// power loss could wait for that peer's vote forever.
+    fn commits_conf_change(&self, ready: &Ready) -> bool {
+        let raft = &self.raw.raft;
+        let newly_committed = self.synced_commit + 1..=raft.raft_log.committed;
+        let changes = ready
+            .committed_entries()
+            .iter()
+            .filter(|entry| entry.entry_type != EntryType::EntryNormal);
+        // Backpressure may withhold the entry from a leader that already announces its commit.
+        changes
+            .map(|entry| entry.index)
+            .chain([raft.pending_conf_index])
+            .any(|index| newly_committed.contains(&index))
     }
 
     /// Calls raft-rs, withholding committed entries if the apply queue is full.
@@ -506,15 +528,19 @@ impl<L: LogStore> Node<L> {
         store.append(&[], &hard_state)
     }
 
-    /// Writes one batch. A new commit index alone is not written; it goes with the next batch.
+    /// Writes one batch. A new commit index alone normally waits for the next one.
     fn append(&mut self, ready: &Ready, now: Instant) -> Result<(), DiskError> {
-        if !ready.must_sync() {
+        if !ready.must_sync() && !self.commits_conf_change(ready) {
             return Ok(());
         }
         let hard_state = self.raw.raft.hard_state();
         // The real clock only feeds the metric and the warning.
         let started = Instant::now();
         self.raw.mut_store().append(ready.entries(), &hard_state)?;
+        if ready.entries().is_empty() {
+            self.raw.mut_store().log_mut().sync_commit()?;
+        }
+        self.synced_commit = hard_state.commit;
         let took = started.elapsed();
         observe(&LOG_WRITES, took);
         if took >= self.shared.election_timeout / 2 && self.slow_disk_log.allow(now) {
@@ -525,6 +551,7 @@ impl<L: LogStore> Node<L> {
 
     /// Completes a `Ready` that is durable.
     fn advance(&mut self, mut ready: Ready) -> Result<(), Fatal> {
+        self.send(ready.take_messages());
         self.send(ready.take_persisted_messages());
         // The applier must see the end of a term before the next term's entries.
         self.observe_role()?;
@@ -614,7 +641,7 @@ impl<L: LogStore> Node<L> {
         let outcome = self.members.process(kind, &change);
         tracing::info!(index = entry.index, ?outcome, "raft configuration change");
         if outcome.changes_configuration()
-            && let Some(change) = convert::conf_change_to_library(&change)
+            && let Some(change) = convert::conf_change_to_raft_rs(&change)
         {
             let applied = self.raw.apply_conf_change(&change);
             applied.map_err(|error| unsupported(entry, error))?;

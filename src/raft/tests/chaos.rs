@@ -1,4 +1,4 @@
-//! Groups under random faults: what was acknowledged stays, nothing is applied twice, no read is stale.
+//! Threaded members under random faults: no write is lost or applied twice, and no read is stale.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,7 +17,7 @@ fn rounds(full: u32) -> u32 {
     ((f64::from(full) * scale) as u32).max(1)
 }
 
-/// Writers and readers at work.
+/// Concurrent writers and readers.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<std::thread::JoinHandle<Vec<Vec<u8>>>>,
@@ -42,7 +42,7 @@ impl Load {
         }
     }
 
-    /// What was acknowledged, and how many reads were confirmed.
+    /// Returns the acknowledged writes and the number of linearizable reads.
     fn end(self) -> (Vec<Vec<u8>>, u64) {
         self.stop.store(true, Ordering::SeqCst);
         let done = self.writers.into_iter().map(|w| w.join().unwrap());
@@ -65,8 +65,7 @@ fn write_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64, writer: u32) -> Vec
     done
 }
 
-/// Asks every member in turn whether it may answer reads. Whoever says yes has to know of everything that
-/// was acknowledged before it was asked.
+/// Requests a read index from each member. It must cover every previously acknowledged write.
 fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
     let mut confirmed = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -89,7 +88,7 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
     confirmed
 }
 
-/// One fault, and its end.
+/// Injects one fault and heals it.
 fn disturb(lab: &mut Lab, dice: &mut StdRng) {
     let ids: Vec<u64> = lab.subjects.keys().copied().collect();
     let leader = lab.net.leader().map(|(member, _, _)| member.raft_id());
@@ -107,7 +106,7 @@ fn disturb(lab: &mut Lab, dice: &mut StdRng) {
             });
             hold();
         }
-        // It can speak but not hear, or hear but not speak.
+        // A one-way partition.
         1 => {
             faults(&|f| f.one_way.extend(ids.iter().map(|id| (*id, victim))));
             hold();
@@ -134,7 +133,7 @@ fn disturb(lab: &mut Lab, dice: &mut StdRng) {
                 std::thread::sleep(dice.random_range(1..4) * TICK);
             }
         }
-        // Its disk takes its time: what it has not written yet it must not have promised.
+        // A slow disk: the member must not acknowledge unwritten entries.
         7 => {
             if let Some(subject) = lab.subjects.get(&victim) {
                 for _ in 0..FAULT_TICKS / 8 {
@@ -179,7 +178,7 @@ fn endure(count: u64, full: u32, seed: u64) {
     lab.stop();
 }
 
-// Crashes lose neither what was acknowledged nor a vote.
+// Crashes lose neither acknowledged writes nor votes.
 #[test]
 fn three_members_under_random_faults() {
     endure(3, 160, 1);

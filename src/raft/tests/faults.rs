@@ -1,4 +1,4 @@
-//! Full disks, broken files, and threads that end.
+//! Full disks, corrupt files and failing threads.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -11,7 +11,7 @@ fn no_space() -> DiskError {
 }
 
 #[test]
-fn a_full_disk_fails_writes_and_nothing_else() {
+fn full_log_fails_only_writes() {
     let subject = Subject::first();
     let term = subject.leads();
     let before = subject.write(term, b"before");
@@ -33,14 +33,14 @@ fn a_full_disk_fails_writes_and_nothing_else() {
     assert!(subject.member.is_member());
 
     subject.log.0.with(|log| log.fails = None);
-    wait_for_second_beginning(&subject, term);
+    wait_for_term_restart(&subject, term);
     subject.write(term, b"after");
     assert_eq!(subject.member.leadership().borrow().term(), Some(term));
     assert!(subject.deaths.with(|deaths| deaths.is_empty()));
     subject.stop();
 }
 
-fn wait_for_second_beginning(subject: &Subject, term: u64) {
+fn wait_for_term_restart(subject: &Subject, term: u64) {
     subject.machine.0.wait("a new beginning", |notes| {
         let begins = notes.told.iter().filter(|told| **told == Told::Begin(term));
         (begins.count() == 2).then_some(())
@@ -48,7 +48,7 @@ fn wait_for_second_beginning(subject: &Subject, term: u64) {
 }
 
 #[test]
-fn a_full_disk_under_the_tables_is_waited_out() {
+fn full_store_is_waited_out() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.write(term, b"before");
@@ -71,9 +71,9 @@ fn a_full_disk_under_the_tables_is_waited_out() {
     assert!((before..=after).contains(&confirmed));
 
     subject.machine.0.with(|notes| notes.fails = None);
-    // What is in the log is applied all the same, before the term begins anew.
+    // Logged entries are still applied, before the term begins again.
     subject.machine.wait_for(b"late");
-    wait_for_second_beginning(&subject, term);
+    wait_for_term_restart(&subject, term);
     while subject.propose(term, b"after").is_err() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
@@ -83,9 +83,9 @@ fn a_full_disk_under_the_tables_is_waited_out() {
     subject.stop();
 }
 
-/// The raft thread hangs in a write of its own, and sees nothing of it.
+/// The raft thread is blocked in a log write for the whole shortage.
 #[test]
-fn a_shortage_that_nobody_saw_does_not_end_the_term_for_good() {
+fn term_restarts_after_an_unobserved_shortage() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.machine.0.with(|notes| notes.held = true);
@@ -112,7 +112,7 @@ fn a_shortage_that_nobody_saw_does_not_end_the_term_for_good() {
     subject.machine.wait_for(b"late");
 
     subject.log.0.with(|log| log.held = false);
-    wait_for_second_beginning(&subject, term);
+    wait_for_term_restart(&subject, term);
     subject.machine.wait_for(b"held");
     while subject.propose(term, b"after").is_err() {
         assert!(Instant::now() < deadline);
@@ -123,7 +123,7 @@ fn a_shortage_that_nobody_saw_does_not_end_the_term_for_good() {
 }
 
 #[test]
-fn a_full_disk_under_the_tables_does_not_prevent_a_stop() {
+fn member_stops_with_a_full_store() {
     let subject = Subject::first();
     let term = subject.leads();
     subject
@@ -142,7 +142,7 @@ fn a_full_disk_under_the_tables_does_not_prevent_a_stop() {
 }
 
 #[test]
-fn a_full_disk_does_not_prevent_a_stop() {
+fn member_stops_with_a_full_log() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.fails = Some(no_space()));
@@ -154,7 +154,7 @@ fn a_full_disk_does_not_prevent_a_stop() {
 }
 
 #[test]
-fn a_reserve_is_kept_free() {
+fn writes_are_rejected_below_the_reserve() {
     let (hard_state, entries) = first_log(&[record(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
@@ -192,7 +192,7 @@ fn a_reserve_is_kept_free() {
 }
 
 #[test]
-fn a_panic_of_the_applier_is_reported_as_death() {
+fn applier_panic_is_fatal() {
     let subject = Subject::first();
     let term = subject.leads();
     subject
@@ -206,9 +206,8 @@ fn a_panic_of_the_applier_is_reported_as_death() {
     assert!(why.contains("poisoned entry"), "{why}");
 }
 
-// A slow disk shows before it costs anybody the lead.
 #[test]
-fn what_writes_to_the_log_take_is_shown() {
+fn log_write_latency_is_recorded() {
     const SLOW: Duration = Duration::from_millis(200);
     let seconds = || LOG_WRITES.as_ref().unwrap().get_sample_sum();
     let subject = Subject::first();
@@ -228,8 +227,7 @@ fn what_writes_to_the_log_take_is_shown() {
 }
 
 #[test]
-fn a_broken_log_is_death_and_nothing_is_acknowledged() {
-    // 01-A16 P022
+fn failed_log_write_is_fatal_and_unacknowledged() {
     let subject = Subject::first();
     let term = subject.leads();
     let broken = DiskError::Broken("the log file is damaged".into());
@@ -246,9 +244,8 @@ fn a_broken_log_is_death_and_nothing_is_acknowledged() {
     assert_eq!(subject.propose(term, b"x"), Err(ProposeError::Stopped));
 }
 
-// P191, a read error
 #[test]
-fn an_unreadable_entry_is_reported_with_its_reason() {
+fn unreadable_unapplied_entry_is_fatal() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.write(term, b"x");
@@ -268,7 +265,7 @@ fn an_unreadable_entry_is_reported_with_its_reason() {
 }
 
 #[test]
-fn a_state_that_contradicts_itself_is_an_error() {
+fn inconsistent_state_fails_the_start() {
     let (mut hard_state, entries) = first_log(&[record(1)]);
     hard_state.commit = 7;
     let applied = Applied {
@@ -284,10 +281,10 @@ fn a_state_that_contradicts_itself_is_an_error() {
     assert!(text.contains("commit 7 is out of range"), "{text}");
 }
 
-/// Set for the process that is to die.
+/// Set in the child process.
 const CHILD: &str = "SWARM_TEST_RAFT_CHILD";
 
-/// Not a test of its own: what the child process of the next one does.
+/// The child process of the next test.
 #[test]
 fn child_of_a_process_that_dies() {
     if std::env::var_os(CHILD).is_none() {
@@ -321,7 +318,7 @@ fn child_of_a_process_that_dies() {
 }
 
 #[test]
-fn the_process_dies_with_its_raft_member() {
+fn process_aborts_when_its_member_fails() {
     let program = std::env::current_exe().unwrap();
     let mut child = Command::new(program)
         .args([

@@ -1,4 +1,4 @@
-//! Three or five members that hand each other their messages in memory.
+//! Groups of threaded members on an in-memory network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ impl Outbox for Network {
     }
 }
 
-/// Ticks of an election where a leader has to stay for some steps: threads of a busy machine wait for 100 ms at times.
+/// An election timeout, in ticks, long enough for scheduling delays on a busy machine.
 const CALM: usize = 50;
 
 struct Group {
@@ -53,7 +53,7 @@ impl Group {
         Group::with(members, |_, config| config.election_ticks = election_ticks)
     }
 
-    /// A group whose members have other settings than usual.
+    /// Starts a group with adjusted settings.
     fn with(members: u64, adjust: impl Fn(u64, &mut Config)) -> Group {
         let network = Network::default();
         let records: Vec<_> = (1..=members).map(record).collect();
@@ -72,9 +72,9 @@ impl Group {
         }
     }
 
-    /// Has the first member of three lead, without a timeout.
+    /// Elects the first of three members without waiting for a timeout.
     fn begin(&self) -> (&Subject, u64) {
-        // Whoever has not applied its configuration does not stand for election.
+        // A member campaigns only after applying its configuration.
         let deadline = std::time::Instant::now() + PATIENCE;
         while self
             .subjects
@@ -120,7 +120,7 @@ impl Group {
 }
 
 #[test]
-fn a_group_replicates_and_survives_its_leader() {
+fn group_replicates_and_survives_leader_loss() {
     let group = Group::of_three();
     let (leader, term) = group.leader(None);
     let old = leader.member.raft_id();
@@ -170,7 +170,7 @@ fn a_group_replicates_and_survives_its_leader() {
 }
 
 #[test]
-fn a_heartbeat_beyond_the_log_is_not_believed() {
+fn heartbeat_beyond_the_log_is_ignored() {
     let group = Group::of_three();
     let (leader, term) = group.leader(None);
     leader.write(term, b"first");
@@ -211,7 +211,7 @@ fn reads_are_confirmed_by_a_quorum() {
 }
 
 #[test]
-fn a_full_disk_of_the_leader_moves_leadership() {
+fn leader_with_a_full_disk_is_replaced() {
     let group = Group::of_three();
     let (leader, term) = group.leader(None);
     let old = leader.member.raft_id();
@@ -229,9 +229,9 @@ fn a_full_disk_of_the_leader_moves_leadership() {
     group.stop();
 }
 
-// Its heartbeats stop, so another one leads. Its services hear of it while it hangs, not afterwards.
+// The services are notified during the stall, not after it.
 #[test]
-fn a_leader_that_hangs_in_a_write_leads_no_longer() {
+fn stalled_leader_steps_down() {
     let group = Group::of_three();
     let (leader, term) = group.leader(None);
     let old = leader.member.raft_id();
@@ -255,11 +255,10 @@ fn a_leader_that_hangs_in_a_write_leads_no_longer() {
     group.stop();
 }
 
-// Nor does a leader whose disk is only nearly full keep the others from writing.
 #[test]
-fn a_leader_without_reserve_makes_way() {
+fn leader_below_the_reserve_transfers_leadership() {
     let group = Group::with(3, |id, config| match id {
-        // Stands for election long before the others.
+        // Campaigns long before the others.
         1 => config.reserve_bytes = u64::MAX / 2,
         _ => config.election_ticks = 100,
     });
@@ -276,7 +275,7 @@ fn a_leader_without_reserve_makes_way() {
     group.stop();
 }
 
-/// Numbers that look random, the same ones in every run.
+/// A deterministic random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -286,7 +285,7 @@ impl Dice {
     }
 }
 
-/// The requests that a member has applied, in order.
+/// Returns a member's applied requests in order.
 fn requests(subject: &Subject) -> Vec<Vec<u8>> {
     let told = subject.machine.told().into_iter();
     told.filter_map(|told| match told {
@@ -296,7 +295,7 @@ fn requests(subject: &Subject) -> Vec<Vec<u8>> {
     .collect()
 }
 
-/// Whether a proposal is applied where it was made before leadership is lost there, or for a moment.
+/// Returns whether a proposal is applied before a timeout or the loss of leadership.
 fn acknowledged(subject: &Subject, term: u64, data: &[u8]) -> bool {
     let deadline = std::time::Instant::now() + 30 * TICK;
     if subject.propose(term, data).is_err() {
@@ -314,8 +313,8 @@ fn acknowledged(subject: &Subject, term: u64, data: &[u8]) -> bool {
     false
 }
 
-/// Cuts of one or two members, lost directions, and healing, one after another without a pause, while every
-/// member that believes to lead is written to: what was acknowledged stays, once, in one order for all.
+/// Writes to every self-declared leader while partitions change. Acknowledged writes must be
+/// applied once, in the same order everywhere.
 #[test]
 fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let group = Group::timed(5, 10);
@@ -339,7 +338,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         }
         *group.network.cut.lock() = cut;
         *group.network.lost.lock() = lost;
-        // Whoever is cut off, three remain; lost directions may leave no quorum, and get a moment.
+        // Isolation leaves a quorum. One-way losses may not, so they get a short timeout.
         let patience = match round % 4 {
             1 => 30 * TICK,
             _ => PATIENCE,
@@ -391,10 +390,9 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     group.stop();
 }
 
-/// Three of five are cut off from each other: nothing is acknowledged, the leader gives up, and the return of
-/// one of them is enough.
+/// With three of five isolated, the leader steps down. One returning member restores the quorum.
 #[test]
-fn a_group_without_a_quorum_waits_for_one_member() {
+fn group_resumes_when_a_quorum_returns() {
     let group = Group::timed(5, CALM);
     let (leader, term) = group.leader(None);
     leader.write(term, b"before");
@@ -418,9 +416,9 @@ fn a_group_without_a_quorum_waits_for_one_member() {
     group.stop();
 }
 
-// The leader believes that a member holds what it does not have.
+// The leader's match index is ahead of the followers' logs.
 #[test]
-fn a_commit_beyond_the_log_ends_nobody() {
+fn commit_beyond_the_log_is_not_fatal() {
     let group = Group::of_three();
     let (leader, term) = group.leader(None);
     leader.write(term, b"first");
@@ -443,10 +441,9 @@ fn a_commit_beyond_the_log_ends_nobody() {
     group.stop();
 }
 
-// Followers that are told of their leader's death do not wait for the election timeout, which is longer here than
-// any test; a false alarm changes nothing.
+// The election timeout is longer than the test. A false alarm changes nothing.
 #[test]
-fn a_dead_leader_is_replaced_at_once() {
+fn exited_leader_is_replaced_without_a_timeout() {
     let group = Group::timed(3, 3_000);
     let (leader, term) = group.begin();
     leader.write(term, b"first");
@@ -456,7 +453,7 @@ fn a_dead_leader_is_replaced_at_once() {
         subject.until(|now| (now == Leadership::Follower { leader: Some(1) }).then_some(()));
     }
 
-    // Somebody else has ended, and only one believes that the leader has.
+    // A follower's exit, then a false alarm on one member.
     others[0].member.report_gone(3);
     others[0].member.report_gone(1);
     others[0].until(|now| (now == Leadership::Follower { leader: None }).then_some(()));
@@ -477,9 +474,9 @@ fn a_dead_leader_is_replaced_at_once() {
     group.stop();
 }
 
-// No state is ever sent here: a member whose entries were dropped before they were sent would never catch up.
+// This network carries no snapshots, so compacting too far would strand the follower.
 #[test]
-fn what_a_member_has_yet_to_be_sent_stays_in_the_log() {
+fn unsent_entries_are_not_compacted() {
     let group = Group::timed(3, 3_000);
     let (leader, term) = group.begin();
     leader.machine.0.with(|notes| {
@@ -492,7 +489,7 @@ fn what_a_member_has_yet_to_be_sent_stays_in_the_log() {
     let late = &group.subjects[1];
     late.machine.wait_for(b"first");
     late.log.0.with(|log| log.held = true);
-    // More messages than may be under way to one member.
+    // More messages than the inflight limit.
     for number in 0..400 {
         leader.write(term, format!("{number}").as_bytes());
     }

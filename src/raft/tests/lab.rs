@@ -1,4 +1,4 @@
-//! Members over a network in memory that loses, delays, reorders and cuts, for as long as a test wants.
+//! Threaded members on an in-memory network that drops, delays and reorders messages.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -13,15 +13,15 @@ use crate::api::raftpb;
 use crate::raft::convert;
 use crate::raft::membership::Members;
 
-/// What the network does to messages.
+/// The injected network faults.
 #[derive(Default)]
 pub struct Faults {
-    /// Members that hear nobody and are heard by nobody.
+    /// Isolated members.
     pub cut: BTreeSet<u64>,
-    /// From whom to whom nothing gets through.
+    /// Directed links that drop everything.
     pub one_way: BTreeSet<(u64, u64)>,
     pub loss_percent: u32,
-    /// Each message takes up to this long, so that they overtake each other.
+    /// The maximum random delay, which reorders messages.
     pub delay_max: Duration,
 }
 
@@ -60,7 +60,7 @@ impl Net {
         *self.faults.lock() = Faults::default();
     }
 
-    /// Who leads and says so, with the term and the member's state machine.
+    /// Returns the announced leader, its term and its state machine.
     pub fn leader(&self) -> Option<(Handle, u64, NotingMachine)> {
         let members = self.members.lock();
         members.values().find_map(|(member, machine)| {
@@ -70,7 +70,7 @@ impl Net {
     }
 }
 
-/// Delivers messages when they are due, until nobody can send any more.
+/// Delivers messages when they are due, until all senders are dropped.
 fn carry(
     sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
     members: &Mutex<BTreeMap<u64, (Handle, NotingMachine)>>,
@@ -162,7 +162,7 @@ impl Lab {
         self.subjects.insert(id, subject);
     }
 
-    /// Ends a member in the middle of a write that does not reach the disk.
+    /// Crashes a member during a log write, which is lost.
     pub fn crash(&mut self, id: u64) -> (MemLog, NotingMachine) {
         let subject = self.subjects.remove(&id).unwrap();
         let log = subject.log.clone();
@@ -178,7 +178,7 @@ impl Lab {
         (log, subject.machine)
     }
 
-    /// Starts a crashed member again; with `keep` on the tables it had, otherwise on empty ones.
+    /// Restarts a crashed member. Without `keep`, its state machine is empty.
     pub fn restart(&mut self, id: u64, left: (MemLog, NotingMachine), keep: bool) {
         let (log, machine) = left;
         let machine = match keep {
@@ -189,7 +189,7 @@ impl Lab {
         log.0.with(|log| {
             log.fails = None;
             log.closed = false;
-            // What is applied was committed, whether or not the log says so; opening the files does this.
+            // Opening the real engines also raises the commit index to the applied index.
             log.hard_state.commit = log.hard_state.commit.max(applied);
         });
         self.start(id, log, machine);
@@ -220,8 +220,8 @@ impl Lab {
         unreachable!()
     }
 
-    /// All faults over: everybody ends with the same requests, of which what was acknowledged is a part,
-    /// and nobody ever applied anything else or anything twice.
+    /// Heals the network and checks that all members applied the same requests exactly once,
+    /// including every acknowledged one.
     pub fn judge(&self, acknowledged: &[Vec<u8>]) -> usize {
         self.net.heal();
         let (last, _) = self.write("last");
@@ -255,7 +255,7 @@ impl Lab {
     }
 }
 
-/// Applied requests with their indexes.
+/// Returns the applied requests with their indexes.
 pub fn requests(machine: &NotingMachine) -> Vec<(u64, Vec<u8>)> {
     let request = |told| match told {
         Told::Request(index, data) => Some((index, data)),
@@ -264,7 +264,7 @@ pub fn requests(machine: &NotingMachine) -> Vec<(u64, Vec<u8>)> {
     machine.told().into_iter().filter_map(request).collect()
 }
 
-/// One attempt at a write through whoever leads; its index if it was acknowledged.
+/// Attempts one write on the leader. Returns its index if it was acknowledged.
 pub fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
     let Some((member, term, machine)) = net.leader() else {
         std::thread::sleep(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! Groups whose members come and go, and groups that are too few.
+//! Membership changes, leadership transfer and quorum loss.
 
 use super::lab::{Lab, requests, write_once};
 use super::*;
@@ -10,7 +10,7 @@ fn ids(member: &Handle) -> Vec<u64> {
     member.book().voters().collect()
 }
 
-/// Waits until all of the lab's members agree on who they are.
+/// Waits until all members have these voters.
 fn wait_members(lab: &Lab, wanted: &[u64]) {
     let deadline = std::time::Instant::now() + PATIENCE;
     while !lab.subjects.values().all(|s| ids(&s.member) == wanted) {
@@ -51,7 +51,7 @@ fn without_a_quorum_nothing_is_acknowledged() {
 }
 
 #[test]
-fn members_leave_unless_too_few_remain() {
+fn removal_requires_a_remaining_quorum() {
     let mut lab = Lab::of(3, 4);
     let (data, _) = lab.write("a");
     let (leader, _, _) = lab.leader(|_| true);
@@ -60,9 +60,9 @@ fn members_leave_unless_too_few_remain() {
     let unknown = block_on(leader.remove_member(77));
     assert!(unknown.is_err(), "{unknown:?}");
 
-    // One is down: the other one has to stay, the lost one may go.
+    // With one follower down, the other cannot be removed.
     let left = lab.crash(others[0]);
-    // Nobody had the time to miss it.
+    // The leader has not noticed the crash yet.
     let refused = block_on(leader.remove_member(others[1]));
     assert_eq!(refused, Err(RaftError::CannotRemoveMember));
     assert_eq!(ids(&leader).len(), 3);
@@ -79,7 +79,7 @@ fn members_leave_unless_too_few_remain() {
     wait_members(&lab, &rest);
     assert!(leader.book().is_removed(others[0]));
 
-    // The leader itself goes; the last one leads alone.
+    // The leader removes itself, and the last member takes over.
     block_on(leader.remove_member(own)).unwrap();
     let end = block_on(leader.ended());
     assert_eq!(end, Err(RaftError::MemberRemoved));
@@ -94,9 +94,8 @@ fn members_leave_unless_too_few_remain() {
     lab.stop();
 }
 
-// Whoever insists gets a member out although no quorum remains; the last one stays in any case.
 #[test]
-fn a_removal_that_is_insisted_on_needs_no_quorum_afterwards() {
+fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     let mut lab = Lab::of(3, 6);
     lab.write("a");
     let (leader, _, _) = lab.leader(|_| true);
@@ -122,9 +121,8 @@ fn a_removal_that_is_insisted_on_needs_no_quorum_afterwards() {
     lab.stop();
 }
 
-// A member with an empty disk gets the whole log.
 #[test]
-fn a_newcomer_gets_everything() {
+fn learner_is_promoted_after_catching_up() {
     let mut lab = Lab::of(3, 5);
     let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| lab.write(&format!("{at}")).0).collect();
     let (leader, _, _) = lab.leader(|_| true);
@@ -134,7 +132,7 @@ fn a_newcomer_gets_everything() {
     wait_members(&lab, &[1, 2, 3, 4]);
     lab.judge(&acknowledged);
 
-    // Another address reaches all, and leaves everybody's vote alone.
+    // An address change reaches all members and demotes none.
     let (leader, _, _) = lab.leader(|_| true);
     let moved = RaftMember {
         addr: "10.9.9.9:1".into(),
@@ -153,9 +151,8 @@ fn a_newcomer_gets_everything() {
     lab.stop();
 }
 
-// Hundreds of changes of leadership; writes go on after each, and none is lost. All are counted.
 #[test]
-fn leadership_is_handed_over_and_no_write_is_lost() {
+fn repeated_transfers_lose_no_write() {
     let lab = Lab::of(3, 6);
     let mut acknowledged = Vec::new();
     let changes = || LEADERS.as_ref().unwrap().get();
@@ -176,13 +173,13 @@ fn leadership_is_handed_over_and_no_write_is_lost() {
     lab.stop();
 }
 
-// A leader that is demoted while it stops is asked twice; whoever was told that it failed would go without a successor.
+// A leader that is demoted while it stops gets two requests.
 #[test]
-fn everybody_who_asks_for_a_hand_over_gets_it() {
+fn concurrent_transfer_requests_all_succeed() {
     let lab = Lab::of(3, 8);
     let (before, _) = lab.write("before");
     let (leader, term, machine) = lab.leader(|_| true);
-    // Something is under way, so that the second one asks while the first one waits.
+    // A write in flight keeps the first request pending until the second arrives.
     machine.0.with(|notes| notes.held = true);
     let proposal = Proposal {
         request_id: 1,
@@ -197,9 +194,8 @@ fn everybody_who_asks_for_a_hand_over_gets_it() {
     lab.stop();
 }
 
-// A leader whose tables take nothing any more hands over.
 #[test]
-fn a_wedged_leader_hands_over() {
+fn wedged_leader_transfers_leadership() {
     let lab = Lab::of(3, 7);
     lab.write("before");
     let (leader, term, machine) = lab.leader(|_| true);
@@ -219,20 +215,18 @@ fn a_wedged_leader_hands_over() {
     lab.stop();
 }
 
-// Whoever starts again before it has heard anything keeps its raft ID: a leader that took it for one with a past would
-// strike it off, and the second of two members is needed for that.
+// This lets a joiner that restarts with an empty log keep its raft ID.
 #[test]
-fn a_newcomer_has_promised_nothing() {
+fn new_learner_has_promised_nothing() {
     let (hard_state, entries) = first_log(&[record(1)]);
     let (log, machine) = (MemLog::new(hard_state, entries), NotingMachine::default());
-    // It leads for the length of the test, although the second one never answers.
     let patient = |config: &mut Config| config.election_ticks = 3_000;
     let subject = Subject::start_with(1, log, machine, Box::new(NoPeers), patient);
     let term = subject.leads();
     subject.write(term, b"first");
     block_on(subject.member.change(ChangeKind::AddLearner, record(2))).unwrap();
     let deadline = std::time::Instant::now() + PATIENCE;
-    let newcomer = loop {
+    let learner = loop {
         let status = subject.member.status();
         if let Some(found) = status.members.iter().find(|m| m.raft_id == 2) {
             break found.clone();
@@ -240,6 +234,6 @@ fn a_newcomer_has_promised_nothing() {
         assert!(std::time::Instant::now() < deadline, "it is not shown");
         std::thread::sleep(TICK);
     };
-    assert_eq!((newcomer.match_index, newcomer.promised_index), (0, 0));
+    assert_eq!((learner.match_index, learner.promised_index), (0, 0));
     subject.stop();
 }

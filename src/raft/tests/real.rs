@@ -1,4 +1,4 @@
-//! The member over the real stores, in real directories, up to the death of the process.
+//! The member on the real log and store, including process crashes.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt as _;
@@ -86,7 +86,7 @@ impl Manager {
         found.unwrap().is_some()
     }
 
-    /// Ends the member and closes the files.
+    /// Stops the member and closes the files.
     async fn stop(self) {
         self.member.stop().await.unwrap();
         self.store.close();
@@ -143,7 +143,7 @@ async fn many_writers_share_the_disk() {
     let manager = Manager::start(dir.path());
     manager.leads().await;
     let (rounds, count) = (4, 50u32);
-    // In turns, and the quickest of each counts: the machine has other things to do.
+    // Alternate, and take the best round of each, because the machine is shared.
     let (mut alone, mut together) = (Duration::MAX, Duration::MAX);
     for round in 0..rounds {
         let began = Instant::now();
@@ -172,7 +172,7 @@ async fn many_writers_share_the_disk() {
     manager.stop().await;
 }
 
-/// Space that the files below a directory take, reserved space included.
+/// Returns the space allocated to the files under a directory.
 fn bytes_on_disk(path: &Path) -> u64 {
     let entries = std::fs::read_dir(path).unwrap().flatten();
     let sizes = entries.map(|entry| match entry.metadata().unwrap() {
@@ -182,9 +182,8 @@ fn bytes_on_disk(path: &Path) -> u64 {
     sizes.sum()
 }
 
-/// A thousand objects that are updated a million times take no more than three times their size and 256 MiB.
-/// With a part of the updates everything is that much smaller: the files of the engines and the allowance.
-// P029, without checkpoints
+/// A thousand objects updated a million times use at most three times their size plus 256 MiB.
+/// Scaled runs shrink the engines' files and the allowance alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_directory_stays_small() {
     const OBJECTS: u32 = 1000;
@@ -202,7 +201,7 @@ async fn the_state_directory_stays_small() {
     });
     manager.leads().await;
     let mut batch = manager.store.batch();
-    // Nothing that compresses, made once.
+    // Incompressible data.
     let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
     let object = |number: u32| ConfigObject {
         id: format!("{number:025}"),
@@ -244,10 +243,9 @@ async fn the_state_directory_stays_small() {
     );
 }
 
-/// Writers, compactions every few entries, purges of small files, and somebody who reads old entries all the
-/// time: what is read is right or known to be gone.
+/// History reads that race with compaction and purging return correct entries or `Compacted`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_entries_are_read_beside_purges() {
+async fn history_reads_race_safely_with_purges() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = EngineOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
@@ -280,7 +278,7 @@ async fn old_entries_are_read_beside_purges() {
             let (mut read, mut gone) = (0, 0);
             while !done.load(Ordering::Relaxed) {
                 let to = manager.store.applied();
-                // Reaches to where the log is about to be cut.
+                // Include the entries that are about to be compacted.
                 let from = to.saturating_sub(rand::rng().random_range(1..160));
                 match manager.member.changes_between(from, to) {
                     Ok(changes) => {
@@ -310,7 +308,7 @@ async fn old_entries_are_read_beside_purges() {
     manager.member.stop().await.unwrap();
 }
 
-/// What the threads of this process are doing: name, number and first argument of the system call.
+/// Returns each thread's name, current system call and its first argument.
 fn sample_threads() -> Vec<(String, u64, u64)> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let sampled = tasks.filter_map(|task| {
@@ -385,8 +383,7 @@ const CHILD_DIR: &str = "SWARM_TEST_RAFT_CHILD_DIR";
 /// Entries that a child would write if it lived.
 const CHILD_ENTRIES: u32 = 10_000;
 
-/// Not a test of its own: what the child process of the next one does. Says "ok <name>" for everything
-/// that was acknowledged.
+/// The child process of the next test. Prints `ok NAME` for each acknowledged write.
 #[test]
 fn child_that_writes_until_it_is_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else {
@@ -452,7 +449,7 @@ fn acknowledged_writes_survive_sigkill() {
             }
         }
         child.kill().unwrap();
-        // What it managed to say before it died counts as well.
+        // Include the output written just before the kill.
         let rest = lines.map_while(Result::ok);
         let names = rest.filter_map(|line| line.strip_prefix("ok ").map(str::to_owned));
         acknowledged.extend(names);

@@ -105,7 +105,7 @@ async fn serve_member(subject: Subject) -> Served {
     let server = Server::builder()
         .layer(tonic::service::InterceptorLayer::new(ByNode("node2")))
         .add_service(rpc.raft_server())
-        .add_service(rpc.membership_server())
+        .add_service(rpc.membership_server(false))
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);

@@ -1,4 +1,4 @@
-//! A member that is the whole group.
+//! A group with one member.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::raft::membership::Members;
 use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 
 #[test]
-fn a_new_group_gets_a_leader_that_has_applied_everything() {
+fn new_leader_has_applied_its_log() {
     let subject = Subject::first();
     let term = subject.leads();
     assert_eq!(term, 2);
@@ -60,7 +60,7 @@ fn proposals_are_applied_in_order() {
 }
 
 #[test]
-fn what_waits_during_a_write_becomes_one_write() {
+fn queued_proposals_share_one_log_write() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.held = true);
@@ -82,14 +82,14 @@ fn what_waits_during_a_write_becomes_one_write() {
 }
 
 #[test]
-fn entries_that_wait_for_the_applier_become_few_runs() {
+fn queued_entries_are_applied_in_batches() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.machine.0.with(|notes| notes.held = true);
     for number in 0..300u16 {
         subject.propose(term, &number.to_be_bytes()).unwrap();
     }
-    // Committed does not need applied.
+    // Commits do not wait for the applier.
     while subject.member.position().unwrap().commit < 302 {
         std::thread::yield_now();
     }
@@ -100,7 +100,7 @@ fn entries_that_wait_for_the_applier_become_few_runs() {
     subject.machine.wait_for(&299u16.to_be_bytes());
     let runs = subject.machine.0.with(|notes| notes.runs.clone());
     assert_eq!(runs.iter().sum::<usize>(), 300);
-    // Runs of 32, the first one perhaps shorter.
+    // The first batch may be short.
     assert!(runs.len() <= 11, "{runs:?}");
     subject.stop();
 }
@@ -129,7 +129,7 @@ fn refused_proposals() {
 }
 
 #[test]
-fn a_slow_applier_bounds_memory_without_stopping_the_clock() {
+fn slow_applier_bounds_memory_without_blocking_ticks() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.machine.0.with(|notes| notes.held = true);
@@ -152,7 +152,7 @@ fn a_slow_applier_bounds_memory_without_stopping_the_clock() {
 }
 
 #[test]
-fn a_stop_serves_what_is_queued_and_closes_the_files() {
+fn stop_drains_the_queue_and_closes_the_log() {
     let subject = Subject::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.held = true);
@@ -194,14 +194,14 @@ fn a_stop_serves_what_is_queued_and_closes_the_files() {
 }
 
 #[test]
-fn a_restart_continues_at_once() {
+fn restarted_member_campaigns_immediately() {
     let subject = Subject::first();
     let term = subject.leads();
     let index = subject.write(term, b"kept");
     let began = Instant::now();
     let subject = subject.restart();
     let next = subject.leads();
-    // Alone there is no election timeout to wait for.
+    // A sole voter does not wait for an election timeout.
     assert!(began.elapsed() < PATIENCE / 2);
     assert_eq!(next, term + 1);
     assert_eq!(subject.write(next, b"new"), index + 2);
@@ -214,7 +214,7 @@ fn a_restart_continues_at_once() {
 }
 
 #[test]
-fn what_was_not_applied_is_applied_after_a_restart() {
+fn unapplied_entries_are_replayed_after_restart() {
     let subject = Subject::first();
     let term = subject.leads();
     for byte in 0..50u8 {
@@ -239,7 +239,7 @@ fn what_was_not_applied_is_applied_after_a_restart() {
 }
 
 #[test]
-fn strangers_cannot_depose_the_only_member() {
+fn unknown_peer_cannot_depose_a_sole_voter() {
     let subject = Subject::first();
     let term = subject.leads();
     for kind in [
@@ -288,7 +288,7 @@ fn history() {
 }
 
 #[test]
-fn the_log_is_compacted_once_the_state_is_durable() {
+fn log_is_compacted_after_the_state_is_synced() {
     let (hard_state, entries) = first_log(&[record(1)]);
     let machine = NotingMachine::default();
     machine.0.with(|notes| {
@@ -331,7 +331,7 @@ fn the_log_is_compacted_once_the_state_is_durable() {
 }
 
 #[test]
-fn reads_are_confirmed_without_a_round_when_alone() {
+fn sole_voter_reads_need_no_quorum_round() {
     let subject = Subject::first();
     let term = subject.leads();
     let index = subject.write(term, b"x");
@@ -343,7 +343,7 @@ fn reads_are_confirmed_without_a_round_when_alone() {
     );
 }
 
-/// Notes how many members it was told of last.
+/// An outbox that records the size of each configuration.
 struct Addressed(Arc<Watched<usize>>);
 
 impl Outbox for Addressed {
@@ -354,9 +354,9 @@ impl Outbox for Addressed {
     }
 }
 
-// Before it led it may have looked for a member, and have been told of an address that this one had left.
+// As a follower it may have learned outdated addresses.
 #[test]
-fn a_new_leader_sends_to_where_the_members_are() {
+fn new_leader_refreshes_peer_addresses() {
     let (hard_state, entries) = first_log(&[record(1)]);
     let (log, machine) = (MemLog::new(hard_state, entries), NotingMachine::default());
     machine.0.with(|notes| notes.held = true);

@@ -173,6 +173,11 @@ impl PeerDirectory {
         self.announced.lock().get(&raft_id).cloned()
     }
 
+    /// Returns all announced addresses. Through these, two members that both moved find each other.
+    pub fn addresses(&self) -> Vec<String> {
+        self.announced.lock().values().cloned().collect()
+    }
+
     /// Forgets the addresses of removed members.
     pub fn prune(&self, members: &Members) {
         self.announced

@@ -12,6 +12,7 @@
 
 pub mod handshake;
 mod peer;
+mod resumable;
 
 mod send_queue;
 pub mod server;

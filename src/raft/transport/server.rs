@@ -18,15 +18,18 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use raft::eraftpb;
-use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore};
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
+use super::resumable::{self, Partial, Slot};
 use super::snapshot::{self, Assembly, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
-use crate::api::admin::{CapabilitiesRequest, PeerAck, PeerMessage};
+use crate::api::admin::{
+    CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
+};
 use crate::api::raftpb;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
 use crate::api::types::raft_server::{Raft, RaftServer};
@@ -39,6 +42,7 @@ use crate::raft::convert::{self, ConvertError};
 use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
 use crate::raft::membership::Members;
+use crate::raft::membership::service::{KnownNodes, MembershipService, plain};
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
@@ -53,21 +57,16 @@ const CANDIDATES_MAX: usize = 8;
 /// Serves both services for one member.
 #[derive(Clone)]
 pub struct RaftRpc {
-    pub(crate) member: Handle,
+    member: Handle,
     assemblies: Arc<Semaphore>,
     candidates: Arc<Semaphore>,
-    pub(crate) dial_back: Arc<dyn DialBack>,
+    dial_back: Arc<dyn DialBack>,
     incoming: Option<Arc<Incoming>>,
     /// Held while a snapshot is received.
-    receiving: Arc<Mutex<()>>,
-    /// Held while the group is being changed.
-    pub(crate) membership: Arc<Mutex<()>>,
-    pub(crate) is_known: Arc<KnownNodes>,
+    receiving: Arc<Slot>,
+    is_known: Arc<KnownNodes>,
     directory: Arc<PeerDirectory>,
 }
-
-/// Tells whether the cluster has a node.
-pub type KnownNodes = dyn Fn(&str) -> bool + Send + Sync;
 
 impl RaftRpc {
     /// Snapshots go to `incoming`; without it they are assembled in memory, and dropped.
@@ -83,7 +82,6 @@ impl RaftRpc {
             assemblies: Arc::new(Semaphore::new(ASSEMBLIES_MAX)),
             candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
             dial_back,
-            membership: Arc::default(),
             is_known: Arc::new(|_| true),
             directory: Arc::default(),
         }
@@ -102,16 +100,6 @@ impl RaftRpc {
         self.directory
             .accept(&self.member.book(), &hello, &caller.node_id)?;
         Ok(caller)
-    }
-
-    /// Rejects a membership request from a member of another epoch. A joiner has no epoch yet.
-    pub(in crate::raft) fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        match Hello::of(request)? {
-            Some(hello) if hello.epoch != self.directory.epoch().id => {
-                Err(Rejection::OtherEpoch.into())
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Returns the reason why the member cannot store entries, or an empty string.
@@ -133,8 +121,17 @@ impl RaftRpc {
     }
 
     /// The `RaftMembership` service, which belongs behind the leader proxy.
-    pub fn membership_server(&self) -> RaftMembershipServer<RaftRpc> {
-        RaftMembershipServer::new(self.clone())
+    pub fn membership_server(
+        &self,
+        allow_engine_managers: bool,
+    ) -> RaftMembershipServer<MembershipService> {
+        RaftMembershipServer::new(MembershipService::new(
+            self.member.clone(),
+            self.directory.epoch().id,
+            self.dial_back.clone(),
+            self.is_known.clone(),
+            allow_engine_managers,
+        ))
     }
 
     /// Receives a snapshot piece by piece onto the disk.
@@ -144,9 +141,10 @@ impl RaftRpc {
         mut first: raftpb::Message,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
-        let alone = self.receiving.clone().try_lock_owned().map_err(|_| {
+        let mut alone = self.receiving.clone().try_lock_owned().map_err(|_| {
             Status::resource_exhausted("another snapshot is being received; try again later")
         })?;
+        *alone = None;
         let head = without_data(&first);
         let metadata = head.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
@@ -333,7 +331,7 @@ fn without_data(message: &raftpb::Message) -> raftpb::Message {
 /// call has ended.
 struct Spooling {
     spool: Spool,
-    _alone: OwnedMutexGuard<()>,
+    _alone: OwnedMutexGuard<Option<Partial>>,
 }
 
 /// Takes a piece, beside the network.
@@ -377,11 +375,6 @@ fn chunk_status(error: ChunkError) -> Status {
         ChunkError::TooLarge => Status::resource_exhausted(error.to_string()),
         _ => Status::invalid_argument(error.to_string()),
     }
-}
-
-/// A plain error of the group, which carries no code of its own.
-pub(crate) fn plain(error: RaftError) -> Status {
-    Status::unknown(error.to_string())
 }
 
 #[tonic::async_trait]
@@ -473,6 +466,7 @@ impl Peer for PeerService {
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.fault = raft.fault();
+            capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::of(&request)? {
                 let node_id = Caller::of(&request)?.node_id;
                 let accepted = raft.directory.accept(&raft.member.book(), &hello, &node_id);
@@ -480,6 +474,26 @@ impl Peer for PeerService {
             }
         }
         Ok(Response::new(capabilities))
+    }
+
+    async fn send_snapshot(
+        &self,
+        request: Request<SnapshotChunk>,
+    ) -> Result<Response<SendSnapshotResponse>, Status> {
+        let not_serving = || Status::aborted(handshake::NOT_SERVING);
+        let raft = self.raft.as_ref().ok_or_else(not_serving)?;
+        let incoming = raft.incoming.clone().ok_or_else(not_serving)?;
+        let caller = raft.accept(&request)?;
+        let chunk = request.into_inner();
+        let message = chunk.message.clone().filter(is_snapshot);
+        let message = message.ok_or_else(|| chunk_status(ChunkError::NotSnapshot))?;
+        if let Some(reason) = raft.reason_to_drop(&raft.member.book(), &caller, &message) {
+            return Err(Status::aborted(reason));
+        }
+        let complete = chunk.last.then_some(message);
+        resumable::receive(&raft.receiving, incoming, chunk).await?;
+        raft.process(&caller, complete)?;
+        Ok(Response::new(SendSnapshotResponse {}))
     }
 
     type MessagesStream = BoxStream<'static, Result<PeerAck, Status>>;

@@ -1,13 +1,8 @@
-//! Sends the whole state to a member that the log cannot bring up to date.
+//! Snapshot sending, and SwarmKit's chunked `StreamRaftMessage` format.
 //!
-//! The library only says that a snapshot is due. What is sent is the newest state, read piece by piece while
-//! it goes out; the place in the log that it stands for goes with each piece.
-//!
-//! Puts a raft message back together that arrives in chunks.
-//!
-//! Only snapshots are cut: each chunk is a whole message of its own that repeats the head and carries a
-//! part of the snapshot's data. Memory is bounded per message; how many messages
-//! are assembled at a time is the caller's to bound.
+//! raft-rs only signals that a snapshot is due; the current state is read while it is sent. Peers
+//! without [`resumable`] transfer get a stream in which each chunk repeats the message header, and
+//! peers without streams get a single message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,45 +16,51 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::server::MESSAGE_BYTES_MAX;
-use super::{Shared, peer};
+use super::{Shared, peer, resumable};
 use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
 use crate::storage::{Store, StoreError};
 
-/// Pieces that have been read and not been taken by the network yet.
+/// Pieces read ahead of the network.
 const PIECES_AHEAD: usize = 4;
-/// Around a message in its request.
+/// The overhead of the request around a message.
 const WRAPPING_BYTES: usize = 16;
-/// Longest wait for the network to take one piece.
+/// The timeout for sending one piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for the receiver's word, once everything was read: it syncs what it has received.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause after a failure, before the library may ask for the next attempt.
-const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// The timeout for the response, which follows the receiver's fsync.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay before a failure is reported, after which raft-rs tries again.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Sends one snapshot and reports what became of it.
+/// Sends one snapshot and reports the outcome to the member.
 pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raftpb::Message) {
     let id = format!("{raft_id:x}");
-    let Ok(_place) = shared.snapshots.clone().try_acquire_owned() else {
-        tracing::debug!(raft_id = id, "too many snapshots are under way");
-        tokio::time::sleep(FAILURE_PAUSE).await;
+    let Ok(_permit) = shared.snapshots.clone().try_acquire_owned() else {
+        tracing::debug!(raft_id = id, "too many snapshots in flight");
+        tokio::time::sleep(FAILURE_BACKOFF).await;
         return shared.snapshot_sent(raft_id, false);
     };
-    tracing::info!(raft_id = id, "sending the whole state to a manager");
-    let delivered = match deliver(&shared, &addr, message).await {
+    tracing::info!(raft_id = id, "sending snapshot");
+    let result = match resumable::send(&shared, &addr, message.clone()).await {
+        Err(status) if status.code() == Code::Unimplemented => deliver(&shared, &addr, message)
+            .await
+            .map(|bytes| bytes as u64),
+        result => result,
+    };
+    let delivered = match result {
         Ok(bytes) => {
-            tracing::info!(raft_id = id, bytes, "sent the whole state");
+            tracing::info!(raft_id = id, bytes, "sent snapshot");
             true
         }
         Err(status) => {
             tracing::warn!(
                 raft_id = id,
                 error = status.message(),
-                "the state was not sent"
+                "cannot send snapshot"
             );
-            tokio::time::sleep(FAILURE_PAUSE).await;
+            tokio::time::sleep(FAILURE_BACKOFF).await;
             false
         }
     };
@@ -77,19 +78,15 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     let complete = Arc::new(AtomicBool::new(false));
     let mut reading = tokio::task::spawn_blocking({
         let complete = complete.clone();
-        let (member, to) = (shared.member.get().cloned(), message.to());
         move || {
             let mut bytes = 0;
             let written = outgoing.write(|piece| {
                 bytes += piece.len();
-                if let Some(member) = &member {
-                    member.report_snapshot_progress(to, bytes as u64);
-                }
                 runtime
                     .block_on(pieces.send_timeout(piece, PIECE_TIMEOUT))
                     .is_ok()
             });
-            // Before the queue ends with `pieces`.
+            // Set this before dropping `pieces` ends the stream.
             complete.store(matches!(written, Ok(true)), Ordering::Release);
             (written, bytes)
         }
@@ -98,49 +95,49 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     let mut client = RaftClient::new(channel.clone());
     let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
     let (early, (written, bytes)) = tokio::select! {
-        answer = &mut sent => (Some(answer), read((&mut reading).await)?),
+        response = &mut sent => (Some(response), read((&mut reading).await)?),
         result = &mut reading => (None, read(result)?),
     };
-    let answer = match early {
-        Some(answer) => answer,
-        None => tokio::time::timeout(ANSWER_TIMEOUT, sent)
+    let response = match early {
+        Some(response) => response,
+        None => tokio::time::timeout(RESPONSE_TIMEOUT, sent)
             .await
-            .map_err(|_| Status::deadline_exceeded("the state was not confirmed"))?,
+            .map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))?,
     };
-    if let Err(status) = &answer
+    if let Err(status) = &response
         && status.code() == Code::Unimplemented
     {
-        return deliver_whole(shared, channel, message).await;
+        return deliver_unary(shared, channel, message).await;
     }
     match written {
-        Ok(true) => answer.map(|_| bytes),
-        Ok(false) => match answer {
+        Ok(true) => response.map(|_| bytes),
+        Ok(false) => match response {
             Err(status) => Err(status),
-            Ok(_) => Err(Status::cancelled("the network took no more")),
+            Ok(_) => Err(Status::cancelled("snapshot stream stalled")),
         },
         Err(error) => Err(Status::internal(error.to_string())),
     }
 }
 
-/// Sends the state as one message, to a member that knows no streams.
-async fn deliver_whole(
+/// Sends the snapshot as one message, to a peer without `StreamRaftMessage`.
+async fn deliver_unary(
     shared: &Shared,
     channel: Channel,
     message: raftpb::Message,
 ) -> Result<usize, Status> {
     let store = shared.store.clone();
-    let reading = tokio::task::spawn_blocking(move || whole(&store, message));
+    let reading = tokio::task::spawn_blocking(move || read_into_message(&store, message));
     let message = reading
         .await
-        .map_err(|_| Status::internal("reading the state was interrupted"))??;
+        .map_err(|_| Status::internal("snapshot reader was interrupted"))??;
     let bytes = message.encoded_len();
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, peer::deliver(channel, message)).await;
-    answer.map_err(|_| Status::deadline_exceeded("the state was not confirmed"))??;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, peer::deliver(channel, message)).await;
+    response.map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))??;
     Ok(bytes)
 }
 
-/// The whole state in one message. Blocks on the disk.
-fn whole(store: &Store, message: raftpb::Message) -> Result<raftpb::Message, Status> {
+/// Reads the snapshot into one message. Blocks.
+fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::Message, Status> {
     let failed = |error: StoreError| Status::internal(error.to_string());
     let outgoing = store.outgoing_snapshot().map_err(failed)?;
     let mut data = Vec::new();
@@ -155,27 +152,25 @@ fn whole(store: &Store, message: raftpb::Message) -> Result<raftpb::Message, Sta
         }),
         ..message
     };
-    // The request that carries it has a few bytes more.
     match taken.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
         true => Ok(message),
         false => Err(Status::failed_precondition(
-            "the other manager takes a state of 4 MiB at most: it does not know StreamRaftMessage. \
-             Bring it to a newer version",
+            "cannot send a snapshot above 4 MiB: the peer lacks StreamRaftMessage; upgrade it",
         )),
     }
 }
 
-/// The pieces as they go over the wire. `complete` is looked at once there are no more of them.
+/// Wraps pieces in stream requests. `complete` is read after the last piece.
 fn chunks(
     pieces: mpsc::Receiver<Vec<u8>>,
     message: raftpb::Message,
     metadata: raftpb::SnapshotMetadata,
     complete: Arc<AtomicBool>,
 ) -> impl Stream<Item = StreamRaftMessageRequest> + Send {
-    let spoiler = spoiler(&message);
+    let abort_chunk = abort_chunk(&message);
     let end = std::iter::once_with(move || {
         let complete = complete.load(Ordering::Acquire);
-        (!complete).then_some(spoiler)
+        (!complete).then_some(abort_chunk)
     });
     ReceiverStream::new(pieces)
         .map(move |piece| StreamRaftMessageRequest {
@@ -191,12 +186,12 @@ fn chunks(
 }
 
 fn read<T>(result: Result<T, tokio::task::JoinError>) -> Result<T, Status> {
-    result.map_err(|_| Status::internal("reading the state was interrupted"))
+    result.map_err(|_| Status::internal("snapshot reader was interrupted"))
 }
 
-/// Ends a stream that is not complete. The end of a stream is all that says "this was everything", so a
-/// part of the state must never end in order: every receiver refuses a piece of another message.
-fn spoiler(message: &raftpb::Message) -> StreamRaftMessageRequest {
+/// Returns a chunk that every receiver rejects. The end of the stream is the only completion
+/// marker, so an incomplete snapshot must not end cleanly.
+fn abort_chunk(message: &raftpb::Message) -> StreamRaftMessageRequest {
     StreamRaftMessageRequest {
         message: Some(raftpb::Message {
             index: Some(!message.index()),
@@ -206,10 +201,10 @@ fn spoiler(message: &raftpb::Message) -> StreamRaftMessageRequest {
     }
 }
 
-/// Bytes of snapshot data that one message may carry here.
+/// The most snapshot bytes that are assembled in memory.
 pub const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Why a chunk is refused. The first two texts are part of the wire contract.
+/// An invalid chunk. The first two texts are SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     #[error(
@@ -229,14 +224,14 @@ pub enum ChunkError {
     Empty,
 }
 
-/// A message in the making.
+/// A message that is being assembled from chunks.
 #[derive(Default)]
 pub struct Assembly {
     message: Option<Message>,
 }
 
 impl Assembly {
-    /// Takes the next chunk.
+    /// Appends the next chunk.
     pub fn push(&mut self, chunk: Option<Message>) -> Result<(), ChunkError> {
         let Some(message) = &mut self.message else {
             self.message = Some(chunk.ok_or(ChunkError::NoMessage)?);
@@ -254,13 +249,13 @@ impl Assembly {
         Ok(())
     }
 
-    /// The message, once the stream has ended.
+    /// Returns the message after the stream has ended.
     pub fn finish(self) -> Result<Message, ChunkError> {
         self.message.ok_or(ChunkError::Empty)
     }
 }
 
-/// Checks a chunk that follows one of the message index `first`.
+/// Validates a later chunk of the message with index `first`.
 pub fn next_chunk(first: u64, chunk: Option<Message>) -> Result<Message, ChunkError> {
     let chunk = chunk.ok_or(ChunkError::NoMessage)?;
     let found = chunk.index();
@@ -287,7 +282,7 @@ mod tests {
     use crate::storage::Tx;
     use crate::storage::testutil::TestStore;
 
-    /// What goes over the wire after one piece.
+    /// Returns the stream for a snapshot of one piece.
     async fn after_one_piece(is_complete: bool) -> Vec<raftpb::Message> {
         let complete = Arc::new(AtomicBool::new(false));
         let (pieces, ready) = mpsc::channel(PIECES_AHEAD);
@@ -304,12 +299,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_of_the_state_never_ends_in_order() {
+    async fn incomplete_snapshot_never_ends_cleanly() {
         assert_eq!(after_one_piece(true).await.len(), 1);
-        let spoilt = after_one_piece(false).await;
-        assert_eq!(spoilt.len(), 2);
-        assert_ne!(spoilt[0].index(), spoilt[1].index(), "receivers refuse it");
-        assert!(spoilt[1].snapshot.is_none());
+        let aborted = after_one_piece(false).await;
+        assert_eq!(aborted.len(), 2);
+        assert_ne!(
+            aborted[0].index(),
+            aborted[1].index(),
+            "receivers refuse it"
+        );
+        assert!(aborted[1].snapshot.is_none());
     }
 
     async fn store_of(configs: usize) -> TestStore {
@@ -357,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn twelve_mebibytes_go_in_chunks_that_everybody_takes() {
+    async fn chunks_fit_the_message_limit() {
         let store = store_of(28).await;
         let outgoing = store.store().outgoing_snapshot().unwrap();
         let (pieces, ready) = mpsc::channel(1000);
@@ -387,7 +386,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_member_without_streams_gets_one_message() {
+    async fn peer_without_streams_gets_one_message() {
         let cluster = TestCluster::new();
         let node = |id: &str| cluster.node(id, Role::Manager).security;
         let (messages, mut received) = mpsc::unbounded_channel();
@@ -404,7 +403,7 @@ mod tests {
         assert_eq!(message.encoded_len(), bytes);
         assert!(message.snapshot.unwrap().data.unwrap() == data_of(&small));
 
-        // Every other message as well, one call for each.
+        // Other messages also use one call each.
         let mut transport = transport;
         transport.connect(2, &addr);
         let heartbeat = |commit| raftpb::Message {

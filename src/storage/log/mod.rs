@@ -426,13 +426,19 @@ impl RaftLog {
 
     /// Persists the deferred commit index and the watermark at shutdown.
     pub fn close(&mut self) -> Result<(), LogError> {
+        self.sync_commit()?;
+        self.mark()
+    }
+
+    /// Durably writes a commit index that is only in memory.
+    pub fn sync_commit(&mut self) -> Result<(), LogError> {
         if self.commit_unwritten {
             let mut batch = LogBatch::default();
             self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
-            self.write(batch, "close")?;
+            self.write(batch, "write the commit index of")?;
             self.commit_unwritten = false;
         }
-        self.mark()
+        Ok(())
     }
 
     /// Lowers the watermark to at most `index`. Must precede truncating the log.

@@ -1,0 +1,257 @@
+//! Resumable snapshot transfer over `Peer.SendSnapshot`.
+//!
+//! The sender holds one view of the store and sends it in chunks, each as an idempotent call. After
+//! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver keeps its
+//! partial spool between calls. If either process restarts, the transfer starts over.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::Shared;
+use crate::api::admin::SnapshotChunk;
+use crate::api::admin::peer_client::PeerClient;
+use crate::api::raftpb;
+use crate::identity::tls::connect::connect_manager;
+use crate::storage::StoreError;
+use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
+
+/// A chunk is sent once it has this size. One more object of 1.5 MiB still fits into a message.
+const CHUNK_BYTES: usize = 1024 * 1024;
+/// The timeout for one call. It allows for a link of 1 Mbit/s, and for the final fsync.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before reconnecting.
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
+/// How long the sender retries one chunk.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which the receiver checks for an abandoned transfer.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Sends the current state as the snapshot of `message`, and returns its size.
+pub(super) async fn send(
+    shared: &Shared,
+    addr: &str,
+    mut message: raftpb::Message,
+) -> Result<u64, Status> {
+    let internal = |error: StoreError| Status::internal(error.to_string());
+    let snapshot = shared.store.outgoing_snapshot().map_err(internal)?;
+    let (metadata, peer) = (snapshot.metadata(), message.to());
+    let lists_peer =
+        |conf: &raftpb::ConfState| conf.voters.contains(&peer) || conf.learners.contains(&peer);
+    if !metadata.conf_state.as_ref().is_some_and(lists_peer) {
+        // raft-rs would discard the snapshot after the whole transfer.
+        return Err(Status::unavailable(
+            "the peer's admission is not applied yet",
+        ));
+    }
+    message.snapshot = Some(raftpb::Snapshot {
+        data: None,
+        metadata: Some(metadata),
+    });
+    let mut sender = Sender {
+        shared,
+        addr,
+        peer,
+        term: message.term(),
+        client: None,
+    };
+    let mut chunk = SnapshotChunk {
+        transfer_id: rand::random(),
+        message: Some(message),
+        ..Default::default()
+    };
+
+    let (output, mut chunks) = mpsc::channel(1);
+    let reader = tokio::task::spawn_blocking(move || read(&snapshot, &output));
+    while let Some(data) = chunks.recv().await {
+        chunk.data = data;
+        sender.deliver(&chunk).await?;
+        chunk.offset += chunk.data.len() as u64;
+    }
+    let tail = reader
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?;
+    (chunk.data, chunk.last) = (tail.map_err(internal)?, true);
+    sender.deliver(&chunk).await?;
+    Ok(chunk.offset + chunk.data.len() as u64)
+}
+
+/// Writes full chunks to `output` until it is closed, and returns the remaining bytes.
+fn read(
+    snapshot: &OutgoingSnapshot,
+    output: &mpsc::Sender<Vec<u8>>,
+) -> Result<Vec<u8>, StoreError> {
+    let mut buffer = Vec::new();
+    snapshot.write(|piece| {
+        buffer.extend_from_slice(&piece);
+        buffer.len() < CHUNK_BYTES || output.blocking_send(std::mem::take(&mut buffer)).is_ok()
+    })?;
+    Ok(buffer)
+}
+
+struct Sender<'a> {
+    shared: &'a Shared,
+    addr: &'a str,
+    peer: u64,
+    term: u64,
+    client: Option<PeerClient<Channel>>,
+}
+
+impl Sender<'_> {
+    /// Delivers one chunk, reconnecting as needed.
+    async fn deliver(&mut self, chunk: &SnapshotChunk) -> Result<(), Status> {
+        let deadline = Instant::now() + RESUME_TIMEOUT;
+        let mut interrupted = false;
+        loop {
+            let member = self.shared.member.get().filter(|member| {
+                member.is_member()
+                    && member.status().term == self.term
+                    && !member.book().is_removed(self.peer)
+            });
+            let member =
+                member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))?;
+            let result = timeout(CALL_TIMEOUT, self.call(chunk.clone())).await;
+            let (raft_id, offset) = (format!("{:x}", self.peer), chunk.offset);
+            match result.unwrap_or_else(|_| Err(Status::unavailable("timed out"))) {
+                Ok(()) => {
+                    if interrupted {
+                        tracing::info!(raft_id, offset, "resumed snapshot transfer");
+                    }
+                    member.report_snapshot_progress(self.peer, offset + chunk.data.len() as u64);
+                    return Ok(());
+                }
+                Err(status)
+                    if offset > 0 && is_connection_error(&status) && Instant::now() < deadline =>
+                {
+                    if !std::mem::replace(&mut interrupted, true) {
+                        tracing::warn!(
+                            raft_id,
+                            offset,
+                            error = status.message(),
+                            "snapshot transfer interrupted"
+                        );
+                    }
+                    sleep(RECONNECT_BACKOFF).await;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+    }
+
+    /// Makes one call. The connection is kept only if it succeeds.
+    async fn call(&mut self, chunk: SnapshotChunk) -> Result<(), Status> {
+        let mut client = match self.client.take() {
+            Some(client) => client,
+            None => connect_manager(&self.shared.security, self.addr)
+                .await
+                .map(PeerClient::new)
+                .map_err(|error| Status::unavailable(error.to_string()))?,
+        };
+        client
+            .send_snapshot(self.shared.directory.request(chunk))
+            .await?;
+        self.client = Some(client);
+        Ok(())
+    }
+}
+
+/// Returns whether the code is one that tonic uses for a failed connection.
+fn is_connection_error(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
+    )
+}
+
+/// A partly received snapshot. Dropping it deletes its spool file.
+pub(super) struct Partial {
+    transfer_id: u64,
+    received: u64,
+    spool: Spool,
+}
+
+/// The one transfer that a member receives at a time. The lock also guards the spool file.
+pub(super) type Slot = Mutex<Option<Partial>>;
+
+/// Stores a chunk. The first chunk of a transfer replaces any other transfer.
+pub(super) async fn receive(
+    slot: &Arc<Slot>,
+    incoming: Arc<Incoming>,
+    chunk: SnapshotChunk,
+) -> Result<(), Status> {
+    let mut partial = slot.clone().lock_owned().await;
+    if chunk.offset == 0 && !chunk.last {
+        tokio::spawn(expire(Arc::downgrade(slot), chunk.transfer_id));
+    }
+    // The blocking task completes even if the call is cancelled, so the offset matches the spool.
+    tokio::task::spawn_blocking(move || store(&mut partial, &incoming, chunk))
+        .await
+        .map_err(|error| Status::aborted(error.to_string()))?
+}
+
+fn store(
+    slot: &mut Option<Partial>,
+    incoming: &Incoming,
+    chunk: SnapshotChunk,
+) -> Result<(), Status> {
+    let failed = |error: SnapshotError| Status::aborted(error.to_string());
+    let transfer_id = chunk.transfer_id;
+    let mut partial = match slot.take_if(|partial| partial.transfer_id == transfer_id) {
+        Some(partial) if chunk.offset < partial.received && !chunk.last => {
+            // The acknowledgement was lost.
+            *slot = Some(partial);
+            return Ok(());
+        }
+        Some(partial) if chunk.offset == partial.received => partial,
+        None if chunk.offset == 0 => {
+            *slot = None;
+            let metadata = chunk.message.and_then(|message| message.snapshot?.metadata);
+            let spool = incoming
+                .begin(&metadata.unwrap_or_default())
+                .map_err(failed)?;
+            Partial {
+                transfer_id,
+                received: 0,
+                spool,
+            }
+        }
+        _ => {
+            return Err(Status::aborted(format!(
+                "cannot resume the snapshot at offset {}",
+                chunk.offset
+            )));
+        }
+    };
+    if chunk.offset > 0 {
+        fail::fail_point!("snapshot::later_chunk");
+    }
+    partial.spool.push(&chunk.data).map_err(failed)?;
+    if chunk.last {
+        return partial.spool.finish().map_err(failed);
+    }
+    partial.received += chunk.data.len() as u64;
+    *slot = Some(partial);
+    Ok(())
+}
+
+/// Deletes a transfer's spool once its sender has given up.
+async fn expire(slot: Weak<Slot>, transfer_id: u64) {
+    let mut received = 0;
+    loop {
+        sleep(EXPIRY_INTERVAL).await;
+        let Some(slot) = slot.upgrade() else { return };
+        let mut slot = slot.lock().await;
+        match slot
+            .as_ref()
+            .filter(|partial| partial.transfer_id == transfer_id)
+        {
+            Some(partial) if partial.received > received => received = partial.received,
+            Some(_) => *slot = None,
+            None => return,
+        }
+    }
+}
