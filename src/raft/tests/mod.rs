@@ -1,4 +1,4 @@
-//! Tests of the running member: both threads, over a log in memory and a state machine that takes notes.
+//! Tests of the member on real threads. `sim` runs the same code deterministically.
 
 mod chaos;
 mod faults;
@@ -7,6 +7,7 @@ mod lab;
 mod members;
 mod real;
 mod rpc;
+mod sim;
 mod single_member;
 
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::storage::{Proposal, ProposeError, Proposer};
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);
 
-/// A full count scaled to this run, at least one.
+/// Scales a full count to this run; at least one.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
     let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -42,17 +43,17 @@ fn record(raft_id: u64) -> RaftMember {
     }
 }
 
-/// A member with everything a test may want to touch.
+/// A member with its test doubles.
 struct Subject {
     member: Handle,
     log: MemLog,
     machine: NotingMachine,
-    /// What the death hook was told.
+    /// The causes passed to `on_death`.
     deaths: Arc<Watched<Vec<String>>>,
 }
 
 impl Subject {
-    /// The first member of a new group.
+    /// Starts the first member of a new group.
     fn first() -> Subject {
         let (hard_state, entries) = first_log(&[record(1)]);
         Subject::start(MemLog::new(hard_state, entries), NotingMachine::default())
@@ -71,7 +72,7 @@ impl Subject {
         Subject::start_with(raft_id, log, machine, outbox, |_| {})
     }
 
-    /// A member with other settings than usual.
+    /// Starts a member with adjusted settings.
     fn start_with(
         raft_id: u64,
         log: MemLog,
@@ -141,7 +142,7 @@ impl Subject {
         block_on(self.member.stop()).unwrap();
     }
 
-    /// Stops the member and starts another one on what it left.
+    /// Restarts the member on the same data.
     fn restart(self) -> Subject {
         self.stop();
         self.log.0.with(|log| log.closed = false);
@@ -149,7 +150,7 @@ impl Subject {
     }
 }
 
-/// Runs a future to its end, within the patience of all tests.
+/// Runs a future to completion, with the test timeout.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

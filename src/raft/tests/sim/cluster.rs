@@ -1,0 +1,937 @@
+//! The simulated hosts and network, and the invariant checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::disk::{Data, Disk, DiskState, POWER_LOSS, RETENTION, State};
+use crate::api::admin::{Epoch, Hello};
+use crate::api::raftpb;
+use crate::api::types::RaftMember;
+use crate::raft::apply::{Applier, ApplyStep};
+use crate::raft::convert::{self, ChangeKind};
+use crate::raft::error::Fatal;
+use crate::raft::membership::bootstrap::first_log;
+use crate::raft::membership::conf_change::Change;
+use crate::raft::membership::recovery::fork_entries;
+use crate::raft::membership::service::{JoinPlan, plan_join};
+use crate::raft::membership::start_mode::{
+    self, LocalLog, PeerReport, RaftData, Request, StartError, StartFacts, StartMode,
+};
+use crate::raft::node::{Applied, Node, inbox};
+use crate::raft::storage::LogView;
+use crate::raft::transport::handshake::{PeerDirectory, Rejection};
+use crate::raft::{Config, Handle, Outbox, QuorumStatus};
+use crate::storage::{Proposal, Proposer as _};
+
+/// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
+pub const HOSTS: usize = 5;
+/// Simulation steps per virtual second.
+pub const SECOND: u64 = 20;
+const STEP: Duration = Duration::from_millis(1000 / SECOND);
+/// Steps per raft tick. Five ticks are an election timeout.
+const TICK: u64 = 4;
+/// The time within which a connected majority must commit a write.
+const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
+
+/// A safety mechanism that a test disables to show that the simulator notices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mechanism {
+    Learners,
+    EpochCheck,
+    Handshake,
+}
+
+/// A broken invariant.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    #[error("{host} lost acknowledged write {write}")]
+    LostWrite { host: String, write: u64 },
+    #[error("{host} diverged from its epoch at index {index}")]
+    Diverged { host: String, index: u64 },
+    #[error("the connected majority around {0} commits nothing")]
+    NoLeader(String),
+    #[error("the repaired cluster does not converge")]
+    NotConverged,
+    #[error("raft member failed: {0}")]
+    Failed(String),
+}
+
+pub type Result<T = ()> = std::result::Result<T, Violation>;
+
+pub fn name(host: usize) -> String {
+    format!("m{}", host + 1)
+}
+
+#[derive(Clone, Default)]
+struct Sent(Arc<Mutex<Vec<raftpb::Message>>>);
+
+impl Outbox for Sent {
+    fn send(&mut self, messages: Vec<raftpb::Message>) {
+        self.0.lock().extend(messages);
+    }
+}
+
+/// A running raft member.
+struct Member {
+    node: Node<Disk>,
+    applier: Applier<Disk>,
+    handle: Handle,
+    sent: Sent,
+    directory: PeerDirectory,
+    leaderless_seconds: u64,
+}
+
+/// A manager that is calling `Join`.
+#[derive(Clone, Copy)]
+struct Joiner {
+    raft_id: u64,
+    /// The epoch to join, or any.
+    epoch: Option<u64>,
+    /// Set for a rejoin, which discards the old data after admission.
+    discard: Option<Discard>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Discard {
+    ByOperator,
+    Automatic,
+}
+
+#[derive(Default)]
+enum Process {
+    #[default]
+    Down,
+    Joining(Joiner),
+    Running(Box<Member>),
+}
+
+#[derive(Default)]
+pub struct Host {
+    pub disk: Disk,
+    /// Hosts can communicate only within their partition.
+    pub partition: u8,
+    /// The host named by `--join-addr`.
+    pub join_via: Option<usize>,
+    addr: String,
+    /// The host does not join again after it is removed.
+    demoted: bool,
+    process: Process,
+}
+
+struct Packet {
+    from: usize,
+    to: usize,
+    hello: Hello,
+    message: raftpb::Message,
+    snapshot: Option<State>,
+}
+
+/// A cluster in virtual time.
+pub struct Cluster {
+    pub hosts: [Host; HOSTS],
+    pub rng: SmallRng,
+    /// The probability of losing a message, and of the applier skipping a step.
+    pub loss: f64,
+    /// The longest extra message delay, in steps.
+    pub delay: u64,
+    /// Notable events, each with its step.
+    pub trace: Vec<(u64, String)>,
+    disabled: Option<Mechanism>,
+    /// The arbitrary origin of virtual time.
+    origin: Instant,
+    step: u64,
+    /// Packets by delivery step.
+    network: BTreeMap<u64, Vec<Packet>>,
+    last_id: u64,
+    last_epoch: u64,
+    /// The epoch of each acknowledged write.
+    acked: BTreeMap<u64, u64>,
+    /// Writes of which an operator has discarded a copy.
+    released: BTreeSet<u64>,
+    /// The state hash by epoch and index.
+    hashes: BTreeMap<(u64, u64), u64>,
+    /// The raft IDs that have applied their own admission.
+    caught_up: BTreeSet<u64>,
+}
+
+impl Cluster {
+    pub fn new(seed: u64, disabled: Option<Mechanism>) -> Cluster {
+        Cluster {
+            hosts: std::array::from_fn(|host| Host {
+                addr: name(host),
+                ..Host::default()
+            }),
+            rng: SmallRng::seed_from_u64(seed),
+            loss: 0.0,
+            delay: 0,
+            trace: Vec::new(),
+            disabled,
+            origin: Instant::now(),
+            step: 0,
+            network: BTreeMap::new(),
+            last_id: 0,
+            last_epoch: 0,
+            acked: BTreeMap::new(),
+            released: BTreeSet::new(),
+            hashes: BTreeMap::new(),
+            caught_up: BTreeSet::new(),
+        }
+    }
+
+    pub fn log(&mut self, host: usize, event: impl std::fmt::Display) {
+        self.trace
+            .push((self.step, format!("{}: {event}", name(host))));
+    }
+
+    fn now(&self) -> Instant {
+        self.origin + STEP * self.step as u32
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn member(&self, host: usize) -> Option<&Member> {
+        match &self.hosts[host].process {
+            Process::Running(member) => Some(member),
+            Process::Down | Process::Joining(_) => None,
+        }
+    }
+
+    pub fn handle(&self, host: usize) -> Option<&Handle> {
+        self.member(host).map(|member| &member.handle)
+    }
+
+    pub fn is_down(&self, host: usize) -> bool {
+        matches!(self.hosts[host].process, Process::Down)
+    }
+
+    pub fn is_acked(&self, write: u64) -> bool {
+        self.acked.contains_key(&write)
+    }
+
+    pub fn epoch(&self, host: usize) -> u64 {
+        self.hosts[host].disk.lock().data.epoch.id
+    }
+
+    fn leader_term(&self, host: usize) -> Option<u64> {
+        self.handle(host)?.position()?.leader_term
+    }
+
+    /// Returns the hosts that `host` can reach, including itself.
+    fn reachable(&self, host: usize) -> impl Iterator<Item = usize> {
+        (0..HOSTS).filter(move |peer| self.hosts[*peer].partition == self.hosts[host].partition)
+    }
+
+    /// Returns a leader that `host` can reach, in `epoch` if one is given.
+    pub fn leader_for(&self, host: usize, epoch: Option<u64>) -> Option<usize> {
+        self.reachable(host)
+            .filter(|peer| self.leader_term(*peer).is_some())
+            .filter(|peer| epoch.is_none_or(|epoch| epoch == self.epoch(*peer)))
+            .max_by_key(|peer| self.leader_term(*peer))
+    }
+
+    fn record(&self, host: usize, raft_id: u64) -> RaftMember {
+        RaftMember {
+            raft_id,
+            node_id: name(host),
+            addr: self.hosts[host].addr.clone(),
+            status: None,
+        }
+    }
+
+    // Operator and client actions
+
+    /// Starts a host's manager, killing it first if it runs.
+    pub fn start(&mut self, host: usize, request: Request) -> Result {
+        self.crash(host, false);
+        self.hosts[host].demoted = false;
+        match self.choose(host, request) {
+            Ok(mode) => {
+                self.log(host, format!("starting in mode {mode:?}"));
+                self.enter(host, &mode, request)?;
+            }
+            Err(error) => self.log(host, format!("start refused: {error:?}")),
+        }
+        Ok(())
+    }
+
+    /// Kills a host's manager. Peers notice a process exit at once, but not a power loss.
+    pub fn crash(&mut self, host: usize, power_loss: bool) {
+        self.hosts[host].process = Process::Down;
+        let mut disk = self.hosts[host].disk.lock();
+        let mut data = std::mem::take(&mut disk.data);
+        data.crash(power_loss);
+        if !power_loss {
+            for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
+                peer.report_gone(data.raft_id);
+            }
+        }
+        *disk = DiskState {
+            data,
+            fault: disk.fault,
+            ..DiskState::default()
+        };
+    }
+
+    /// Kills a host's manager and deletes its raft data.
+    pub fn wipe(&mut self, host: usize) -> Result {
+        self.crash(host, false);
+        self.discard(host, Discard::ByOperator)
+    }
+
+    /// Restarts a host's manager at a new address.
+    pub fn renumber(&mut self, host: usize) -> Result {
+        self.hosts[host].addr.push('\'');
+        self.start(host, Request::None)
+    }
+
+    /// Requests a host's removal. Like the role manager, a leader only transfers leadership.
+    pub fn demote(&mut self, host: usize) {
+        let epoch = Some(self.epoch(host));
+        let Some(leader) = (0..HOSTS).find_map(|any| self.leader_for(any, epoch)) else {
+            return;
+        };
+        if leader == host {
+            let (reply, _) = tokio::sync::oneshot::channel();
+            return self.request(leader, inbox::Request::Transfer { reply });
+        }
+        self.hosts[host].demoted = true;
+        let raft_id = self.hosts[host].disk.lock().data.raft_id;
+        self.change(leader, ChangeKind::Remove, self.record(host, raft_id));
+    }
+
+    /// Makes an applied entry unreadable, if the log has one before the applied index.
+    pub fn corrupt(&mut self, host: usize) {
+        let data = &mut self.hosts[host].disk.lock().data;
+        data.sync_state();
+        let applied = data.truncated.index + 1..data.state.applied.index;
+        if !applied.is_empty() {
+            data.corrupt = Some(self.rng.random_range(applied));
+        }
+    }
+
+    /// Proposes a write on `host`, and returns it unless it was rejected.
+    pub fn write(&mut self, host: usize) -> Option<u64> {
+        let term = self.leader_term(host)?;
+        let write = self.next_id();
+        let proposal = Proposal {
+            request_id: write,
+            data: write.to_be_bytes().into(),
+            term,
+        };
+        self.handle(host)?.propose(proposal).ok()?;
+        self.hosts[host].disk.lock().waiting.insert(write);
+        Some(write)
+    }
+
+    fn request(&self, host: usize, request: inbox::Request) {
+        self.handle(host).unwrap().shared.inbox.request(request);
+    }
+
+    fn change(&self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
+        if kind == ChangeKind::AddLearner && self.disabled == Some(Mechanism::Learners) {
+            kind = ChangeKind::Add;
+        }
+        self.request(leader, inbox::Request::Change(Change::new(kind, member).0));
+    }
+
+    // The I/O around the startup decisions, as in `manager::startup`
+
+    /// Returns the running peers that `host` has a working address for.
+    fn known_peers(&self, host: usize) -> Vec<usize> {
+        let members = self.hosts[host].disk.lock().data.last_members();
+        let is_known = |peer: usize| {
+            self.hosts[host].join_via == Some(peer)
+                || members
+                    .members()
+                    .any(|member| member.addr == self.hosts[peer].addr)
+        };
+        self.reachable(host)
+            .filter(|peer| *peer != host && self.member(*peer).is_some() && is_known(*peer))
+            .collect()
+    }
+
+    fn choose(&self, host: usize, request: Request) -> std::result::Result<StartMode, StartError> {
+        let report = |peer| {
+            let Member {
+                handle, directory, ..
+            } = self.member(peer).unwrap();
+            PeerReport {
+                addr: self.hosts[peer].addr.clone(),
+                epoch: directory.epoch().clone(),
+                raft_id: handle.raft_id(),
+                leader: handle.status().leader,
+                ..PeerReport::default()
+            }
+        };
+        let peers: Vec<_> = self.known_peers(host).into_iter().map(report).collect();
+        let data = &self.hosts[host].disk.lock().data;
+        let log = LocalLog {
+            epoch: data.epoch.id,
+            raft_id: data.raft_id,
+            last: data.last(),
+            sole_member: data.last_members().len() == 1,
+            ..LocalLog::default()
+        };
+        start_mode::choose(&StartFacts {
+            request,
+            data: if data.hard_state.commit == 0 {
+                RaftData::Empty
+            } else {
+                RaftData::Intact(log)
+            },
+            can_bootstrap: self.last_epoch == 0,
+            has_join_addr: self.hosts[host].join_via.is_some(),
+            peers: &peers,
+        })
+    }
+
+    fn enter(&mut self, host: usize, mode: &StartMode, request: Request) -> Result {
+        let raft_id = self.next_id();
+        let own = self.record(host, raft_id);
+        let epoch = self.hosts[host].join_via.map(|via| self.epoch(via));
+        let disk = self.hosts[host].disk.clone();
+        match mode {
+            StartMode::Resume => {}
+            StartMode::Bootstrap => {
+                let data = &mut disk.lock().data;
+                let (hard_state, entries) = first_log(&[own]);
+                data.write(&entries, &hard_state);
+                self.last_epoch += 1;
+                (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
+            }
+            StartMode::Force { .. } => {
+                let data = &mut disk.lock().data;
+                let former: Vec<_> = data.last_members().members().cloned().collect();
+                let ids: Vec<_> = former.iter().map(|member| member.raft_id).collect();
+                let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
+                let entries = fork_entries(&own, &ids, fork.index, hard_state.term);
+                hard_state.commit = fork.index + entries.len() as u64;
+                data.write(&entries, &hard_state);
+                self.last_epoch += 1;
+                data.epoch = data.epoch.fork(self.last_epoch, fork, &former);
+                (data.raft_id, data.lost_index) = (raft_id, 0);
+            }
+            StartMode::Join => {
+                let stored = &mut disk.lock().data.raft_id;
+                if *stored == 0 {
+                    *stored = raft_id;
+                }
+                self.hosts[host].process = Process::Joining(Joiner {
+                    raft_id: *stored,
+                    epoch,
+                    discard: None,
+                });
+                return Ok(());
+            }
+            StartMode::Rejoin { via } => {
+                let via = self
+                    .hosts
+                    .iter()
+                    .position(|peer| Some(&peer.addr) == via.as_ref());
+                let epoch = via.map(|via| self.epoch(via)).or(epoch);
+                let discard = Some(if request == Request::Rejoin {
+                    Discard::ByOperator
+                } else {
+                    Discard::Automatic
+                });
+                self.hosts[host].process = Process::Joining(Joiner {
+                    raft_id,
+                    epoch,
+                    discard,
+                });
+                return Ok(());
+            }
+        }
+        self.launch(host)
+    }
+
+    /// Sends one `Join` request. The leader starts only the first planned change, so every join is
+    /// interrupted and repeated until its plan is empty.
+    fn call_join(&mut self, host: usize, leader: usize, raft_id: u64, last_index: u64) -> JoinPlan {
+        let fresh_id = self.next_id();
+        let handle = self.handle(leader).unwrap();
+        let joiner = self.record(host, raft_id);
+        let plan = plan_join(
+            &handle.book(),
+            &handle.status().members,
+            joiner,
+            last_index,
+            fresh_id,
+        );
+        if let Some((kind, member)) = plan.changes.first().cloned() {
+            self.change(leader, kind, member);
+        }
+        plan
+    }
+
+    fn join(&mut self, host: usize, joiner: Joiner) -> Result {
+        let Some(leader) = self.leader_for(host, joiner.epoch) else {
+            return Ok(());
+        };
+        let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
+        if !changes.is_empty() || self.rng.random_bool(self.loss) {
+            self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
+            return Ok(());
+        }
+        let writes = self.hosts[host].disk.lock().data.writes();
+        if joiner.discard == Some(Discard::Automatic) {
+            self.check_holds(&[leader], &writes, host)?;
+        }
+        self.discard(host, joiner.discard.unwrap_or(Discard::Automatic))?;
+        let epoch = self.member(leader).unwrap().directory.epoch().clone();
+        {
+            let data = &mut self.hosts[host].disk.lock().data;
+            (data.raft_id, data.epoch) = (raft_id, epoch);
+        }
+        self.launch(host)?;
+        for peer in self.handle(leader).unwrap().book().members() {
+            self.member(host)
+                .unwrap()
+                .directory
+                .announce(peer.raft_id, &peer.addr);
+        }
+        Ok(())
+    }
+
+    fn launch(&mut self, host: usize) -> Result {
+        let disk = self.hosts[host].disk.clone();
+        let Data {
+            raft_id,
+            epoch,
+            state,
+            ..
+        } = disk.lock().data.clone();
+        let config = Config {
+            tick: STEP * TICK as u32,
+            election_ticks: 5,
+            seed: self.rng.random(),
+            reserve_bytes: 0,
+            learner_timeout: Duration::from_secs(10),
+            ..Config::new(raft_id, Default::default())
+        };
+        let applied = Applied {
+            index: state.applied.index,
+            membership: state.membership,
+            retention: RETENTION,
+        };
+        let log = LogView::new(disk.clone(), applied.index, &applied.membership);
+        let sent = Sent::default();
+        let (node, applier) = Node::new(
+            &config,
+            log,
+            disk,
+            applied,
+            Box::new(sent.clone()),
+            self.now(),
+        )
+        .map_err(|error| Violation::Failed(error.to_string()))?;
+        self.hosts[host].process = Process::Running(Box::new(Member {
+            handle: node.handle(),
+            node,
+            applier,
+            sent,
+            directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
+            leaderless_seconds: 0,
+        }));
+        Ok(())
+    }
+
+    /// Runs a manager's periodic tasks: peer probes, the address update and the epoch monitor.
+    fn monitor(&mut self, host: usize) -> Result {
+        let Process::Running(member) = &mut self.hosts[host].process else {
+            return Ok(());
+        };
+        let (status, hello) = (member.handle.status(), member.directory.hello().clone());
+        member.leaderless_seconds = status.leader.map_or(member.leaderless_seconds + 1, |_| 0);
+        let leaderless_seconds = member.leaderless_seconds;
+        if leaderless_seconds > 0 {
+            self.probe_peers(host, &hello);
+        }
+        if status
+            .members
+            .iter()
+            .any(|own| own.raft_id == hello.raft_id && own.addr != hello.addr)
+            && let Some(leader) = self.leader_for(host, Some(hello.epoch))
+        {
+            self.call_join(host, leader, hello.raft_id, status.last);
+        }
+        if leaderless_seconds >= 4
+            && matches!(
+                self.choose(host, Request::None),
+                Ok(StartMode::Rejoin { .. })
+            )
+        {
+            self.start(host, Request::None)?;
+        }
+        Ok(())
+    }
+
+    /// Exchanges handshakes with the known peers, and with the peers that those report.
+    fn probe_peers(&self, host: usize, hello: &Hello) {
+        let probe = |peer| {
+            let directory = &self.member(peer)?.directory;
+            self.handshake(host, peer, hello).then(|| {
+                self.handshake(peer, host, directory.hello());
+                directory.addresses()
+            })
+        };
+        let reported: Vec<_> = self
+            .known_peers(host)
+            .into_iter()
+            .filter_map(probe)
+            .flatten()
+            .collect();
+        for peer in self.reachable(host) {
+            if peer != host && reported.contains(&self.hosts[peer].addr) {
+                probe(peer);
+            }
+        }
+    }
+
+    // The network
+
+    /// Returns whether `to` accepts messages from `from`, and notifies a removed sender.
+    fn handshake(&self, from: usize, to: usize, hello: &Hello) -> bool {
+        let Some(receiver) = self.member(to) else {
+            return false;
+        };
+        let mut hello = hello.clone();
+        match self.disabled {
+            Some(Mechanism::EpochCheck) => hello.epoch = receiver.directory.epoch().id,
+            Some(Mechanism::Handshake) => hello.addr.clear(),
+            Some(Mechanism::Learners) | None => {}
+        }
+        let result = receiver
+            .directory
+            .accept(&receiver.handle.book(), &hello, &name(from));
+        if result == Err(Rejection::Removed)
+            && let Some(sender) = self
+                .handle(from)
+                .filter(|own| own.raft_id() == hello.raft_id)
+        {
+            sender.report_removed();
+        }
+        result.is_ok()
+    }
+
+    /// Returns the host at a peer's listed or announced address.
+    fn route(&self, from: usize, raft_id: u64) -> Option<usize> {
+        let sender = self.member(from)?;
+        let at = |addr: &str| {
+            self.reachable(from)
+                .find(|peer| self.hosts[*peer].addr == addr)
+        };
+        let listed = sender
+            .handle
+            .book()
+            .member(raft_id)
+            .and_then(|peer| at(&peer.addr));
+        listed.or_else(|| at(&sender.directory.announced(raft_id)?))
+    }
+
+    fn send(&mut self, from: usize, mut message: raftpb::Message) {
+        let is_lost = self.rng.random_bool(self.loss);
+        let sender = self.member(from).unwrap();
+        let Some(to) = self.route(from, message.to()).filter(|_| !is_lost) else {
+            if message.snapshot.is_some() {
+                sender.handle.report_snapshot(message.to(), false);
+            }
+            return;
+        };
+        let snapshot = message.snapshot.as_mut().map(|snapshot| {
+            let state = self.hosts[from].disk.lock().data.state.clone();
+            snapshot.metadata = Some(raftpb::SnapshotMetadata {
+                conf_state: Some(state.membership.conf_state.clone()),
+                index: Some(state.applied.index),
+                term: Some(state.applied.term),
+            });
+            state
+        });
+        let hello = sender.directory.hello().clone();
+        let due = self.step + 1 + self.rng.random_range(0..=self.delay);
+        self.network.entry(due).or_default().push(Packet {
+            from,
+            to,
+            hello,
+            message,
+            snapshot,
+        });
+    }
+
+    fn deliver(
+        &mut self,
+        Packet {
+            from,
+            to,
+            hello,
+            message,
+            snapshot,
+        }: Packet,
+    ) {
+        let accepted =
+            self.handshake(from, to, &hello) && self.handle(to).unwrap().raft_id() == message.to();
+        if snapshot.is_some()
+            && let Some(sender) = self.handle(from)
+        {
+            sender.report_snapshot(message.to(), accepted);
+        }
+        if !accepted {
+            return;
+        }
+        if snapshot.is_some() {
+            self.log(to, format!("received a snapshot from {}", name(from)));
+            self.hosts[to].disk.lock().spool = snapshot;
+        }
+        self.handle(to)
+            .unwrap()
+            .step(convert::message_from_wire(message).unwrap());
+    }
+
+    // Time
+
+    /// Advances virtual time.
+    pub fn run(&mut self, steps: u64) -> Result {
+        for _ in 0..steps {
+            self.step += 1;
+            for packet in self.network.remove(&self.step).unwrap_or_default() {
+                self.deliver(packet);
+            }
+            for host in 0..HOSTS {
+                self.step_member(host)?;
+                if let Process::Joining(joiner) = self.hosts[host].process
+                    && self.step.is_multiple_of(TICK)
+                {
+                    self.join(host, joiner)?;
+                }
+                if self.step.is_multiple_of(SECOND) {
+                    self.monitor(host)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Does the work of a member's two threads for one step.
+    fn step_member(&mut self, host: usize) -> Result {
+        let now = self.now();
+        let Process::Running(member) = &mut self.hosts[host].process else {
+            return Ok(());
+        };
+        let Member {
+            node,
+            applier,
+            handle,
+            sent,
+            ..
+        } = &mut **member;
+        let batch = handle
+            .shared
+            .inbox
+            .poll(node.wake_on(), node.deadline(now) <= now);
+        let result = batch.map(|batch| node.step(batch, now)).transpose();
+        while !self.rng.random_bool(self.loss) && applier.step().unwrap() == ApplyStep::Progressed {
+        }
+        let messages = std::mem::take(&mut *sent.0.lock());
+        for message in messages {
+            self.send(host, message);
+        }
+        self.check_applied(host)?;
+        match result {
+            Ok(_) => {}
+            Err(Fatal::RestartRequired) => self.start(host, Request::None)?,
+            Err(Fatal::Removed) => {
+                self.log(host, "removed");
+                self.crash(host, false);
+                self.discard(host, Discard::Automatic)?;
+                if !self.hosts[host].demoted {
+                    self.start(host, Request::None)?;
+                }
+            }
+            Err(Fatal::Log(reason)) if reason == POWER_LOSS => {
+                self.log(host, reason);
+                self.hosts[host].disk.lock().fault = None;
+                self.crash(host, true);
+            }
+            Err(error) => return Err(Violation::Failed(error.to_string())),
+        }
+        Ok(())
+    }
+
+    // Invariants
+
+    /// Checks that members of one epoch have the same state at each index.
+    fn check_applied(&mut self, host: usize) -> Result {
+        let disk = &mut *self.hosts[host].disk.lock();
+        if disk.hashes.is_empty() {
+            return Ok(());
+        }
+        let Data {
+            raft_id,
+            epoch,
+            state,
+            ..
+        } = &disk.data;
+        self.acked
+            .extend(disk.acked.drain(..).map(|write| (write, epoch.id)));
+        if state
+            .membership
+            .members
+            .iter()
+            .any(|member| member.raft_id == *raft_id)
+        {
+            self.caught_up.insert(*raft_id);
+        }
+        for (index, hash) in disk.hashes.drain(..) {
+            if *self.hashes.entry((epoch.id, index)).or_insert(hash) != hash {
+                return Err(Violation::Diverged {
+                    host: name(host),
+                    index,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a host's raft data. Only an operator may delete the last copy of a write.
+    fn discard(&mut self, host: usize, discard: Discard) -> Result {
+        let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
+        if discard == Discard::ByOperator {
+            self.released.extend(&writes);
+        }
+        self.check_holds(&Vec::from_iter(0..HOSTS), &(&writes - &self.released), host)
+    }
+
+    /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
+    fn check_holds(&self, holders: &[usize], writes: &BTreeSet<u64>, host: usize) -> Result {
+        let held: BTreeSet<_> = holders
+            .iter()
+            .flat_map(|peer| self.hosts[*peer].disk.lock().data.writes())
+            .collect();
+        match writes
+            .difference(&held)
+            .find(|write| self.is_acked(**write))
+        {
+            Some(&write) => Err(Violation::LostWrite {
+                host: name(host),
+                write,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether `host` has the newest configuration among its reachable peers, and has
+    /// addresses for a running majority of it. Members that never caught up do not count.
+    fn has_majority(&self, host: usize) -> bool {
+        let Some(handle) = self.handle(host) else {
+            return false;
+        };
+        let peer_at = |peer| {
+            self.handle(peer)
+                .filter(|_| self.epoch(peer) == self.epoch(host))
+        };
+        let commit = |handle: &Handle| handle.position().unwrap().commit;
+        if self
+            .reachable(host)
+            .filter_map(peer_at)
+            .any(|peer| commit(peer) > commit(handle))
+        {
+            return false;
+        }
+        let is_up = |raft_id| {
+            raft_id == handle.raft_id()
+                || self
+                    .route(host, raft_id)
+                    .and_then(peer_at)
+                    .is_some_and(|peer| peer.raft_id() == raft_id)
+        };
+        let members = handle.book();
+        let voters = members.voters().filter(|id| self.caught_up.contains(id));
+        members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).holds()
+    }
+
+    /// Ends message loss and disk faults, but not partitions or outages. Checks that each connected
+    /// majority then commits a write, on a leader that has all acknowledged writes of its epoch.
+    pub fn check_liveness(&mut self) -> Result {
+        (self.loss, self.delay) = (0.0, 0);
+        for host in &self.hosts {
+            host.disk.lock().fault = None;
+        }
+        let mut probes: Vec<(u64, usize)> = Vec::new();
+        let mut live_epochs = BTreeSet::new();
+        let deadline = self.step + LIVENESS_TIMEOUT;
+        loop {
+            for leader in 0..HOSTS {
+                probes.extend(self.write(leader).map(|write| (write, leader)));
+            }
+            self.run(SECOND / 2)?;
+            for (probe, leader) in probes.drain(..).filter(|(probe, _)| self.is_acked(*probe)) {
+                let epoch = self.acked[&probe];
+                let earlier = self.acked.range(..probe).filter(|(_, of)| **of == epoch);
+                if self.leader_term(leader).is_some() {
+                    self.check_holds(
+                        &[leader],
+                        &earlier.map(|(write, _)| *write).collect(),
+                        leader,
+                    )?;
+                    live_epochs.insert(epoch);
+                }
+            }
+            match (0..HOSTS)
+                .find(|host| !live_epochs.contains(&self.epoch(*host)) && self.has_majority(*host))
+            {
+                None => return Ok(()),
+                Some(host) if self.step >= deadline => return Err(Violation::NoLeader(name(host))),
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Describes each host that runs or has data, one per line.
+    pub fn status(&self) -> String {
+        let mut text = String::new();
+        for (host, Host { disk, process, .. }) in self.hosts.iter().enumerate() {
+            let data = &disk.lock().data;
+            let role = match process {
+                Process::Down if data.raft_id == 0 => continue,
+                Process::Down => "down",
+                Process::Joining(_) => "joining",
+                Process::Running(_) if self.leader_term(host).is_some() => "leader",
+                Process::Running(member) if member.handle.status().leader.is_some() => "follower",
+                Process::Running(_) => "leaderless",
+            };
+            let membership = &data.state.membership;
+            let describe = |member: &RaftMember| {
+                let is_learner = membership.conf_state.learners.contains(&member.raft_id);
+                format!(
+                    "{}{}",
+                    member.addr,
+                    if is_learner { "(learner)" } else { "" }
+                )
+            };
+            let mut members: Vec<_> = membership.members.iter().map(describe).collect();
+            members.sort();
+            let status = self.handle(host).map(Handle::status).unwrap_or_default();
+            let fault = status
+                .refusal
+                .or(status.log_repair)
+                .map(|fault| format!(" ({fault})"));
+            text += &format!(
+                "{} {role:<10} epoch={} writes={} members=[{}]{}\n",
+                name(host),
+                data.epoch.id,
+                data.state.writes.len(),
+                members.join(" "),
+                fault.unwrap_or_default(),
+            );
+        }
+        text
+    }
+}

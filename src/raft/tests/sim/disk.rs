@@ -1,0 +1,347 @@
+//! A simulated disk that holds a raft log and a state machine, with their durability rules.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use raft::eraftpb::{Entry, EntryType, HardState};
+
+use crate::api::admin::Epoch;
+use crate::raft::apply::{Installed, Machine};
+use crate::raft::config::Retention;
+use crate::raft::convert;
+use crate::raft::membership::Members;
+use crate::raft::storage::{DiskError, LogStore};
+use crate::storage::log::LogPosition;
+use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
+
+/// Small enough that most runs compact the log and send snapshots.
+pub const RETENTION: Retention = Retention {
+    interval: 20,
+    slow: 5,
+};
+/// The error of a write that [`Fault::PowerLoss`] interrupts.
+pub const POWER_LOSS: &str = "power loss";
+
+/// A state machine's content. A write is a unique number.
+#[derive(Clone, Default)]
+pub struct State {
+    pub applied: LogPosition,
+    /// A hash of all applied entries.
+    pub hash: u64,
+    pub writes: Vec<u64>,
+    pub membership: Membership,
+    /// This state is a snapshot, and the log has not been reset to it yet.
+    installing: bool,
+}
+
+/// A member's raft data.
+#[derive(Clone, Default)]
+pub struct Data {
+    pub raft_id: u64,
+    pub epoch: Epoch,
+    pub truncated: LogPosition,
+    pub entries: Vec<Entry>,
+    pub hard_state: HardState,
+    pub state: State,
+    /// The index of an unreadable entry.
+    pub corrupt: Option<u64>,
+    pub lost_index: u64,
+    /// The commit index that survives a crash.
+    synced_commit: u64,
+    /// The state that survives a power loss.
+    synced_state: State,
+}
+
+impl Data {
+    pub fn last(&self) -> LogPosition {
+        let position = |entry: &Entry| LogPosition {
+            index: entry.index,
+            term: entry.term,
+        };
+        self.entries.last().map_or(self.truncated, position)
+    }
+
+    /// Returns the writes in the state machine or the log.
+    pub fn writes(&self) -> BTreeSet<u64> {
+        let normal = self
+            .entries
+            .iter()
+            .filter(|entry| entry.entry_type == EntryType::EntryNormal);
+        let logged = normal.filter_map(|entry| decode_write(&entry.data));
+        logged.chain(self.state.writes.iter().copied()).collect()
+    }
+
+    /// Returns the configuration at the end of the log.
+    pub fn last_members(&self) -> Members {
+        let mut members = Members::from(&self.state.membership);
+        for entry in &self.entries {
+            if entry.index > self.state.applied.index && entry.entry_type != EntryType::EntryNormal
+            {
+                let (kind, change) = convert::decode_conf_change(0, &entry.data).unwrap();
+                members.process(kind, &change);
+            }
+        }
+        members
+    }
+
+    pub fn write(&mut self, entries: &[Entry], hard_state: &HardState) {
+        if let Some(first) = entries.first() {
+            assert!(
+                first.index > self.hard_state.commit,
+                "committed entry overwritten"
+            );
+            self.entries.retain(|entry| entry.index < first.index);
+            assert_eq!(first.index, self.last().index + 1, "gap in the log");
+        }
+        self.entries.extend_from_slice(entries);
+        self.hard_state = hard_state.clone();
+        self.synced_commit = hard_state.commit;
+    }
+
+    pub fn sync_state(&mut self) {
+        self.synced_state = self.state.clone();
+    }
+
+    /// Drops what a crash loses, then recovers as opening the real engines does.
+    pub fn crash(&mut self, power_loss: bool) {
+        if power_loss {
+            self.state = self.synced_state.clone();
+        }
+        if std::mem::take(&mut self.state.installing) {
+            if self.truncated != self.state.applied {
+                self.reset(self.state.applied);
+            }
+            self.sync_state();
+        }
+        self.hard_state.commit = self.synced_commit.max(self.state.applied.index);
+    }
+
+    fn reset(&mut self, at: LogPosition) {
+        self.entries.clear();
+        self.truncated = at;
+        (self.hard_state.commit, self.synced_commit) = (at.index, at.index);
+    }
+
+    fn entry(&self, index: u64) -> Result<&Entry, DiskError> {
+        if self.corrupt == Some(index) {
+            return Err(DiskError::Broken(format!("entry {index} is corrupt")));
+        }
+        Ok(&self.entries[(index - self.truncated.index - 1) as usize])
+    }
+}
+
+fn decode_write(data: &[u8]) -> Option<u64> {
+    data.try_into().ok().map(u64::from_be_bytes)
+}
+
+/// An injected write failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    LogFull,
+    StoreFull,
+    /// The power fails during the next log write, after a leader has sent its entries.
+    PowerLoss,
+}
+
+/// A disk, and the volatile state of the store on it.
+#[derive(Default)]
+pub struct DiskState {
+    pub data: Data,
+    pub fault: Option<Fault>,
+    /// The last received snapshot.
+    pub spool: Option<State>,
+    /// Writes whose clients wait for a response.
+    pub waiting: BTreeSet<u64>,
+    /// Writes acknowledged since the checker last ran.
+    pub acked: Vec<u64>,
+    /// The index and state hash of each entry applied since the checker last ran.
+    pub hashes: Vec<(u64, u64)>,
+}
+
+/// A shared handle to a disk.
+#[derive(Clone, Default)]
+pub struct Disk(Arc<Mutex<DiskState>>);
+
+impl Disk {
+    pub fn lock(&self) -> MutexGuard<'_, DiskState> {
+        self.0.lock()
+    }
+
+    fn write_log(&self, write: impl FnOnce(&mut Data)) -> Result<(), DiskError> {
+        let mut disk = self.lock();
+        match disk.fault {
+            Some(Fault::LogFull) => return Err(DiskError::Full("log is full".into())),
+            Some(Fault::PowerLoss) => return Err(DiskError::Broken(POWER_LOSS.into())),
+            Some(Fault::StoreFull) | None => write(&mut disk.data),
+        }
+        Ok(())
+    }
+
+    fn write_store<T>(&self, write: impl FnOnce(&mut DiskState) -> T) -> Result<T, DiskError> {
+        let mut disk = self.lock();
+        if disk.fault == Some(Fault::StoreFull) {
+            return Err(DiskError::Full("store is full".into()));
+        }
+        Ok(write(&mut disk))
+    }
+}
+
+impl LogStore for Disk {
+    fn first_index(&self) -> u64 {
+        self.lock().data.truncated.index + 1
+    }
+
+    fn last_index(&self) -> u64 {
+        self.lock().data.last().index
+    }
+
+    fn term(&self, index: u64) -> Result<u64, DiskError> {
+        let data = &self.lock().data;
+        if index == data.truncated.index {
+            return Ok(data.truncated.term);
+        }
+        Ok(data.entry(index)?.term)
+    }
+
+    fn entries(&self, low: u64, high: u64, _: u64) -> Result<Vec<Entry>, DiskError> {
+        let data = &self.lock().data;
+        (low..high)
+            .map(|index| data.entry(index).cloned())
+            .collect()
+    }
+
+    fn hard_state(&self) -> HardState {
+        self.lock().data.hard_state.clone()
+    }
+
+    fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
+        let stored = self.hard_state();
+        if entries.is_empty() && (stored.term, stored.vote) == (hard_state.term, hard_state.vote) {
+            self.lock().data.hard_state.commit = hard_state.commit;
+            return Ok(());
+        }
+        self.write_log(|data| data.write(entries, hard_state))
+    }
+
+    fn compact(&mut self, index: u64) -> Result<(), DiskError> {
+        let term = self.term(index)?;
+        self.write_log(|data| {
+            assert!(
+                index <= data.synced_state.applied.index,
+                "compacted unsynced entries"
+            );
+            data.entries.retain(|entry| entry.index > index);
+            data.truncated = LogPosition { index, term };
+        })
+    }
+
+    fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError> {
+        self.write_log(|data| data.reset(LogPosition { index, term }))
+    }
+
+    fn lost_index(&self) -> Result<u64, DiskError> {
+        Ok(self.lock().data.lost_index)
+    }
+
+    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
+        self.write_log(|data| data.lost_index = index)
+    }
+
+    fn size_bytes(&self) -> u64 {
+        0
+    }
+
+    fn close(&mut self) -> Result<(), DiskError> {
+        self.sync_commit()
+    }
+
+    fn sync_commit(&mut self) -> Result<(), DiskError> {
+        self.write_log(|data| data.synced_commit = data.hard_state.commit)
+    }
+}
+
+impl Machine for Disk {
+    fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
+        self.write_store(|disk| {
+            let state = &mut disk.data.state;
+            for CommittedEntry {
+                index,
+                term,
+                payload,
+            } in entries
+            {
+                assert_eq!(
+                    index,
+                    state.applied.index + 1,
+                    "entries applied out of order"
+                );
+                let mut hasher = DefaultHasher::new();
+                (state.hash, term).hash(&mut hasher);
+                match payload {
+                    Payload::Empty => {}
+                    Payload::Membership(membership) => {
+                        let conf = &membership.conf_state;
+                        (&conf.voters, &conf.learners).hash(&mut hasher);
+                        state.membership = membership;
+                    }
+                    Payload::Request(data) => {
+                        let write = decode_write(&data).unwrap();
+                        write.hash(&mut hasher);
+                        state.writes.push(write);
+                        disk.acked.extend(disk.waiting.take(&write));
+                    }
+                }
+                (state.applied, state.hash) = (LogPosition { index, term }, hasher.finish());
+                disk.hashes.push((index, state.hash));
+            }
+        })
+    }
+
+    fn begin_term(&mut self, _: u64) {}
+
+    fn end_term(&mut self, _: ProposeError) {
+        self.lock().waiting.clear();
+    }
+
+    fn sync(&mut self) -> Result<(), DiskError> {
+        self.write_store(|disk| disk.data.sync_state())
+    }
+
+    fn retention(&mut self) -> Retention {
+        RETENTION
+    }
+
+    fn accepts_snapshots(&self) -> bool {
+        true
+    }
+
+    fn install(
+        &mut self,
+        index: u64,
+        term: u64,
+        _: &dyn Fn() -> bool,
+    ) -> Result<Installed, DiskError> {
+        self.write_store(|disk| {
+            let position = LogPosition { index, term };
+            let Some(state) = disk.spool.take_if(|state| state.applied == position) else {
+                return Installed::Unusable;
+            };
+            disk.hashes.push((index, state.hash));
+            disk.data.state = State {
+                installing: true,
+                ..state
+            };
+            disk.data.sync_state();
+            Installed::Done(disk.data.state.membership.clone())
+        })
+    }
+
+    fn finish_install(&mut self) -> Result<(), DiskError> {
+        self.write_store(|disk| {
+            disk.data.state.installing = false;
+            disk.data.sync_state();
+        })
+    }
+}

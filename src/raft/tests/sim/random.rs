@@ -1,0 +1,212 @@
+//! Random fault schedules. `SWARM_SIM_SEED=N` runs only seed N.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+
+use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
+use super::disk::Fault;
+use crate::raft::membership::start_mode::Request;
+use crate::raft::tests::scaled;
+
+const SEEDS: u64 = 200;
+const SOAK_SEEDS: u64 = 20_000;
+const ACTIONS_PER_SEED: usize = 40;
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Start,
+    Kill,
+    CutPower,
+    Disk(Fault),
+    Corrupt,
+    Partition,
+    Heal,
+    DegradeNetwork,
+    Renumber,
+    Demote,
+    Wipe,
+    Force,
+    Rejoin,
+    CheckLiveness,
+}
+
+/// Actions that every seed uses, with their weights.
+const BASE: [(Action, u32); 3] = [
+    (Action::Start, 14),
+    (Action::Heal, 3),
+    (Action::CheckLiveness, 5),
+];
+/// Each seed uses a random subset of these, so that rare combinations are not drowned out.
+const FAULTS: [(Action, u32); 13] = [
+    (Action::Kill, 4),
+    (Action::CutPower, 4),
+    (Action::Disk(Fault::PowerLoss), 2),
+    (Action::Disk(Fault::LogFull), 2),
+    (Action::Disk(Fault::StoreFull), 2),
+    (Action::Corrupt, 2),
+    (Action::Partition, 5),
+    (Action::DegradeNetwork, 4),
+    (Action::Renumber, 2),
+    (Action::Demote, 5),
+    (Action::Wipe, 1),
+    (Action::Force, 3),
+    (Action::Rejoin, 1),
+];
+
+fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
+    cluster.log(host, format!("{action:?}"));
+    match action {
+        Action::Start if cluster.is_down(host) => cluster.start(host, Request::None)?,
+        Action::Start => {}
+        Action::Kill => cluster.crash(host, false),
+        Action::CutPower => cluster.crash(host, true),
+        Action::Disk(fault) => cluster.hosts[host].disk.lock().fault = Some(fault),
+        Action::Corrupt => cluster.corrupt(host),
+        Action::Partition => cluster.hosts[host].partition = cluster.rng.random_range(1..3),
+        Action::Heal => cluster.hosts.iter_mut().for_each(|host| host.partition = 0),
+        Action::DegradeNetwork => {
+            cluster.loss = cluster.rng.random_range(0.0..0.4);
+            cluster.delay = cluster.rng.random_range(0..SECOND / 2);
+        }
+        Action::Renumber => cluster.renumber(host)?,
+        Action::Demote => cluster.demote(host),
+        Action::Wipe => cluster.wipe(host)?,
+        Action::Force => cluster.start(host, Request::ForceNewCluster)?,
+        Action::Rejoin => cluster.start(host, Request::Rejoin)?,
+        Action::CheckLiveness => cluster.check_liveness()?,
+    }
+    Ok(())
+}
+
+fn simulate(cluster: &mut Cluster) -> Result {
+    let hosts = cluster.rng.random_range(2..=HOSTS);
+    let mut actions = BASE.to_vec();
+    actions.extend(FAULTS.iter().filter(|_| cluster.rng.random_bool(0.6)));
+    for host in 0..cluster.rng.random_range(1..=hosts) {
+        cluster.start(host, Request::None)?;
+        cluster.run(SECOND)?;
+    }
+    let mut may_need_force = false;
+    for _ in 0..ACTIONS_PER_SEED {
+        let (action, _) = *actions
+            .choose_weighted(&mut cluster.rng, |(_, weight)| *weight)
+            .unwrap();
+        may_need_force |= matches!(action, Action::Wipe | Action::Force | Action::Rejoin);
+        let host = cluster.rng.random_range(0..hosts);
+        perform(cluster, action, host)?;
+        // Short gaps hit the windows inside a change; long ones let it complete.
+        let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
+        for _ in 0..cluster.rng.random_range(0..gap) {
+            let host = cluster.rng.random_range(0..2 * HOSTS);
+            if host < hosts {
+                cluster.write(host);
+            }
+            cluster.run(1)?;
+        }
+    }
+    cluster.check_liveness()?;
+    repair(cluster, hosts, may_need_force)
+}
+
+/// Repairs the cluster as an operator would, until all hosts are voters of one group. Unless data was
+/// discarded or forked, starting the hosts with each other's addresses must be enough.
+fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
+    perform(cluster, Action::Heal, 0)?;
+    let mut leaderless_seconds = 0;
+    let mut winner = None;
+    for second in 0..120 {
+        let leader = cluster.leader_for(0, winner);
+        leaderless_seconds = leader.map_or(leaderless_seconds + 1, |_| 0);
+        winner = leader.map(|leader| cluster.epoch(leader));
+        for host in 0..hosts {
+            cluster.hosts[host].join_via = Some(leader.unwrap_or(second % hosts));
+            if winner.is_some_and(|epoch| epoch != cluster.epoch(host)) && second % 5 == 0 {
+                cluster.start(host, Request::Rejoin)?;
+            } else if cluster.handle(host).is_none() && second % 5 == 0 {
+                cluster.start(host, Request::None)?;
+            }
+        }
+        if may_need_force && leaderless_seconds % 8 == 7 {
+            let has_data =
+                |host: &usize| cluster.hosts[*host].disk.lock().data.hard_state.commit > 0;
+            let Some(survivor) = (0..hosts).find(has_data) else {
+                return Ok(());
+            };
+            perform(cluster, Action::Force, survivor)?;
+        }
+        cluster.run(SECOND)?;
+        let has_converged = |host| {
+            winner == Some(cluster.epoch(host))
+                && cluster
+                    .handle(host)
+                    .is_some_and(|handle| handle.book().voters().count() == hosts)
+        };
+        if (0..hosts).all(has_converged) {
+            return cluster.check_liveness();
+        }
+    }
+    Err(Violation::NotConverged)
+}
+
+/// Runs one seed, and returns its result and a report of what happened.
+fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
+    let mut cluster = Cluster::new(seed, disabled);
+    let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut cluster)));
+    let result = result.unwrap_or_else(|_| Err(Violation::Failed("panic".into())));
+    let events = cluster
+        .trace
+        .iter()
+        .map(|(step, event)| format!("{step:>5} {event}\n"));
+    (result, events.chain([cluster.status()]).collect())
+}
+
+#[test]
+fn invariants_hold_under_random_faults() {
+    let seeds = match std::env::var("SWARM_SIM_SEED") {
+        Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
+        Err(_) if scaled(100) >= 100 => 0..SOAK_SEEDS,
+        Err(_) => 0..SEEDS,
+    };
+    for seed in seeds {
+        if let (Err(violation), report) = run(seed, None) {
+            panic!("{report}\n{violation}; replay with SWARM_SIM_SEED={seed}");
+        }
+    }
+}
+
+#[test]
+fn seed_replays_exactly() {
+    for seed in 0..5 {
+        assert_eq!(run(seed, None), run(seed, None));
+    }
+}
+
+fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
+    (0..SEEDS).filter_map(move |seed| run(seed, Some(mechanism)).0.err())
+}
+
+#[test]
+fn quorum_is_lost_without_learners() {
+    assert!(
+        violations_without(Mechanism::Learners)
+            .any(|found| matches!(found, Violation::NoLeader(_)))
+    );
+}
+
+#[test]
+fn writes_are_lost_without_the_epoch_check() {
+    assert!(
+        violations_without(Mechanism::EpochCheck)
+            .any(|found| matches!(found, Violation::LostWrite { .. }))
+    );
+}
+
+#[test]
+fn majority_elects_no_leader_without_the_handshake() {
+    assert!(
+        violations_without(Mechanism::Handshake)
+            .any(|found| matches!(found, Violation::NoLeader(_)))
+    );
+}

@@ -1,0 +1,109 @@
+//! Golden scripts in `scripts/`. Run with `UPDATE_GOLDENFILES=1` to record new output.
+//!
+//! | Command | Effect |
+//! |---|---|
+//! | `start`, `force`, `rejoin` HOST... | Start without a flag, with `--force-new-cluster`, with `--rejoin` |
+//! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
+//! | `demote`, `renumber` HOST... | Request removal; restart at a new address |
+//! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
+//! | `fill_log`, `fill_store`, `free`, `corrupt` HOST... | Inject or end a disk fault |
+//! | `save`, `roll_back` HOST | Copy the disk; kill the host and restore that copy |
+//! | `write` HOST... | Write through the host's leader and print the outcome |
+//! | `run` DURATION | Advance virtual time |
+//! | `status` | Print the state of all hosts |
+
+use std::error::Error;
+use std::path::Path;
+
+use goldenscript::{Command, Runner};
+
+use super::cluster::{Cluster, HOSTS, SECOND, name};
+use super::disk::{Data, Fault};
+use crate::raft::membership::start_mode::Request;
+
+struct Script {
+    cluster: Cluster,
+    saved: Data,
+}
+
+impl Script {
+    fn perform(&mut self, command: &str, argument: &str) -> Result<(), Box<dyn Error>> {
+        let cluster = &mut self.cluster;
+        if command == "run" {
+            let millis = humantime::parse_duration(argument)?.as_millis() as u64;
+            return Ok(cluster.run(millis * SECOND / 1000)?);
+        }
+        let host = (0..HOSTS)
+            .find(|host| name(*host) == argument)
+            .ok_or("unknown host")?;
+        let disk = cluster.hosts[host].disk.clone();
+        match command {
+            "start" => cluster.start(host, Request::None)?,
+            "force" => cluster.start(host, Request::ForceNewCluster)?,
+            "rejoin" => cluster.start(host, Request::Rejoin)?,
+            "kill" => cluster.crash(host, false),
+            "cut_power" => cluster.crash(host, true),
+            "demote" => cluster.demote(host),
+            "renumber" => cluster.renumber(host)?,
+            "partition" => cluster.hosts[host].partition = 1,
+            "heal" => cluster.hosts[host].partition = 0,
+            "fill_log" => disk.lock().fault = Some(Fault::LogFull),
+            "fill_store" => disk.lock().fault = Some(Fault::StoreFull),
+            "free" => disk.lock().fault = None,
+            "corrupt" => cluster.corrupt(host),
+            "save" => self.saved = disk.lock().data.clone(),
+            "roll_back" => {
+                disk.lock().data = self.saved.clone();
+                cluster.crash(host, false);
+            }
+            "write" => {
+                let leader = cluster.leader_for(host, Some(cluster.epoch(host)));
+                let write = leader.and_then(|leader| cluster.write(leader));
+                cluster.run(SECOND / 2)?;
+                let outcome = match write {
+                    Some(write) if cluster.is_acked(write) => "write acknowledged",
+                    Some(_) => "write not acknowledged",
+                    None => "write rejected",
+                };
+                cluster.log(host, outcome);
+            }
+            _ => return Err(format!("unknown command {command}").into()),
+        }
+        Ok(())
+    }
+}
+
+impl Runner for Script {
+    fn run(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
+        if command.name == "status" {
+            return Ok(self.cluster.status());
+        }
+        for argument in &command.args {
+            self.perform(&command.name, &argument.value)?;
+        }
+        Ok(self
+            .cluster
+            .trace
+            .drain(..)
+            .map(|(_, event)| event + "\n")
+            .collect())
+    }
+}
+
+#[test]
+fn golden_scripts() {
+    let package =
+        std::env::var("CARGO_MANIFEST_DIR").unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").into());
+    for entry in Path::new(&package)
+        .join("src/raft/tests/sim/scripts")
+        .read_dir()
+        .unwrap()
+    {
+        let path = entry.unwrap().path();
+        let mut script = Script {
+            cluster: Cluster::new(0, None),
+            saved: Data::default(),
+        };
+        goldenscript::run(&mut script, &path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
+    }
+}
