@@ -1,8 +1,8 @@
 //! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
 //! Entries that queued up during a write are applied as one batch. Other tasks take effect exactly
-//! at their position between entries. The applier waits out a full disk. Any other failure is fatal,
-//! because a member that skipped an entry would diverge from its peers.
+//! at their position between entries. The applier waits out a full disk. Any other failure is
+//! fatal, because a member that skipped an entry would diverge from its peers.
 
 use super::config::Retention;
 use super::convert;

@@ -242,8 +242,8 @@ impl Handle {
         }
     }
 
-    /// Confirms leadership with a quorum and returns a read index. A reader that has applied it sees
-    /// every write acknowledged before the call.
+    /// Confirms leadership with a quorum and returns a read index. A reader that has applied it
+    /// sees every write acknowledged before the call.
     pub async fn confirm_leader(&self) -> Result<u64, ProposeError> {
         if !self.is_member() {
             return Err(ProposeError::Stopped);
@@ -302,8 +302,8 @@ impl Handle {
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
 
-    /// Sets whether removing this member skips the quorum check, for the rest of this leader's term.
-    /// The last voter can never be removed.
+    /// Sets whether removing this member skips the quorum check, for the rest of this leader's
+    /// term. The last voter can never be removed.
     //@ set_force_removal
     pub fn insist_on_removal(&self, raft_id: u64, force: bool) {
         let members = self.book();

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Both threads are plain threads because their I/O blocks. Only the raft thread calls raft-rs and
-//! the log, and only the apply thread writes the store. Neither waits for the other: when the applier
-//! is behind, committed entries stay in the log.
+//! the log, and only the apply thread writes the store. Neither waits for the other: when the
+//! applier is behind, committed entries stay in the log.
 //!
 //! Guarantees:
 //!

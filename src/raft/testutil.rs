@@ -15,7 +15,7 @@ use super::storage::{DiskError, LogStore};
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
 /// The timeout for every wait in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A shared value whose changes a test can wait for.
 pub struct Watched<T> {
@@ -39,14 +39,14 @@ impl<T> Watched<T> {
 
     /// Waits until `found` returns a value.
     pub fn wait<R>(&self, what: &str, mut found: impl FnMut(&mut T) -> Option<R>) -> R {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut value = self.value.lock();
         loop {
             if let Some(result) = found(&mut value) {
                 return result;
             }
             let timeout = self.changed.wait_until(&mut value, deadline).timed_out();
-            assert!(!timeout, "waited in vain for: {what}");
+            assert!(!timeout, "timed out waiting for {what}");
         }
     }
 }
@@ -193,9 +193,9 @@ impl LogStore for MemLog {
     }
 }
 
-/// A call recorded by a [`NotingMachine`].
+/// A call recorded by a [`RecordingMachine`].
 #[derive(Debug, Clone, PartialEq)]
-pub enum Told {
+pub enum Call {
     Empty(u64),
     Request(u64, Vec<u8>),
     Membership(u64, Membership),
@@ -204,10 +204,10 @@ pub enum Told {
     Sync,
 }
 
-/// The state of a [`NotingMachine`].
+/// The state of a [`RecordingMachine`].
 #[derive(Default)]
-pub struct Notes {
-    pub told: Vec<Told>,
+pub struct Recording {
+    pub calls: Vec<Call>,
     /// Entries per call of `apply`.
     pub runs: Vec<usize>,
     pub applied: u64,
@@ -223,66 +223,66 @@ pub struct Notes {
 
 /// A state machine that records its calls.
 #[derive(Clone)]
-pub struct NotingMachine(pub Arc<Watched<Notes>>);
+pub struct RecordingMachine(pub Arc<Watched<Recording>>);
 
-impl Default for NotingMachine {
-    fn default() -> NotingMachine {
-        NotingMachine(Watched::new(Notes::default()))
+impl Default for RecordingMachine {
+    fn default() -> RecordingMachine {
+        RecordingMachine(Watched::new(Recording::default()))
     }
 }
 
-impl NotingMachine {
+impl RecordingMachine {
     /// Waits until a request with this data is applied, and returns its index.
     pub fn wait_for(&self, data: &[u8]) -> u64 {
-        self.0.wait("an applied request", |notes| {
-            notes.told.iter().find_map(|told| match told {
-                Told::Request(index, found) if found == data => Some(*index),
+        self.0.wait("an applied request", |recording| {
+            recording.calls.iter().find_map(|call| match call {
+                Call::Request(index, found) if found == data => Some(*index),
                 _ => None,
             })
         })
     }
 
     /// Waits until this call is recorded.
-    pub fn wait_told(&self, wanted: &Told) {
-        self.0.wait(&format!("{wanted:?}"), |notes| {
-            notes.told.contains(wanted).then_some(())
+    pub fn wait_for_call(&self, wanted: &Call) {
+        self.0.wait(&format!("{wanted:?}"), |recording| {
+            recording.calls.contains(wanted).then_some(())
         });
     }
 
-    pub fn told(&self) -> Vec<Told> {
-        self.0.with(|notes| notes.told.clone())
+    pub fn calls(&self) -> Vec<Call> {
+        self.0.with(|recording| recording.calls.clone())
     }
 }
 
-impl Machine for NotingMachine {
+impl Machine for RecordingMachine {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
-        self.0.wait("a machine that is not held", |notes| {
-            (!notes.held).then_some(())
+        self.0.wait("a machine that is not held", |recording| {
+            (!recording.held).then_some(())
         });
-        self.0.with(|notes| {
-            if let Some(error) = &notes.fails {
+        self.0.with(|recording| {
+            if let Some(error) = &recording.fails {
                 return Err(error.clone());
             }
-            notes.runs.push(entries.len());
+            recording.runs.push(entries.len());
             for entry in entries {
-                assert_eq!(entry.index, notes.applied + 1, "entries out of order");
-                let told = match entry.payload {
-                    Payload::Empty => Told::Empty(entry.index),
+                assert_eq!(entry.index, recording.applied + 1, "entries out of order");
+                let call = match entry.payload {
+                    Payload::Empty => Call::Empty(entry.index),
                     Payload::Request(data) => {
                         assert_ne!(
-                            notes.poison.as_ref(),
+                            recording.poison.as_ref(),
                             Some(&data.to_vec()),
                             "poisoned entry"
                         );
-                        Told::Request(entry.index, data.to_vec())
+                        Call::Request(entry.index, data.to_vec())
                     }
                     Payload::Membership(membership) => {
-                        notes.membership = membership.clone();
-                        Told::Membership(entry.index, membership)
+                        recording.membership = membership.clone();
+                        Call::Membership(entry.index, membership)
                     }
                 };
-                notes.told.push(told);
-                notes.applied = entry.index;
+                recording.calls.push(call);
+                recording.applied = entry.index;
             }
             Ok(())
         })
@@ -301,19 +301,21 @@ impl Machine for NotingMachine {
     }
 
     fn begin_term(&mut self, term: u64) {
-        self.0.with(|notes| notes.told.push(Told::Begin(term)));
+        self.0
+            .with(|recording| recording.calls.push(Call::Begin(term)));
     }
 
     fn end_term(&mut self, why: ProposeError) {
-        self.0.with(|notes| notes.told.push(Told::End(why)));
+        self.0
+            .with(|recording| recording.calls.push(Call::End(why)));
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
-        self.0.with(|notes| notes.told.push(Told::Sync));
+        self.0.with(|recording| recording.calls.push(Call::Sync));
         Ok(())
     }
 
     fn retention(&mut self) -> Retention {
-        self.0.with(|notes| notes.retention)
+        self.0.with(|recording| recording.retention)
     }
 }

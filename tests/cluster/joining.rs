@@ -1,4 +1,4 @@
-//! Joining says which stage it waits in, and what becomes of it when the link to the managers is cut there.
+//! Interrupted joins, and the stage that they report.
 
 use crate::failpoints::arm;
 use crate::harness::group::Group;
@@ -7,7 +7,7 @@ use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
 
-/// A manager that is about to join and stops at a failpoint; its number in the network is the next one.
+/// Spawns a joiner that pauses at a failpoint. It takes the next index in the network.
 fn joiner(group: &Group, point: &str) -> Swarmd {
     let first = &group.nodes[0];
     let mut node = group.prepare();
@@ -19,9 +19,8 @@ fn joiner(group: &Group, point: &str) -> Swarmd {
     node
 }
 
-// Without a link nobody gets in, and the stage is in the error. Once it is back the next start does the rest.
 #[tokio::test(flavor = "multi_thread")]
-async fn joining_fails_with_the_name_of_its_stage() {
+async fn failed_join_names_its_stage_and_can_be_repeated() {
     const STAGES: [(&str, &str); 3] = [
         ("join::Ca", "CA"),
         ("join::Certificate", "certificate"),
@@ -47,9 +46,8 @@ async fn joining_fails_with_the_name_of_its_stage() {
     }
 }
 
-// A member whose link is cut goes on by itself, and says meanwhile which stage it hangs in.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_cannot_catch_up_names_its_stage() {
+async fn stalled_join_names_its_stage_and_resumes() {
     for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
         let mut group = Group::start_apart(1).await;
         let mut node = joiner(&group, point);
@@ -64,10 +62,8 @@ async fn a_member_that_cannot_catch_up_names_its_stage() {
     }
 }
 
-// A group of one lets a second member in, which dies before it has the state. Nobody can be elected without it; its
-// next start brings both back.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_member_that_dies_at_once_comes_back() {
+async fn killed_learner_does_not_block_writes() {
     let mut group = Group::start_apart(1).await;
     let mut node = joiner(&group, "join::Snapshot");
     node.wait_line("joining, stage snapshot: waiting for");
@@ -80,10 +76,8 @@ async fn a_second_member_that_dies_at_once_comes_back() {
     group.wait_whole().await;
 }
 
-// The same when the first one did not wait for it and went on alone: the second one was struck off before it had heard
-// anything, and joins under another raft ID.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_member_that_was_struck_off_at_once_joins_again() {
+async fn learner_joins_again_after_a_forced_recovery() {
     let mut group = Group::start_apart(1).await;
     let mut node = joiner(&group, "join::Snapshot");
     node.wait_line("joining, stage snapshot: waiting for");
@@ -100,7 +94,7 @@ async fn a_second_member_that_was_struck_off_at_once_joins_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_member_that_dies_while_it_rejoins_comes_back() {
+async fn rejoin_killed_after_admission_completes_on_restart() {
     let mut nodes = group(2);
     for node in &mut nodes {
         node.kill();
@@ -121,9 +115,8 @@ async fn a_second_member_that_dies_while_it_rejoins_comes_back() {
     wait_whole(&nodes);
 }
 
-/// A newcomer whose copy of the state is damaged starts its manager again, and is sent another one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newcomer_with_a_damaged_state_gets_another_copy() {
+async fn corrupt_snapshot_is_sent_again() {
     let mut nodes = group(2);
     nodes[0].compact_often().await;
     for number in 0..40 {
@@ -131,9 +124,10 @@ async fn a_newcomer_with_a_damaged_state_gets_another_copy() {
     }
     wait_for("compacted logs", SOON, || {
         let first = |node: &Swarmd| status(node)["firstIndex"].as_u64();
-        match nodes.iter().all(|node| first(node) > Some(1)) {
-            true => Ok(()),
-            false => Err("they begin at the first entry".to_owned()),
+        if nodes.iter().all(|node| first(node) > Some(1)) {
+            Ok(())
+        } else {
+            Err("they begin at the first entry".to_owned())
         }
     });
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
@@ -143,9 +137,12 @@ async fn a_newcomer_with_a_damaged_state_gets_another_copy() {
     node.hold_at("snapshot::after_accept");
     node.spawn();
     let accepted = node.state_dir().join("raft/incoming/accepted");
-    wait_for("the state has come", SOON, || match accepted.exists() {
-        true => Ok(()),
-        false => Err("it has not".to_owned()),
+    wait_for("the state has come", SOON, || {
+        if accepted.exists() {
+            Ok(())
+        } else {
+            Err("it has not".to_owned())
+        }
     });
     std::fs::write(&accepted, [0; 64]).unwrap();
     node.release();

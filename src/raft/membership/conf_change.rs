@@ -78,8 +78,8 @@ pub struct ConfChanges {
 }
 
 impl ConfChanges {
-    /// Accepts or rejects a change. Returns true if the caller must send heartbeats, whose responses
-    /// are awaited until `deadline`.
+    /// Accepts or rejects a change. Returns true if the caller must send heartbeats, whose
+    /// responses are awaited until `deadline`.
     pub fn begin(
         &mut self,
         change: Change,

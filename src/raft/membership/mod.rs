@@ -251,8 +251,8 @@ pub struct Shortage {
     pub needed: usize,
 }
 
-/// Checks that a reachable quorum remains without `raft_id`. `voters` yields each voter's raft ID and
-/// whether it is reachable.
+/// Checks that a reachable quorum remains without `raft_id`. `voters` yields each voter's raft ID
+/// and whether it is reachable.
 pub fn check_removal(
     voters: impl IntoIterator<Item = (u64, bool)>,
     raft_id: u64,

@@ -52,9 +52,10 @@ impl DialBack for SecureDialBack {
             let probe = async {
                 let channel = connect_manager(&self.0, &addr).await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-                match handshake::serves(channel.clone()).await? {
-                    true => handshake::ask(channel).await,
-                    false => Err(Status::unknown(handshake::NOT_SERVING)),
+                if handshake::serves(channel.clone()).await? {
+                    handshake::ask(channel).await
+                } else {
+                    Err(Status::unknown(handshake::NOT_SERVING))
                 }
             };
             tokio::time::timeout(DIAL_BACK_TIMEOUT, probe)
@@ -111,8 +112,8 @@ pub struct JoinPlan {
 /// Plans the admission of a joiner whose log ends at `last_index`. `views` must have been taken
 /// before that index was read. Repeating a completed join changes nothing.
 ///
-/// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, it belongs to a
-/// log of another group, or its log lacks entries that it may have acknowledged.
+/// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, it belongs to
+/// a log of another group, or its log lacks entries that it may have acknowledged.
 pub fn plan_join(
     members: &Members,
     views: &[MemberView],

@@ -64,8 +64,8 @@ impl ElectionTimer {
         true
     }
 
-    /// Schedules an election if the peer that exited was the leader. Forgetting the leader lets this
-    /// member grant votes at once. Pre-vote keeps a false alarm from disrupting a live leader.
+    /// Schedules an election if the peer that exited was the leader. Forgetting the leader lets
+    /// this member grant votes at once. Pre-vote keeps a false alarm from disrupting a live leader.
     pub fn peer_exited<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
@@ -109,7 +109,8 @@ impl ElectionTimer {
     }
 }
 
-/// A filter that keeps a member which lost acknowledged entries from electing a leader without them.
+/// A filter that keeps a member which lost acknowledged entries from electing a leader without
+/// them.
 ///
 /// The member was part of the quorum for those entries. Together with members that never had them,
 /// it could now form a quorum that lacks them. The restriction survives restarts, and ends when the

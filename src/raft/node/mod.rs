@@ -442,9 +442,9 @@ impl<L: LogStore> Node<L> {
         )
     }
 
-    /// Returns whether the commit index passes a configuration change. It must then be durable before
-    /// any peer learns it: a removed peer discards its data, and a member that forgot the removal in a
-    /// power loss could wait for that peer's vote forever.
+    /// Returns whether the commit index passes a configuration change. It must then be durable
+    /// before any peer learns it: a removed peer discards its data, and a member that forgot the
+    /// removal in a power loss could wait for that peer's vote forever.
     fn commits_conf_change(&self, ready: &Ready) -> bool {
         let raft = &self.raw.raft;
         let newly_committed = self.synced_commit + 1..=raft.raft_log.committed;

@@ -42,8 +42,8 @@ impl StallDetector {
     }
 }
 
-/// A detector for an applier that makes no progress. Its leader keeps sending heartbeats, so without
-/// a transfer every write would wait forever.
+/// A detector for an applier that makes no progress. Its leader keeps sending heartbeats, so
+/// without a transfer every write would wait forever.
 pub(super) struct ApplyWatchdog {
     threshold: Duration,
     applied: u64,

@@ -89,17 +89,18 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
 }
 
 /// Injects one fault and heals it.
-fn disturb(lab: &mut Lab, dice: &mut StdRng) {
+fn disturb(lab: &mut Lab, rng: &mut StdRng) {
     let ids: Vec<u64> = lab.subjects.keys().copied().collect();
     let leader = lab.net.leader().map(|(member, _, _)| member.raft_id());
-    let any = ids[dice.random_range(0..ids.len())];
-    let victim = match dice.random_bool(0.6) {
-        true => leader.unwrap_or(any),
-        false => any,
+    let any = ids[rng.random_range(0..ids.len())];
+    let victim = if rng.random_bool(0.6) {
+        leader.unwrap_or(any)
+    } else {
+        any
     };
     let faults = |change: &dyn Fn(&mut Faults)| change(&mut lab.net.faults.lock());
     let hold = || std::thread::sleep(FAULT_TICKS * TICK);
-    match dice.random_range(0..9) {
+    match rng.random_range(0..9) {
         0 => {
             faults(&|f| {
                 f.cut.insert(victim);
@@ -128,9 +129,9 @@ fn disturb(lab: &mut Lab, dice: &mut StdRng) {
                 faults(&|f| {
                     f.cut.insert(victim);
                 });
-                std::thread::sleep(dice.random_range(1..6) * TICK);
+                std::thread::sleep(rng.random_range(1..6) * TICK);
                 faults(&|f| f.cut.clear());
-                std::thread::sleep(dice.random_range(1..4) * TICK);
+                std::thread::sleep(rng.random_range(1..4) * TICK);
             }
         }
         // A slow disk: the member must not acknowledge unwritten entries.
@@ -138,16 +139,16 @@ fn disturb(lab: &mut Lab, dice: &mut StdRng) {
             if let Some(subject) = lab.subjects.get(&victim) {
                 for _ in 0..FAULT_TICKS / 8 {
                     subject.log.0.with(|log| log.held = true);
-                    std::thread::sleep(dice.random_range(1..12) * TICK);
+                    std::thread::sleep(rng.random_range(1..12) * TICK);
                     subject.log.0.with(|log| log.held = false);
-                    std::thread::sleep(dice.random_range(0..3) * TICK);
+                    std::thread::sleep(rng.random_range(0..3) * TICK);
                 }
             }
         }
         6 => {
             let left = lab.crash(victim);
             hold();
-            lab.restart(victim, left, dice.random_bool(0.5));
+            lab.restart(victim, left, rng.random_bool(0.5));
         }
         _ => {
             if let Some(subject) = lab.subjects.get(&victim) {
@@ -157,20 +158,20 @@ fn disturb(lab: &mut Lab, dice: &mut StdRng) {
         }
     }
     lab.net.heal();
-    std::thread::sleep(dice.random_range(5..30) * TICK);
+    std::thread::sleep(rng.random_range(5..30) * TICK);
 }
 
 fn endure(count: u64, full: u32, seed: u64) {
     let mut lab = Lab::of(count, seed);
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     lab.write("first");
     let load = Load::start(&lab.net);
     for _ in 0..rounds(full) {
-        disturb(&mut lab, &mut dice);
+        disturb(&mut lab, &mut rng);
     }
     let (acknowledged, confirmed) = load.end();
     assert!(!acknowledged.is_empty() && confirmed > 0);
-    let applied = lab.judge(&acknowledged);
+    let applied = lab.check_history(&acknowledged);
     println!(
         "seed {seed}: {} acknowledged, {applied} applied, {confirmed} reads",
         acknowledged.len()

@@ -12,13 +12,13 @@ fn no_space() -> DiskError {
 
 #[test]
 fn full_log_fails_only_writes() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let before = subject.write(term, b"before");
     subject.log.0.with(|log| log.fails = Some(no_space()));
     subject.propose(term, b"unlucky").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_told(&Told::End(full.clone()));
+    subject.machine.wait_for_call(&Call::End(full.clone()));
     assert_eq!(subject.propose(term, b"refused"), Err(full.clone()));
     assert_eq!(
         subject
@@ -40,26 +40,29 @@ fn full_log_fails_only_writes() {
     subject.stop();
 }
 
-fn wait_for_term_restart(subject: &Subject, term: u64) {
-    subject.machine.0.wait("a new beginning", |notes| {
-        let begins = notes.told.iter().filter(|told| **told == Told::Begin(term));
+fn wait_for_term_restart(subject: &TestMember, term: u64) {
+    subject.machine.0.wait("a new beginning", |recording| {
+        let begins = recording
+            .calls
+            .iter()
+            .filter(|call| **call == Call::Begin(term));
         (begins.count() == 2).then_some(())
     });
 }
 
 #[test]
 fn full_store_is_waited_out() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject.write(term, b"before");
     subject
         .machine
         .0
-        .with(|notes| notes.fails = Some(no_space()));
+        .with(|recording| recording.fails = Some(no_space()));
     subject.propose(term, b"late").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_told(&Told::End(full.clone()));
-    let deadline = Instant::now() + PATIENCE;
+    subject.machine.wait_for_call(&Call::End(full.clone()));
+    let deadline = Instant::now() + TIMEOUT;
     while subject.propose(term, b"refused") != Err(full.clone()) {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
@@ -70,7 +73,7 @@ fn full_store_is_waited_out() {
     let after = subject.member.position().unwrap().commit;
     assert!((before..=after).contains(&confirmed));
 
-    subject.machine.0.with(|notes| notes.fails = None);
+    subject.machine.0.with(|recording| recording.fails = None);
     // Logged entries are still applied, before the term begins again.
     subject.machine.wait_for(b"late");
     wait_for_term_restart(&subject, term);
@@ -86,12 +89,12 @@ fn full_store_is_waited_out() {
 /// The raft thread is blocked in a log write for the whole shortage.
 #[test]
 fn term_restarts_after_an_unobserved_shortage() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
-    subject.machine.0.with(|notes| notes.held = true);
+    subject.machine.0.with(|recording| recording.held = true);
     subject.propose(term, b"late").unwrap();
     // It is in the log, and with the applier.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while subject.member.position().unwrap().commit < 3 {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
@@ -102,13 +105,13 @@ fn term_restarts_after_an_unobserved_shortage() {
         .log
         .0
         .wait("a write that hangs", |log| log.waiting.then_some(()));
-    subject.machine.0.with(|notes| {
-        notes.fails = Some(no_space());
-        notes.held = false;
+    subject.machine.0.with(|recording| {
+        recording.fails = Some(no_space());
+        recording.held = false;
     });
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_told(&Told::End(full));
-    subject.machine.0.with(|notes| notes.fails = None);
+    subject.machine.wait_for_call(&Call::End(full));
+    subject.machine.0.with(|recording| recording.fails = None);
     subject.machine.wait_for(b"late");
 
     subject.log.0.with(|log| log.held = false);
@@ -124,32 +127,34 @@ fn term_restarts_after_an_unobserved_shortage() {
 
 #[test]
 fn member_stops_with_a_full_store() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject
         .machine
         .0
-        .with(|notes| notes.fails = Some(no_space()));
+        .with(|recording| recording.fails = Some(no_space()));
     subject.propose(term, b"kept").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_told(&Told::End(full));
+    subject.machine.wait_for_call(&Call::End(full));
     subject.stop();
     assert!(subject.deaths.with(|deaths| deaths.is_empty()));
-    subject.machine.0.with(|notes| notes.fails = None);
-    let subject = Subject::start(subject.log.clone(), subject.machine.clone());
+    subject.machine.0.with(|recording| recording.fails = None);
+    let subject = TestMember::start(subject.log.clone(), subject.machine.clone());
     subject.machine.wait_for(b"kept");
     subject.stop();
 }
 
 #[test]
 fn member_stops_with_a_full_log() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.fails = Some(no_space()));
     subject.propose(term, b"unlucky").unwrap();
-    subject.machine.wait_told(&Told::End(ProposeError::DiskFull(
-        "no space left on device".into(),
-    )));
+    subject
+        .machine
+        .wait_for_call(&Call::End(ProposeError::DiskFull(
+            "no space left on device".into(),
+        )));
     subject.stop();
 }
 
@@ -159,7 +164,7 @@ fn writes_are_rejected_below_the_reserve() {
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
     config.reserve_bytes = u64::MAX / 2;
-    let machine = NotingMachine::default();
+    let machine = RecordingMachine::default();
     let applied = Applied {
         index: 0,
         membership: Default::default(),
@@ -172,7 +177,7 @@ fn writes_are_rejected_below_the_reserve() {
         let leads = leadership.wait_for(|now| now.term().is_some()).await;
         leads.unwrap().term().unwrap()
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let proposal = Proposal {
             request_id: 1,
@@ -193,12 +198,12 @@ fn writes_are_rejected_below_the_reserve() {
 
 #[test]
 fn applier_panic_is_fatal() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject
         .machine
         .0
-        .with(|notes| notes.poison = Some(b"poison".to_vec()));
+        .with(|recording| recording.poison = Some(b"poison".to_vec()));
     subject.propose(term, b"poison").unwrap();
     let why = subject
         .deaths
@@ -210,7 +215,7 @@ fn applier_panic_is_fatal() {
 fn log_write_latency_is_recorded() {
     const SLOW: Duration = Duration::from_millis(200);
     let seconds = || LOG_WRITES.as_ref().unwrap().get_sample_sum();
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let before = seconds();
     subject.log.0.with(|log| log.held = true);
@@ -228,7 +233,7 @@ fn log_write_latency_is_recorded() {
 
 #[test]
 fn failed_log_write_is_fatal_and_unacknowledged() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let broken = DiskError::Broken("the log file is damaged".into());
     subject.log.0.with(|log| log.fails = Some(broken));
@@ -239,14 +244,14 @@ fn failed_log_write_is_fatal_and_unacknowledged() {
     assert!(why.contains("the log file is damaged"), "{why}");
     let ended = block_on(subject.member.ended());
     assert!(ended.is_err());
-    let told = subject.machine.told();
-    assert!(!told.iter().any(|told| matches!(told, Told::Request(..))));
+    let calls = subject.machine.calls();
+    assert!(!calls.iter().any(|call| matches!(call, Call::Request(..))));
     assert_eq!(subject.propose(term, b"x"), Err(ProposeError::Stopped));
 }
 
 #[test]
 fn unreadable_unapplied_entry_is_fatal() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject.write(term, b"x");
     subject.stop();
@@ -254,7 +259,7 @@ fn unreadable_unapplied_entry_is_fatal() {
         .log
         .0
         .with(|log| log.unreadable = Some("checksum mismatch in file 3".into()));
-    let subject = Subject::start(subject.log.clone(), NotingMachine::default());
+    let subject = TestMember::start(subject.log.clone(), RecordingMachine::default());
     let why = subject
         .deaths
         .wait("a death", |deaths| deaths.first().cloned());
@@ -275,7 +280,7 @@ fn inconsistent_state_fails_the_start() {
     };
     let log = MemLog::new(hard_state, entries);
     let config = Config::new(1, std::env::temp_dir());
-    let machine = NotingMachine::default();
+    let machine = RecordingMachine::default();
     let started = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {});
     let text = started.err().unwrap().to_string();
     assert!(text.contains("commit 7 is out of range"), "{text}");
@@ -291,10 +296,10 @@ fn child_of_a_process_that_dies() {
         return;
     }
     let (hard_state, entries) = first_log(&[record(1)]);
-    let machine = NotingMachine::default();
+    let machine = RecordingMachine::default();
     machine
         .0
-        .with(|notes| notes.poison = Some(b"poison".to_vec()));
+        .with(|recording| recording.poison = Some(b"poison".to_vec()));
     let applied = Applied {
         index: 0,
         membership: Default::default(),
@@ -314,7 +319,7 @@ fn child_of_a_process_that_dies() {
         term,
     };
     member.propose(proposal).unwrap();
-    std::thread::sleep(PATIENCE);
+    std::thread::sleep(TIMEOUT);
 }
 
 #[test]

@@ -37,16 +37,16 @@ impl Outbox for Network {
 }
 
 /// An election timeout, in ticks, long enough for scheduling delays on a busy machine.
-const CALM: usize = 50;
+const LONG_ELECTION_TICKS: usize = 50;
 
 struct Group {
-    subjects: Vec<Subject>,
+    subjects: Vec<TestMember>,
     network: Network,
 }
 
 impl Group {
     fn of_three() -> Group {
-        Group::timed(3, CALM)
+        Group::timed(3, LONG_ELECTION_TICKS)
     }
 
     fn timed(members: u64, election_ticks: usize) -> Group {
@@ -62,7 +62,8 @@ impl Group {
             let log = MemLog::new(hard_state.clone(), entries.clone());
             let outbox = Box::new(network.clone());
             let adjust = |config: &mut Config| adjust(id, config);
-            let subject = Subject::start_with(id, log, NotingMachine::default(), outbox, adjust);
+            let subject =
+                TestMember::start_with(id, log, RecordingMachine::default(), outbox, adjust);
             network.members.lock().insert(id, subject.member.clone());
             subject
         });
@@ -73,9 +74,9 @@ impl Group {
     }
 
     /// Elects the first of three members without waiting for a timeout.
-    fn begin(&self) -> (&Subject, u64) {
+    fn begin(&self) -> (&TestMember, u64) {
         // A member campaigns only after applying its configuration.
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + TIMEOUT;
         while self
             .subjects
             .iter()
@@ -94,8 +95,8 @@ impl Group {
     }
 
     /// Waits until a member other than `not` leads.
-    fn leader(&self, not: Option<u64>) -> (&Subject, u64) {
-        let deadline = std::time::Instant::now() + PATIENCE;
+    fn leader(&self, not: Option<u64>) -> (&TestMember, u64) {
+        let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
             let found = self.subjects.iter().find_map(|subject| {
                 let term = subject.member.leadership().borrow().term()?;
@@ -146,7 +147,7 @@ fn group_replicates_and_survives_leader_loss() {
     leader.until(|now| now.term().is_none().then_some(()));
     leader
         .machine
-        .wait_told(&Told::End(ProposeError::LostLeadership));
+        .wait_for_call(&Call::End(ProposeError::LostLeadership));
 
     assert_eq!(
         leader.propose(term, b"x"),
@@ -155,16 +156,16 @@ fn group_replicates_and_survives_leader_loss() {
 
     group.network.cut.lock().clear();
     leader.machine.wait_for(b"second");
-    let told = leader.machine.told();
-    let markers = told
+    let calls = leader.machine.calls();
+    let markers = calls
         .into_iter()
-        .filter(|told| matches!(told, Told::Begin(_) | Told::End(_)));
-    assert!(markers.eq([Told::Begin(term), Told::End(ProposeError::LostLeadership)]));
+        .filter(|call| matches!(call, Call::Begin(_) | Call::End(_)));
+    assert!(markers.eq([Call::Begin(term), Call::End(ProposeError::LostLeadership)]));
     for subject in &group.subjects {
-        let told = subject.machine.told();
-        let lost = Told::Request(0, b"cut off".to_vec());
-        assert!(!told.iter().any(|told| matches!((told, &lost),
-            (Told::Request(_, a), Told::Request(_, b)) if a == b)));
+        let calls = subject.machine.calls();
+        let lost = Call::Request(0, b"cut off".to_vec());
+        assert!(!calls.iter().any(|call| matches!((call, &lost),
+            (Call::Request(_, a), Call::Request(_, b)) if a == b)));
     }
     group.stop();
 }
@@ -266,19 +267,20 @@ fn leader_below_the_reserve_transfers_leadership() {
     next.write(term, b"written");
     let full = &group.subjects[0];
     full.machine.wait_for(b"written");
-    let told = full.machine.told();
+    let calls = full.machine.calls();
     assert!(
-        told.iter()
-            .any(|told| matches!(told, Told::Begin(led) if *led < term)),
-        "{told:?}"
+        calls
+            .iter()
+            .any(|call| matches!(call, Call::Begin(led) if *led < term)),
+        "{calls:?}"
     );
     group.stop();
 }
 
 /// A deterministic random number generator.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn throw(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1);
         (self.0 >> 33) % sides
@@ -286,17 +288,18 @@ impl Dice {
 }
 
 /// Returns a member's applied requests in order.
-fn requests(subject: &Subject) -> Vec<Vec<u8>> {
-    let told = subject.machine.told().into_iter();
-    told.filter_map(|told| match told {
-        Told::Request(_, data) => Some(data),
-        _ => None,
-    })
-    .collect()
+fn requests(subject: &TestMember) -> Vec<Vec<u8>> {
+    let calls = subject.machine.calls().into_iter();
+    calls
+        .filter_map(|call| match call {
+            Call::Request(_, data) => Some(data),
+            _ => None,
+        })
+        .collect()
 }
 
 /// Returns whether a proposal is applied before a timeout or the loss of leadership.
-fn acknowledged(subject: &Subject, term: u64, data: &[u8]) -> bool {
+fn acknowledged(subject: &TestMember, term: u64, data: &[u8]) -> bool {
     let deadline = std::time::Instant::now() + 30 * TICK;
     if subject.propose(term, data).is_err() {
         return false;
@@ -318,15 +321,15 @@ fn acknowledged(subject: &Subject, term: u64, data: &[u8]) -> bool {
 #[test]
 fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let group = Group::timed(5, 10);
-    let mut dice = Dice(2377);
+    let mut rng = Lcg(2377);
     let mut kept = Vec::new();
     let (_, first_term) = group.leader(None);
     for round in 0..12 {
         let mut cut = BTreeSet::new();
         let mut lost = BTreeSet::new();
         match round % 4 {
-            0 => cut.extend([1 + dice.throw(5), 1 + dice.throw(5)]),
-            1 => lost.extend((0..6).map(|_| (1 + dice.throw(5), 1 + dice.throw(5)))),
+            0 => cut.extend([1 + rng.throw(5), 1 + rng.throw(5)]),
+            1 => lost.extend((0..6).map(|_| (1 + rng.throw(5), 1 + rng.throw(5)))),
             2 => {
                 let leading = group
                     .subjects
@@ -339,11 +342,11 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         *group.network.cut.lock() = cut;
         *group.network.lost.lock() = lost;
         // Isolation leaves a quorum. One-way losses may not, so they get a short timeout.
-        let patience = match round % 4 {
+        let timeout = match round % 4 {
             1 => 30 * TICK,
-            _ => PATIENCE,
+            _ => TIMEOUT,
         };
-        let deadline = std::time::Instant::now() + patience;
+        let deadline = std::time::Instant::now() + timeout;
         let before = kept.len();
         let mut attempt = 0;
         while kept.len() == before && std::time::Instant::now() < deadline {
@@ -393,18 +396,21 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
 /// With three of five isolated, the leader steps down. One returning member restores the quorum.
 #[test]
 fn group_resumes_when_a_quorum_returns() {
-    let group = Group::timed(5, CALM);
+    let group = Group::timed(5, LONG_ELECTION_TICKS);
     let (leader, term) = group.leader(None);
     leader.write(term, b"before");
     let old = leader.member.raft_id();
     let others = group.subjects.iter().map(|s| s.member.raft_id());
     let gone: Vec<u64> = others.filter(|id| *id != old).take(3).collect();
     group.network.cut.lock().extend(gone.iter().copied());
-    leader.propose(term, b"in vain").unwrap();
+    leader.propose(term, b"no quorum").unwrap();
     leader.until(|now| now.term().is_none().then_some(()));
     for subject in &group.subjects {
         let found = requests(subject);
-        assert!(!found.contains(&b"in vain".to_vec()), "no quorum, no entry");
+        assert!(
+            !found.contains(&b"no quorum".to_vec()),
+            "no quorum, no entry"
+        );
         assert_eq!(subject.member.leadership().borrow().term(), None);
     }
     group.network.cut.lock().remove(&gone[0]);
@@ -479,8 +485,8 @@ fn exited_leader_is_replaced_without_a_timeout() {
 fn unsent_entries_are_not_compacted() {
     let group = Group::timed(3, 3_000);
     let (leader, term) = group.begin();
-    leader.machine.0.with(|notes| {
-        notes.retention = Retention {
+    leader.machine.0.with(|recording| {
+        recording.retention = Retention {
             interval: 10,
             slow: 2,
         };

@@ -36,9 +36,9 @@ type Flight = Reverse<(Instant, u64, u64, Vec<u8>)>;
 /// The network that all members share.
 #[derive(Clone)]
 pub struct Net {
-    pub members: Arc<Mutex<BTreeMap<u64, (Handle, NotingMachine)>>>,
+    pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
     pub faults: Arc<Mutex<Faults>>,
-    dice: Arc<Mutex<StdRng>>,
+    rng: Arc<Mutex<StdRng>>,
     wire: crossbeam_channel::Sender<(Instant, u64, Vec<u8>)>,
 }
 
@@ -48,7 +48,7 @@ impl Net {
         let net = Net {
             members: Arc::default(),
             faults: Arc::default(),
-            dice: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
+            rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
             wire,
         };
         let members = net.members.clone();
@@ -61,7 +61,7 @@ impl Net {
     }
 
     /// Returns the announced leader, its term and its state machine.
-    pub fn leader(&self) -> Option<(Handle, u64, NotingMachine)> {
+    pub fn leader(&self) -> Option<(Handle, u64, RecordingMachine)> {
         let members = self.members.lock();
         members.values().find_map(|(member, machine)| {
             let term = member.leadership().borrow().term()?;
@@ -73,7 +73,7 @@ impl Net {
 /// Delivers messages when they are due, until all senders are dropped.
 fn carry(
     sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
-    members: &Mutex<BTreeMap<u64, (Handle, NotingMachine)>>,
+    members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
 ) {
     let mut flying: BinaryHeap<Flight> = BinaryHeap::new();
     let mut number = 0;
@@ -107,13 +107,13 @@ struct Port(Net);
 impl Outbox for Port {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
         let faults = self.0.faults.lock();
-        let mut dice = self.0.dice.lock();
+        let mut rng = self.0.rng.lock();
         for message in messages {
-            let lost = dice.random_range(0..100) < faults.loss_percent;
+            let lost = rng.random_range(0..100) < faults.loss_percent;
             if lost || !faults.pass(message.from(), message.to()) {
                 continue;
             }
-            let delay = faults.delay_max.mul_f64(dice.random_range(0.0..=1.0));
+            let delay = faults.delay_max.mul_f64(rng.random_range(0.0..=1.0));
             let bytes = prost::Message::encode_to_vec(&message);
             let _ = self
                 .0
@@ -132,9 +132,9 @@ impl Outbox for Port {
 
 /// A group, and every state machine that ever belonged to it.
 pub struct Lab {
-    pub subjects: BTreeMap<u64, Subject>,
+    pub subjects: BTreeMap<u64, TestMember>,
     pub net: Net,
-    machines: Vec<NotingMachine>,
+    machines: Vec<RecordingMachine>,
 }
 
 impl Lab {
@@ -148,22 +148,22 @@ impl Lab {
         let (hard_state, entries) = first_log(&records);
         for id in 1..=count {
             let log = MemLog::new(hard_state.clone(), entries.clone());
-            lab.start(id, log, NotingMachine::default());
+            lab.start(id, log, RecordingMachine::default());
         }
         lab
     }
 
-    pub fn start(&mut self, id: u64, log: MemLog, machine: NotingMachine) {
+    pub fn start(&mut self, id: u64, log: MemLog, machine: RecordingMachine) {
         self.machines.push(machine.clone());
         let port = Box::new(Port(self.net.clone()));
-        let subject = Subject::start_as(id, log, machine.clone(), port);
+        let subject = TestMember::start_as(id, log, machine.clone(), port);
         let entry = (subject.member.clone(), machine);
         self.net.members.lock().insert(id, entry);
         self.subjects.insert(id, subject);
     }
 
     /// Crashes a member during a log write, which is lost.
-    pub fn crash(&mut self, id: u64) -> (MemLog, NotingMachine) {
+    pub fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
         let subject = self.subjects.remove(&id).unwrap();
         let log = subject.log.clone();
         log.0
@@ -179,13 +179,14 @@ impl Lab {
     }
 
     /// Restarts a crashed member. Without `keep`, its state machine is empty.
-    pub fn restart(&mut self, id: u64, left: (MemLog, NotingMachine), keep: bool) {
+    pub fn restart(&mut self, id: u64, left: (MemLog, RecordingMachine), keep: bool) {
         let (log, machine) = left;
-        let machine = match keep {
-            true => machine,
-            false => NotingMachine::default(),
+        let machine = if keep {
+            machine
+        } else {
+            RecordingMachine::default()
         };
-        let applied = machine.0.with(|notes| notes.applied);
+        let applied = machine.0.with(|recording| recording.applied);
         log.0.with(|log| {
             log.fails = None;
             log.closed = false;
@@ -196,8 +197,8 @@ impl Lab {
     }
 
     /// Waits for a leader that `wanted` accepts.
-    pub fn leader(&self, wanted: impl Fn(u64) -> bool) -> (Handle, u64, NotingMachine) {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn leader(&self, wanted: impl Fn(u64) -> bool) -> (Handle, u64, RecordingMachine) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = self.net.leader().filter(|found| wanted(found.0.raft_id())) {
                 return found;
@@ -209,7 +210,7 @@ impl Lab {
 
     /// Writes until it is acknowledged; `label` makes the attempts distinct.
     pub fn write(&self, label: &str) -> (Vec<u8>, u64) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         for attempt in 0.. {
             let data = format!("{label}/{attempt}").into_bytes();
             if let Some(index) = write_once(&self.net, &data) {
@@ -222,7 +223,7 @@ impl Lab {
 
     /// Heals the network and checks that all members applied the same requests exactly once,
     /// including every acknowledged one.
-    pub fn judge(&self, acknowledged: &[Vec<u8>]) -> usize {
+    pub fn check_history(&self, acknowledged: &[Vec<u8>]) -> usize {
         self.net.heal();
         let (last, _) = self.write("last");
         for subject in self.subjects.values() {
@@ -256,12 +257,12 @@ impl Lab {
 }
 
 /// Returns the applied requests with their indexes.
-pub fn requests(machine: &NotingMachine) -> Vec<(u64, Vec<u8>)> {
-    let request = |told| match told {
-        Told::Request(index, data) => Some((index, data)),
+pub fn requests(machine: &RecordingMachine) -> Vec<(u64, Vec<u8>)> {
+    let request = |call| match call {
+        Call::Request(index, data) => Some((index, data)),
         _ => None,
     };
-    machine.told().into_iter().filter_map(request).collect()
+    machine.calls().into_iter().filter_map(request).collect()
 }
 
 /// Attempts one write on the leader. Returns its index if it was acknowledged.
@@ -278,9 +279,9 @@ pub fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
     member.propose(proposal).ok()?;
     let deadline = Instant::now() + 50 * TICK;
     while Instant::now() < deadline {
-        let found = machine.0.with(|notes| {
-            notes.told.iter().rev().find_map(|told| match told {
-                Told::Request(index, found) if found == data => Some(*index),
+        let found = machine.0.with(|recording| {
+            recording.calls.iter().rev().find_map(|call| match call {
+                Call::Request(index, found) if found == data => Some(*index),
                 _ => None,
             })
         });

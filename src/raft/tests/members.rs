@@ -12,7 +12,7 @@ fn ids(member: &Handle) -> Vec<u64> {
 
 /// Waits until all members have these voters.
 fn wait_members(lab: &Lab, wanted: &[u64]) {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !lab.subjects.values().all(|s| ids(&s.member) == wanted) {
         assert!(std::time::Instant::now() < deadline, "not {wanted:?}");
         std::thread::sleep(TICK);
@@ -30,7 +30,7 @@ fn without_a_quorum_nothing_is_acknowledged() {
     }
     let proposal = Proposal {
         request_id: 1,
-        data: b"in vain".to_vec(),
+        data: b"no quorum".to_vec(),
         term,
     };
     // It may have stepped down already.
@@ -46,7 +46,7 @@ fn without_a_quorum_nothing_is_acknowledged() {
     for (id, left) in lost {
         lab.restart(id, left, false);
     }
-    lab.judge(&[]);
+    lab.check_history(&[]);
     lab.stop();
 }
 
@@ -90,7 +90,7 @@ fn removal_requires_a_remaining_quorum() {
     let (leader, _, _) = lab.leader(|_| true);
     let refused = block_on(leader.remove_member(others[1]));
     assert_eq!(refused, Err(RaftError::CannotRemoveMember));
-    lab.judge(&[data]);
+    lab.check_history(&[data]);
     lab.stop();
 }
 
@@ -127,10 +127,10 @@ fn learner_is_promoted_after_catching_up() {
     let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| lab.write(&format!("{at}")).0).collect();
     let (leader, _, _) = lab.leader(|_| true);
     let empty = MemLog::new(Default::default(), Vec::new());
-    lab.start(4, empty, NotingMachine::default());
+    lab.start(4, empty, RecordingMachine::default());
     block_on(leader.change(ChangeKind::AddLearner, record(4))).unwrap();
     wait_members(&lab, &[1, 2, 3, 4]);
-    lab.judge(&acknowledged);
+    lab.check_history(&acknowledged);
 
     // An address change reaches all members and demotes none.
     let (leader, _, _) = lab.leader(|_| true);
@@ -169,7 +169,7 @@ fn repeated_transfers_lose_no_write() {
     }
     // Other tests in this process count as well.
     assert!(changes() - before >= u64::from(rounds));
-    lab.judge(&acknowledged);
+    lab.check_history(&acknowledged);
     lab.stop();
 }
 
@@ -180,17 +180,17 @@ fn concurrent_transfer_requests_all_succeed() {
     let (before, _) = lab.write("before");
     let (leader, term, machine) = lab.leader(|_| true);
     // A write in flight keeps the first request pending until the second arrives.
-    machine.0.with(|notes| notes.held = true);
+    machine.0.with(|recording| recording.held = true);
     let proposal = Proposal {
         request_id: 1,
-        data: b"under way".to_vec(),
+        data: b"in flight".to_vec(),
         term,
     };
     leader.propose(proposal).unwrap();
     let both = async { tokio::join!(leader.transfer_leadership(), leader.transfer_leadership()) };
     assert_eq!(block_on(both), (Ok(()), Ok(())));
-    machine.0.with(|notes| notes.held = false);
-    lab.judge(&[before]);
+    machine.0.with(|recording| recording.held = false);
+    lab.check_history(&[before]);
     lab.stop();
 }
 
@@ -200,7 +200,7 @@ fn wedged_leader_transfers_leadership() {
     lab.write("before");
     let (leader, term, machine) = lab.leader(|_| true);
     let old = leader.raft_id();
-    machine.0.with(|notes| notes.held = true);
+    machine.0.with(|recording| recording.held = true);
     let proposal = Proposal {
         request_id: 1,
         data: b"stuck".to_vec(),
@@ -210,8 +210,8 @@ fn wedged_leader_transfers_leadership() {
     let (_, next, _) = lab.leader(|id| id != old);
     assert!(next > term);
     lab.write("after");
-    machine.0.with(|notes| notes.held = false);
-    lab.judge(&[b"stuck".to_vec()]);
+    machine.0.with(|recording| recording.held = false);
+    lab.check_history(&[b"stuck".to_vec()]);
     lab.stop();
 }
 
@@ -219,13 +219,16 @@ fn wedged_leader_transfers_leadership() {
 #[test]
 fn new_learner_has_promised_nothing() {
     let (hard_state, entries) = first_log(&[record(1)]);
-    let (log, machine) = (MemLog::new(hard_state, entries), NotingMachine::default());
+    let (log, machine) = (
+        MemLog::new(hard_state, entries),
+        RecordingMachine::default(),
+    );
     let patient = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = Subject::start_with(1, log, machine, Box::new(NoPeers), patient);
+    let subject = TestMember::start_with(1, log, machine, Box::new(NoPeers), patient);
     let term = subject.leads();
     subject.write(term, b"first");
     block_on(subject.member.change(ChangeKind::AddLearner, record(2))).unwrap();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     let learner = loop {
         let status = subject.member.status();
         if let Some(found) = status.members.iter().find(|m| m.raft_id == 2) {

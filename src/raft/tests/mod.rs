@@ -19,7 +19,7 @@ use super::membership::bootstrap::first_log;
 use super::node::Applied;
 use super::node::start::spawn;
 use super::storage::DiskError;
-use super::testutil::{MemLog, NotingMachine, PATIENCE, Told, Watched};
+use super::testutil::{Call, MemLog, RecordingMachine, TIMEOUT, Watched};
 use super::transport::{NoPeers, Outbox};
 use crate::api::types::RaftMember;
 use crate::storage::{Proposal, ProposeError, Proposer};
@@ -44,42 +44,45 @@ fn record(raft_id: u64) -> RaftMember {
 }
 
 /// A member with its test doubles.
-struct Subject {
+struct TestMember {
     member: Handle,
     log: MemLog,
-    machine: NotingMachine,
+    machine: RecordingMachine,
     /// The causes passed to `on_death`.
     deaths: Arc<Watched<Vec<String>>>,
 }
 
-impl Subject {
+impl TestMember {
     /// Starts the first member of a new group.
-    fn first() -> Subject {
+    fn first() -> TestMember {
         let (hard_state, entries) = first_log(&[record(1)]);
-        Subject::start(MemLog::new(hard_state, entries), NotingMachine::default())
+        TestMember::start(
+            MemLog::new(hard_state, entries),
+            RecordingMachine::default(),
+        )
     }
 
-    fn start(log: MemLog, machine: NotingMachine) -> Subject {
-        Subject::start_as(1, log, machine, Box::new(NoPeers))
+    fn start(log: MemLog, machine: RecordingMachine) -> TestMember {
+        TestMember::start_as(1, log, machine, Box::new(NoPeers))
     }
 
     fn start_as(
         raft_id: u64,
         log: MemLog,
-        machine: NotingMachine,
+        machine: RecordingMachine,
         outbox: Box<dyn Outbox>,
-    ) -> Subject {
-        Subject::start_with(raft_id, log, machine, outbox, |_| {})
+    ) -> TestMember {
+        TestMember::start_with(raft_id, log, machine, outbox, |_| {})
     }
 
     /// Starts a member with adjusted settings.
     fn start_with(
         raft_id: u64,
         log: MemLog,
-        machine: NotingMachine,
+        machine: RecordingMachine,
         outbox: Box<dyn Outbox>,
         adjust: impl FnOnce(&mut Config),
-    ) -> Subject {
+    ) -> TestMember {
         let deaths = Watched::new(Vec::new());
         let hook = deaths.clone();
         let mut config = Config::new(raft_id, std::env::temp_dir());
@@ -88,10 +91,10 @@ impl Subject {
         config.wedged_after = Duration::from_secs(1);
         config.on_death = Arc::new(move |why| hook.with(|deaths| deaths.push(why.to_owned())));
         adjust(&mut config);
-        let applied = machine.0.with(|notes| Applied {
-            index: notes.applied,
-            membership: notes.membership.clone(),
-            retention: notes.retention,
+        let applied = machine.0.with(|recording| Applied {
+            index: recording.applied,
+            membership: recording.membership.clone(),
+            retention: recording.retention,
         });
         let member = spawn(
             config,
@@ -102,7 +105,7 @@ impl Subject {
             |_| {},
         )
         .unwrap();
-        Subject {
+        TestMember {
             member,
             log,
             machine,
@@ -143,10 +146,10 @@ impl Subject {
     }
 
     /// Restarts the member on the same data.
-    fn restart(self) -> Subject {
+    fn restart(self) -> TestMember {
         self.stop();
         self.log.0.with(|log| log.closed = false);
-        Subject::start(self.log.clone(), self.machine.clone())
+        TestMember::start(self.log.clone(), self.machine.clone())
     }
 }
 
@@ -156,6 +159,6 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
         .enable_time()
         .build()
         .unwrap();
-    let patient = async { tokio::time::timeout(PATIENCE, future).await };
-    runtime.block_on(patient).expect("waited in vain")
+    let patient = async { tokio::time::timeout(TIMEOUT, future).await };
+    runtime.block_on(patient).expect("timed out")
 }

@@ -489,7 +489,7 @@ fn a_full_disk_on_the_real_log() {
         );
         assert!(manager.has("before"));
         fail::remove("log::write::no_space");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = manager.create("after").await {
             assert!(Instant::now() < deadline, "{error}");
             tokio::task::yield_now().await;

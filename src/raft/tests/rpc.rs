@@ -14,13 +14,13 @@ use crate::api::types::{
     JoinRequest, LeaveRequest, ProcessRaftMessageRequest, ResolveAddressRequest,
     StreamRaftMessageRequest,
 };
-use crate::raft::testutil::Notes;
+use crate::raft::testutil::Recording;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{
     DialBack, MESSAGE_BYTES_MAX, METADATA_NO_RETRY, PeerService, RaftRpc,
 };
 
-/// At 10.0.0.N answers node N, which has no raft data, with a few exceptions by port.
+/// A dial-back that finds node N without raft data at 10.0.0.N. Low ports select other outcomes.
 struct Reachable;
 
 impl DialBack for Reachable {
@@ -32,7 +32,7 @@ impl DialBack for Reachable {
         let number = host.rsplit_once('.').unwrap().1;
         let mut about = handshake::own(&format!("node{number}"), 0, 0, TICK);
         let result = match port {
-            "1" => Err(tonic::Status::unavailable("nobody answers")),
+            "1" => Err(tonic::Status::unavailable("connection refused")),
             // A Docker Engine.
             "2" => Ok(None),
             "3" => {
@@ -54,7 +54,7 @@ impl DialBack for Reachable {
     }
 }
 
-/// Every request is one of this manager, unless its metadata name another.
+/// An interceptor that authenticates requests as this node, unless their metadata names another.
 #[derive(Clone)]
 struct ByNode(&'static str);
 
@@ -78,24 +78,26 @@ impl tonic::service::Interceptor for ByNode {
     }
 }
 
-/// A member that was told of a removed one, and a connection to its services.
+/// A member and a connection to its services.
 struct Served {
-    subject: Subject,
+    subject: TestMember,
     channel: Channel,
 }
 
 async fn serve() -> Served {
     let (hard_state, entries) = first_log(&[record(1)]);
-    let machine = NotingMachine(Watched::new(Notes::default()));
-    machine.0.with(|notes| notes.membership.removed = vec![66]);
-    let subject = Subject::start(MemLog::new(hard_state, entries), machine);
+    let machine = RecordingMachine(Watched::new(Recording::default()));
+    machine
+        .0
+        .with(|recording| recording.membership.removed = vec![66]);
+    let subject = TestMember::start(MemLog::new(hard_state, entries), machine);
     let mut leadership = subject.member.leadership();
     let leads = leadership.wait_for(|now| now.term().is_some()).await;
     leads.unwrap();
     serve_member(subject).await
 }
 
-async fn serve_member(subject: Subject) -> Served {
+async fn serve_member(subject: TestMember) -> Served {
     let rpc = RaftRpc::new(subject.member.clone(), Arc::new(Reachable), None)
         .only_for(|node_id| node_id != "removed");
     let about = || handshake::own("node1", 1, 0, TICK);
@@ -147,7 +149,7 @@ impl Served {
     }
 }
 
-/// A message to member 1 of a term that would depose it.
+/// Returns a message to member 1 with a term that would depose it.
 fn message(kind: MessageType, from: u64) -> Message {
     Message {
         r#type: Some(kind as i32),
@@ -183,7 +185,7 @@ async fn messages_are_checked_before_they_are_stepped() {
         removed.message(),
         "raft: member was removed from the cluster"
     );
-    // Dropped: a stranger's vote, a proposal, a message for somebody else, one from "ourselves".
+    // Dropped: an unknown candidate, a proposal, a wrong recipient, and this member's own ID.
     let vote = message(MessageType::MsgVote, 9);
     served.process(Some(vote)).await.unwrap();
     let proposal = message(MessageType::MsgProp, 9);
@@ -209,9 +211,8 @@ async fn messages_are_checked_before_they_are_stepped() {
     served.process(Some(late)).await.unwrap();
 }
 
-// One call carries many messages; the sender is told how many have arrived, and that it was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn messages_of_one_call_are_confirmed() {
+async fn message_stream_acknowledges_and_reports_removal() {
     let served = serve().await;
     let mut peer = PeerClient::new(served.channel.clone());
     let (messages, outgoing) = tokio::sync::mpsc::channel(10);
@@ -241,7 +242,7 @@ async fn messages_of_one_call_are_confirmed() {
     assert_eq!(gone.code(), Code::Unavailable);
 }
 
-/// Notes what the member sends, and says that there is contact with nobody.
+/// An outbox that records messages and reports all peers as unreachable.
 #[derive(Clone)]
 struct NoContact(Arc<Watched<Vec<Message>>>);
 
@@ -256,7 +257,7 @@ impl Outbox for NoContact {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
+async fn unreachable_candidate_gets_no_vote() {
     let unreachable = RaftMember {
         addr: "10.0.0.2:1".into(),
         ..record(2)
@@ -264,11 +265,11 @@ async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
     let (hard_state, entries) = first_log(&[record(1), unreachable, record(3)]);
     let log = MemLog::new(hard_state, entries);
     let outbox = NoContact(Watched::new(Vec::new()));
-    let machine = NotingMachine::default();
-    let subject = Subject::start_as(1, log, machine, Box::new(outbox.clone()));
+    let machine = RecordingMachine::default();
+    let subject = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
     let served = serve_member(subject).await;
     // The members of the first entries are known once these are applied.
-    let knows = |found: &mut Notes| (found.applied >= 3).then_some(());
+    let knows = |found: &mut Recording| (found.applied >= 3).then_some(());
     served.subject.machine.0.wait("its members", knows);
     let vote = |from| Message {
         index: Some(1000),
@@ -276,7 +277,7 @@ async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
         ..message(MessageType::MsgVote, from)
     };
     served.process(Some(vote(2))).await.unwrap();
-    // Nor one that another node speaks for.
+    // A request under another node's raft ID gets none either.
     served.process(Some(vote(3))).await.unwrap();
     served.process_by("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
@@ -290,16 +291,18 @@ async fn a_candidate_that_cannot_be_reached_gets_no_vote() {
     assert_eq!(outbox.0.wait("a vote", answers), [(3, false)]);
 }
 
-// Whoever has lost what it had acknowledged neither elects a leader that lacks it nor becomes one.
 #[test]
-fn entries_that_a_member_has_lost_are_not_voted_away() {
+fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
     let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
     let outbox = NoContact(Watched::new(Vec::new()));
-    let (log, machine) = (MemLog::new(hard_state, entries), NotingMachine::default());
-    // It stands for election when it is told to.
+    let (log, machine) = (
+        MemLog::new(hard_state, entries),
+        RecordingMachine::default(),
+    );
+    // It campaigns only on `MsgTimeoutNow`.
     let patient = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = Subject::start_with(1, log, machine, Box::new(outbox.clone()), patient);
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let subject = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), patient);
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while subject.member.status().applied < 3 {
         assert!(std::time::Instant::now() < deadline, "nothing is applied");
         std::thread::yield_now();
@@ -349,7 +352,7 @@ fn entries_that_a_member_has_lost_are_not_voted_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn streams_are_assembled_or_refused() {
+async fn streams_are_assembled_or_rejected() {
     let served = serve().await;
     served.stream(vec![chunk(0, 2 << 20)]).await.unwrap();
     served
@@ -386,13 +389,12 @@ async fn streams_are_assembled_or_refused() {
     served.subject.member.stop().await.unwrap();
 }
 
-// Whoever does not lead lets nobody in, nor out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_leader_changes_the_group() {
     let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
     let log = MemLog::new(hard_state, entries);
-    // Nobody answers it, so it never leads.
-    let served = serve_member(Subject::start(log, NotingMachine::default())).await;
+    // Without peers it never becomes leader.
+    let served = serve_member(TestMember::start(log, RecordingMachine::default())).await;
     let mut membership = RaftMembershipClient::new(served.channel.clone());
     let text = "raft: failed to process the request: node lost leader status";
     let addr = "10.0.0.2:2377".to_owned();
@@ -437,7 +439,7 @@ async fn addresses_and_membership() {
             false,
             Code::Unavailable,
             "could not connect to prospective new cluster member using its advertised address: \
-             nobody answers",
+             connection refused",
         ),
         (
             "10.0.0.2:2",
@@ -478,7 +480,7 @@ async fn addresses_and_membership() {
         text.starts_with("node node1 runs at 10.0.0.1:2377: a copy"),
         "{text}"
     );
-    // A certificate may be good for longer than anybody remembers that its node was removed.
+    // A removed node's certificate may outlive its deny-list entry.
     let addr = "10.0.0.2:2377".to_owned();
     let mut removed = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("removed");
@@ -488,12 +490,12 @@ async fn addresses_and_membership() {
     assert!(refused.message().contains("it was removed"), "{refused}");
     assert_eq!(served.subject.member.book().len(), 1);
 
-    let nobody = membership
+    let missing = membership
         .leave(LeaveRequest { node: None })
         .await
         .unwrap_err();
-    assert_eq!(nobody.code(), Code::InvalidArgument);
-    assert_eq!(nobody.message(), "no node information provided");
+    assert_eq!(missing.code(), Code::InvalidArgument);
+    assert_eq!(missing.message(), "no node information provided");
     for (raft_id, text) in [
         (
             1,

@@ -12,7 +12,7 @@ use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 
 #[test]
 fn new_leader_has_applied_its_log() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     assert_eq!(term, 2);
     let status = subject.member.status();
@@ -26,14 +26,14 @@ fn new_leader_has_applied_its_log() {
     let own = &status.members[0];
     assert_eq!((own.raft_id, own.node_id.as_str()), (1, "node1"));
     assert!(own.leader && own.reachable);
-    let told = subject.machine.told();
+    let calls = subject.machine.calls();
     let [
-        Told::Membership(1, membership),
-        Told::Empty(2),
-        Told::Begin(2),
-    ] = told.as_slice()
+        Call::Membership(1, membership),
+        Call::Empty(2),
+        Call::Begin(2),
+    ] = calls.as_slice()
     else {
-        panic!("{told:?}");
+        panic!("{calls:?}");
     };
     assert_eq!(membership.members, [record(1)]);
     assert_eq!(membership.conf_state.voters, [1]);
@@ -42,7 +42,7 @@ fn new_leader_has_applied_its_log() {
 
 #[test]
 fn proposals_are_applied_in_order() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let position = subject.member.position().unwrap();
     assert_eq!(
@@ -53,15 +53,15 @@ fn proposals_are_applied_in_order() {
         subject.propose(term, &[byte]).unwrap();
     }
     assert_eq!(subject.machine.wait_for(&[199]), 202);
-    let told = subject.machine.told();
-    let expected = (0..200u8).map(|byte| Told::Request(u64::from(byte) + 3, vec![byte]));
-    assert!(told[3..].iter().cloned().eq(expected));
+    let calls = subject.machine.calls();
+    let expected = (0..200u8).map(|byte| Call::Request(u64::from(byte) + 3, vec![byte]));
+    assert!(calls[3..].iter().cloned().eq(expected));
     subject.stop();
 }
 
 #[test]
 fn queued_proposals_share_one_log_write() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.held = true);
     subject.propose(term, b"first").unwrap();
@@ -83,9 +83,9 @@ fn queued_proposals_share_one_log_write() {
 
 #[test]
 fn queued_entries_are_applied_in_batches() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
-    subject.machine.0.with(|notes| notes.held = true);
+    subject.machine.0.with(|recording| recording.held = true);
     for number in 0..300u16 {
         subject.propose(term, &number.to_be_bytes()).unwrap();
     }
@@ -93,12 +93,12 @@ fn queued_entries_are_applied_in_batches() {
     while subject.member.position().unwrap().commit < 302 {
         std::thread::yield_now();
     }
-    subject.machine.0.with(|notes| {
-        notes.runs.clear();
-        notes.held = false;
+    subject.machine.0.with(|recording| {
+        recording.runs.clear();
+        recording.held = false;
     });
     subject.machine.wait_for(&299u16.to_be_bytes());
-    let runs = subject.machine.0.with(|notes| notes.runs.clone());
+    let runs = subject.machine.0.with(|recording| recording.runs.clone());
     assert_eq!(runs.iter().sum::<usize>(), 300);
     // The first batch may be short.
     assert!(runs.len() <= 11, "{runs:?}");
@@ -107,7 +107,7 @@ fn queued_entries_are_applied_in_batches() {
 
 #[test]
 fn refused_proposals() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     assert_eq!(
         subject.propose(term + 1, b"x"),
@@ -130,11 +130,12 @@ fn refused_proposals() {
 
 #[test]
 fn slow_applier_bounds_memory_without_blocking_ticks() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
-    subject.machine.0.with(|notes| notes.held = true);
+    subject.machine.0.with(|recording| recording.held = true);
     let large = vec![7; 1 << 20];
-    // Backlog of the applier, uncommitted entries and the inbox are bounded, together below 120 MiB.
+    // Backlog of the applier, uncommitted entries and the inbox are bounded, together below 120
+    // MiB.
     let refused = (0..120).find_map(|_| {
         std::thread::sleep(Duration::from_millis(2));
         subject.propose(term, &large).err()
@@ -143,7 +144,7 @@ fn slow_applier_bounds_memory_without_blocking_ticks() {
     // The member still leads and answers, several election timeouts later.
     std::thread::sleep(TICK * 30);
     assert_eq!(subject.member.leadership().borrow().term(), Some(term));
-    subject.machine.0.with(|notes| notes.held = false);
+    subject.machine.0.with(|recording| recording.held = false);
     while subject.propose(term, b"at last").is_err() {
         std::thread::yield_now();
     }
@@ -153,7 +154,7 @@ fn slow_applier_bounds_memory_without_blocking_ticks() {
 
 #[test]
 fn stop_drains_the_queue_and_closes_the_log() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     subject.log.0.with(|log| log.held = true);
     subject.propose(term, b"first").unwrap();
@@ -169,15 +170,15 @@ fn stop_drains_the_queue_and_closes_the_log() {
     }
     subject.log.0.with(|log| log.held = false);
     stopping.join().unwrap().unwrap();
-    let told = subject.machine.told();
-    let second = told
+    let calls = subject.machine.calls();
+    let second = calls
         .iter()
-        .position(|told| matches!(told, Told::Request(_, d) if d == b"second"));
-    let ended = told
+        .position(|call| matches!(call, Call::Request(_, d) if d == b"second"));
+    let ended = calls
         .iter()
-        .position(|told| *told == Told::End(ProposeError::Stopped));
-    assert!(second.unwrap() < ended.unwrap(), "{told:?}");
-    assert_eq!(told.last(), Some(&Told::Sync));
+        .position(|call| *call == Call::End(ProposeError::Stopped));
+    assert!(second.unwrap() < ended.unwrap(), "{calls:?}");
+    assert_eq!(calls.last(), Some(&Call::Sync));
     let (closed, hard_state) = subject
         .log
         .0
@@ -185,7 +186,7 @@ fn stop_drains_the_queue_and_closes_the_log() {
     assert!(closed);
     assert_eq!(
         hard_state.commit,
-        subject.machine.0.with(|notes| notes.applied)
+        subject.machine.0.with(|recording| recording.applied)
     );
     assert_eq!(
         *subject.member.leadership().borrow(),
@@ -195,27 +196,27 @@ fn stop_drains_the_queue_and_closes_the_log() {
 
 #[test]
 fn restarted_member_campaigns_immediately() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let index = subject.write(term, b"kept");
     let began = Instant::now();
     let subject = subject.restart();
     let next = subject.leads();
     // A sole voter does not wait for an election timeout.
-    assert!(began.elapsed() < PATIENCE / 2);
+    assert!(began.elapsed() < TIMEOUT / 2);
     assert_eq!(next, term + 1);
     assert_eq!(subject.write(next, b"new"), index + 2);
-    let requests = subject.machine.told();
+    let requests = subject.machine.calls();
     let kept = requests
         .iter()
-        .filter(|told| matches!(told, Told::Request(_, d) if d == b"kept"));
+        .filter(|call| matches!(call, Call::Request(_, d) if d == b"kept"));
     assert_eq!(kept.count(), 1, "nothing is applied twice");
     subject.stop();
 }
 
 #[test]
 fn unapplied_entries_are_replayed_after_restart() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     for byte in 0..50u8 {
         subject.propose(term, &[byte]).unwrap();
@@ -223,16 +224,18 @@ fn unapplied_entries_are_replayed_after_restart() {
     subject.machine.wait_for(&[49]);
     subject.stop();
     // The state machine lost everything, as if it had never been synced.
-    let subject = Subject::start(subject.log.clone(), NotingMachine::default());
+    let subject = TestMember::start(subject.log.clone(), RecordingMachine::default());
     subject.leads();
-    let told = subject.machine.told();
-    let requests = told.iter().filter(|told| matches!(told, Told::Request(..)));
+    let calls = subject.machine.calls();
+    let requests = calls
+        .iter()
+        .filter(|call| matches!(call, Call::Request(..)));
     assert_eq!(requests.count(), 50);
     assert_eq!(
         subject
             .machine
             .0
-            .with(|notes| notes.membership.members.len()),
+            .with(|recording| recording.membership.members.len()),
         1
     );
     subject.stop();
@@ -240,7 +243,7 @@ fn unapplied_entries_are_replayed_after_restart() {
 
 #[test]
 fn unknown_peer_cannot_depose_a_sole_voter() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     for kind in [
         MessageType::MsgHeartbeat,
@@ -260,7 +263,7 @@ fn unknown_peer_cannot_depose_a_sole_voter() {
 
 #[test]
 fn history() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let large = vec![1; 700_000];
     for _ in 0..4 {
@@ -290,14 +293,14 @@ fn history() {
 #[test]
 fn log_is_compacted_after_the_state_is_synced() {
     let (hard_state, entries) = first_log(&[record(1)]);
-    let machine = NotingMachine::default();
-    machine.0.with(|notes| {
-        notes.retention = Retention {
+    let machine = RecordingMachine::default();
+    machine.0.with(|recording| {
+        recording.retention = Retention {
             interval: 100,
             slow: 10,
         };
     });
-    let subject = Subject::start(MemLog::new(hard_state, entries), machine);
+    let subject = TestMember::start(MemLog::new(hard_state, entries), machine);
     let term = subject.leads();
     for byte in 0..250u8 {
         subject.write(term, &[byte]);
@@ -305,11 +308,11 @@ fn log_is_compacted_after_the_state_is_synced() {
     let truncated = subject.log.0.wait("a compaction", |log| {
         (log.truncated.0 >= 180).then_some(log.truncated)
     });
-    let told = subject.machine.told();
-    assert!(told.iter().filter(|told| **told == Told::Sync).count() <= 2);
-    let synced = told.iter().rposition(|told| *told == Told::Sync).unwrap();
-    let before = told[..synced].iter().filter_map(|told| match told {
-        Told::Request(index, _) => Some(*index),
+    let calls = subject.machine.calls();
+    assert!(calls.iter().filter(|call| **call == Call::Sync).count() <= 2);
+    let synced = calls.iter().rposition(|call| *call == Call::Sync).unwrap();
+    let before = calls[..synced].iter().filter_map(|call| match call {
+        Call::Request(index, _) => Some(*index),
         _ => None,
     });
     assert!(truncated.0 + 10 <= before.max().unwrap());
@@ -332,7 +335,7 @@ fn log_is_compacted_after_the_state_is_synced() {
 
 #[test]
 fn sole_voter_reads_need_no_quorum_round() {
-    let subject = Subject::first();
+    let subject = TestMember::first();
     let term = subject.leads();
     let index = subject.write(term, b"x");
     assert_eq!(block_on(subject.member.confirm_leader()), Ok(index));
@@ -350,7 +353,7 @@ impl Outbox for Addressed {
     fn send(&mut self, _messages: Vec<raftpb::Message>) {}
 
     fn follow(&mut self, book: &Members) {
-        self.0.with(|told| *told = book.len());
+        self.0.with(|size| *size = book.len());
     }
 }
 
@@ -358,15 +361,18 @@ impl Outbox for Addressed {
 #[test]
 fn new_leader_refreshes_peer_addresses() {
     let (hard_state, entries) = first_log(&[record(1)]);
-    let (log, machine) = (MemLog::new(hard_state, entries), NotingMachine::default());
-    machine.0.with(|notes| notes.held = true);
-    let told = Watched::new(0);
-    let outbox = Box::new(Addressed(told.clone()));
-    let subject = Subject::start_as(1, log, machine, outbox);
-    told.wait("the member in the log", |told| (*told == 1).then_some(()));
-    told.with(|told| *told = 0);
-    subject.machine.0.with(|notes| notes.held = false);
+    let (log, machine) = (
+        MemLog::new(hard_state, entries),
+        RecordingMachine::default(),
+    );
+    machine.0.with(|recording| recording.held = true);
+    let last_size = Watched::new(0);
+    let outbox = Box::new(Addressed(last_size.clone()));
+    let subject = TestMember::start_as(1, log, machine, outbox);
+    last_size.wait("the member in the log", |size| (*size == 1).then_some(()));
+    last_size.with(|size| *size = 0);
+    subject.machine.0.with(|recording| recording.held = false);
     subject.leads();
-    assert_eq!(told.with(|told| *told), 1);
+    assert_eq!(last_size.with(|size| *size), 1);
     subject.stop();
 }

@@ -1,16 +1,11 @@
-//! The RPCs that members call on each other: `Raft` and `RaftMembership`.
+//! The receiving side of the transport: SwarmKit's `Raft` service and our `Peer` service.
 //!
-//! A message from another member is checked in a fixed order before it reaches the library; most
-//! failures are answered with success and dropped, because the protocol repairs a lost message and a
-//! sender could do nothing about an error. The one answer that a sender acts on is "you were removed".
+//! Messages are validated before they reach raft-rs. Most invalid ones are dropped without an
+//! error, because raft retransmits and the sender could do nothing else. A removed sender is
+//! notified.
 //!
-//! Joining and leaving are in `admission`.
-//!
-//! `swarmmanager.v1.Peer`: what only managers of this product say to each other.
-//!
-//! Its main part is a call that carries all raft messages from one member to another. A call for each message
-//! costs more than the message: headers both ways, a task, an answer that says nothing. Here the receiver only
-//! tells now and then how far it is, which also shows that it is there.
+//! `Peer.Messages` carries all messages from one peer in a single stream, which costs far less than
+//! a call per message. Its periodic acknowledgements double as a liveness signal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,14 +42,14 @@ use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
-/// Largest message or chunk, the peer's limit.
+/// The largest message or chunk, as in SwarmKit.
 pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// Messages assembled from several chunks at a time.
 const ASSEMBLIES_MAX: usize = 4;
-/// Candidates asked at a time; there are few, and a dropped request is sent anew.
+/// Concurrent dial-backs to candidates. Further vote requests are dropped.
 const CANDIDATES_MAX: usize = 8;
 
-/// Serves both services for one member.
+/// The `Raft` service of one member.
 #[derive(Clone)]
 pub struct RaftRpc {
     member: Handle,
@@ -62,14 +57,14 @@ pub struct RaftRpc {
     candidates: Arc<Semaphore>,
     dial_back: Arc<dyn DialBack>,
     incoming: Option<Arc<Incoming>>,
-    /// Held while a snapshot is received.
+    /// The snapshot being received.
     receiving: Arc<Slot>,
     is_known: Arc<KnownNodes>,
     directory: Arc<PeerDirectory>,
 }
 
 impl RaftRpc {
-    /// Snapshots go to `incoming`; without it they are assembled in memory, and dropped.
+    /// Creates the service. Without `incoming`, snapshots are dropped.
     pub fn new(
         member: Handle,
         dial_back: Arc<dyn DialBack>,
@@ -107,7 +102,7 @@ impl RaftRpc {
         self.member.status().refusal.unwrap_or_default()
     }
 
-    /// Lets only nodes into the group that the cluster has. A removed one is not refused by its certificate for ever.
+    /// Restricts joins to existing nodes, because deny-list entries for removed nodes expire.
     pub fn only_for(self, is_known: impl Fn(&str) -> bool + Send + Sync + 'static) -> RaftRpc {
         RaftRpc {
             is_known: Arc::new(is_known),
@@ -115,12 +110,12 @@ impl RaftRpc {
         }
     }
 
-    /// The `Raft` service with its size limit. It is always served by the member itself.
+    /// Returns the `Raft` server, which is never proxied.
     pub fn raft_server(&self) -> RaftServer<RaftRpc> {
         RaftServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// The `RaftMembership` service, which belongs behind the leader proxy.
+    /// Returns the `RaftMembership` server, which belongs behind the leader proxy.
     pub fn membership_server(
         &self,
         allow_engine_managers: bool,
@@ -134,27 +129,27 @@ impl RaftRpc {
         ))
     }
 
-    /// Receives a snapshot piece by piece onto the disk.
+    /// Spools a streamed snapshot to disk.
     async fn receive(
         &self,
         incoming: Arc<Incoming>,
         mut first: raftpb::Message,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
-        let mut alone = self.receiving.clone().try_lock_owned().map_err(|_| {
+        let mut guard = self.receiving.clone().try_lock_owned().map_err(|_| {
             Status::resource_exhausted("another snapshot is being received; try again later")
         })?;
-        *alone = None;
+        *guard = None;
         let head = without_data(&first);
         let metadata = head.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
-        let begun = blocking(move || {
+        let started = blocking(move || {
             Ok(Spooling {
                 spool: incoming.begin(&metadata)?,
-                _alone: alone,
+                _guard: guard,
             })
         });
-        let mut spooling = spool(begun.await?, &mut first).await?;
+        let mut spooling = spool(started.await?, &mut first).await?;
         while let Some(chunk) = chunks.message().await.map_err(size_error)? {
             let next = snapshot::next_chunk(head.index(), chunk.message);
             let mut message = next.map_err(chunk_status)?;
@@ -163,18 +158,18 @@ impl RaftRpc {
             }
             spooling = spool(spooling, &mut message).await?;
         }
-        // A call that was cancelled looks like one that ended. Whoever runs this future knows better and drops
-        // it here, before half a state could count as received.
+        // A cancelled stream looks like a complete one. Yielding lets the server drop this future
+        // before a partial snapshot is finished.
         tokio::task::yield_now().await;
         blocking(move || {
-            let Spooling { spool, _alone } = spooling;
+            let Spooling { spool, _guard } = spooling;
             spool.finish()
         })
         .await?;
         Ok(head)
     }
 
-    /// Checks a message in the order of spec 03 section 8.1 and hands it to the member.
+    /// Validates a message and steps it.
     pub(crate) fn process(
         &self,
         caller: &Caller,
@@ -183,73 +178,67 @@ impl RaftRpc {
         let Some(message) = message else {
             return Ok(());
         };
-        let book = self.member.book();
+        let members = self.member.book();
         let from = message.from();
-        if book.is_removed(from) {
+        if members.is_removed(from) {
             return Err(Status::not_found(RaftError::MemberRemoved.to_string()));
         }
-        if let Some(reason) = self.reason_to_drop(&book, caller, &message) {
+        if let Some(reason) = self.reason_to_drop(&members, caller, &message) {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
             return Ok(());
         }
         let vote = is_vote(&message);
         match convert::message_from_wire(message) {
-            Ok(message) if vote => self.step_vote(&book, message),
+            Ok(message) if vote => self.step_vote(&members, message),
             Ok(message) => self.member.step(message),
-            // The peer answers so as well: there is nothing in it to be wrong.
+            // SwarmKit also accepts and ignores this.
             Err(ConvertError::NoSnapshot) => tracing::debug!("empty raft snapshot dropped"),
             Err(error) => return Err(Status::invalid_argument(error.to_string())),
         }
         Ok(())
     }
 
-    /// Steps a candidate's request once it is known that the candidate can be reached: one that only sends
-    /// would win the election and lead nobody. Contact of late is proof enough; else it is
-    /// asked beside this call, so that neither the caller nor the raft thread waits.
-    fn step_vote(&self, book: &Members, message: eraftpb::Message) {
+    /// Steps a vote request once the candidate is known to be reachable; one that can only send
+    /// would win and then be unable to lead. Without recent contact, it is dialed in the
+    /// background.
+    fn step_vote(&self, members: &Members, message: eraftpb::Message) {
         if self.member.reaches(message.from) {
             return self.member.step(message);
         }
-        let listed = book.member(message.from).map(|known| known.addr.clone());
+        let listed = members.member(message.from).map(|known| known.addr.clone());
         let Some(addr) = self.directory.announced(message.from).or(listed) else {
             return;
         };
         let Ok(permit) = self.candidates.clone().try_acquire_owned() else {
-            return tracing::debug!(
-                "raft vote request dropped: too many candidates are being asked"
-            );
+            return tracing::debug!("vote request dropped: too many dial-backs in flight");
         };
         let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
-        // Half an election timeout: a later answer would help nobody.
-        let patience = member.shared.election_timeout / 2;
+        // A later vote would miss the election.
+        let timeout = member.shared.election_timeout / 2;
         tokio::spawn(async move {
             let _permit = permit;
             let from = format!("{:x}", message.from);
-            match tokio::time::timeout(patience, dial_back.ask(addr)).await {
+            match tokio::time::timeout(timeout, dial_back.ask(addr)).await {
                 Ok(Ok(_)) => member.step(message),
                 Ok(Err(error)) => {
                     let error = error.message();
-                    tracing::warn!(
-                        from,
-                        error,
-                        "no vote for a candidate that cannot be reached"
-                    );
+                    tracing::warn!(from, error, "vote request dropped: candidate unreachable");
                 }
-                Err(_) => tracing::warn!(from, "no vote for a candidate that does not answer"),
+                Err(_) => tracing::warn!(from, "vote request dropped: dial-back timed out"),
             }
         });
     }
 
     fn reason_to_drop(
         &self,
-        book: &Members,
+        members: &Members,
         caller: &Caller,
         message: &raftpb::Message,
     ) -> Option<&'static str> {
-        match book.member(message.from()) {
-            // One manager must not speak for another, in an election least of all.
+        match members.member(message.from()) {
+            // A manager must not impersonate another.
             Some(sender) if sender.node_id != caller.node_id => {
-                return Some("its sender is another node than the caller");
+                return Some("the raft ID belongs to another node");
             }
             None if is_vote(message) && self.directory.announced(message.from()).is_none() => {
                 return Some("the candidate is unknown");
@@ -262,7 +251,7 @@ impl RaftRpc {
         if !self.member.is_member() {
             return Some("this node is not a member");
         }
-        // A wiped machine that started anew keeps receiving what is meant for its predecessor.
+        // A wiped node keeps receiving messages for its previous raft ID.
         if message.to() != self.member.raft_id() {
             return Some("it is meant for another raft ID");
         }
@@ -282,8 +271,8 @@ impl RaftRpc {
                 && let Some(incoming) = &self.incoming
                 && let Some(first) = chunk.message.as_ref().filter(|m| is_snapshot(m))
             {
-                let book = self.member.book();
-                if self.reason_to_drop(&book, caller, first).is_some() {
+                let members = self.member.book();
+                if self.reason_to_drop(&members, caller, first).is_some() {
                     return Ok(without_data(first));
                 }
                 let first = first.clone();
@@ -291,7 +280,7 @@ impl RaftRpc {
             }
             count += 1;
             if count == 2 {
-                // Whole messages, which are nearly all, never wait here.
+                // Single-chunk messages, the common case, need no permit.
                 let granted = self.assemblies.try_acquire();
                 permit = Some(granted.map_err(|_| {
                     Status::resource_exhausted("too many Raft messages are being assembled")
@@ -318,7 +307,7 @@ fn is_snapshot(message: &raftpb::Message) -> bool {
         && metadata.is_some_and(|metadata| metadata.index() > 0)
 }
 
-/// The message as the library gets it: it knows of a snapshot, the data lie on the disk.
+/// Strips the snapshot data, which is spooled to disk and never passed to raft-rs.
 fn without_data(message: &raftpb::Message) -> raftpb::Message {
     let mut message = message.clone();
     if let Some(snapshot) = &mut message.snapshot {
@@ -327,14 +316,13 @@ fn without_data(message: &raftpb::Message) -> raftpb::Message {
     message
 }
 
-/// A snapshot on its way to the disk. The next one has to wait until the disk is done with it, which may be after its
-/// call has ended.
+/// A spool and the lock on its file. A blocking write may outlive the call that started it.
 struct Spooling {
     spool: Spool,
-    _alone: OwnedMutexGuard<Option<Partial>>,
+    _guard: OwnedMutexGuard<Option<Partial>>,
 }
 
-/// Takes a piece, beside the network.
+/// Appends a chunk on the blocking pool.
 async fn spool(mut spooling: Spooling, message: &mut raftpb::Message) -> Result<Spooling, Status> {
     let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot);
     let data = snapshot.map_err(chunk_status)?.data.unwrap_or_default();
@@ -353,7 +341,7 @@ async fn blocking<T: Send + 'static>(
         })
 }
 
-/// The peer's code and text for a message that is too large; tonic has others.
+/// Converts tonic's error for an oversized message to SwarmKit's code and text.
 pub(crate) fn size_error(status: Status) -> Status {
     let found = status.message().split_once("found ").map(|(_, rest)| rest);
     let bytes = found.and_then(|rest| rest.split_once(" bytes")?.0.parse::<u64>().ok());
@@ -363,7 +351,7 @@ pub(crate) fn size_error(status: Status) -> Status {
     }
 }
 
-/// The refusal of a message of so many bytes.
+/// Returns SwarmKit's error for an oversized message.
 pub(crate) fn too_large(bytes: u64) -> Status {
     Status::resource_exhausted(format!(
         "grpc: received message larger than max ({bytes} vs. {MESSAGE_BYTES_MAX})"
@@ -415,16 +403,16 @@ impl Raft for RaftRpc {
     }
 }
 
-/// Shortest time between two receipts of one stream.
-const RECEIPT_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between acknowledgements on one stream.
+const ACK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Serves `Peer` for one manager.
+/// The `Peer` service of one manager.
 #[derive(Clone)]
 pub struct PeerService {
     about: Arc<dyn Fn() -> Capabilities + Send + Sync>,
-    /// Takes the messages. A node that is not a member yet has none, and drops them.
+    /// `None` while the node is joining; messages are then dropped.
     raft: Option<RaftRpc>,
-    /// Ends the streams, which would hold up the end of the server.
+    /// Ends the streams, which would otherwise block the server's shutdown.
     stop: CancellationToken,
 }
 
@@ -502,7 +490,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerMessage>>,
     ) -> Result<Response<Self::MessagesStream>, Status> {
-        let taking = Taking {
+        let inbound = InboundStream {
             caller: match &self.raft {
                 Some(raft) => raft.accept(&request)?,
                 None => Caller::of(&request)?,
@@ -510,42 +498,42 @@ impl Peer for PeerService {
             service: self.clone(),
             incoming: request.into_inner(),
             received: 0,
-            told: 0,
-            next_receipt: Instant::now(),
+            acked: 0,
+            next_ack: Instant::now(),
         };
-        // The messages are taken while the next receipt is waited for: no task of their own, no queue.
-        let receipts = stream::unfold(taking, |mut taking| async {
-            let receipt = taking.next_receipt().await?;
-            Some((receipt, taking))
+        // Polling for the next acknowledgement drives the stream, so it needs no task or queue.
+        let acks = stream::unfold(inbound, |mut inbound| async {
+            let ack = inbound.next_ack().await?;
+            Some((ack, inbound))
         });
-        Ok(Response::new(receipts.boxed()))
+        Ok(Response::new(acks.boxed()))
     }
 }
 
 /// One stream of messages.
-struct Taking {
+struct InboundStream {
     service: PeerService,
     caller: Caller,
     incoming: Streaming<PeerMessage>,
-    /// Messages that have arrived, and how many of them the sender was told of.
+    /// The number of messages received, and the number acknowledged.
     received: u64,
-    told: u64,
-    /// When it may be told again.
-    next_receipt: Instant,
+    acked: u64,
+    /// The earliest time for the next acknowledgement.
+    next_ack: Instant,
 }
 
-impl Taking {
-    /// Takes messages until a receipt is due; nothing when there are no more.
-    async fn next_receipt(&mut self) -> Option<Result<PeerAck, Status>> {
+impl InboundStream {
+    /// Processes messages until an acknowledgement is due. Returns `None` when the stream ends.
+    async fn next_ack(&mut self) -> Option<Result<PeerAck, Status>> {
         let stop = self.service.stop.clone();
         loop {
-            let is_due = self.received > self.told;
+            let is_due = self.received > self.acked;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return None,
-                () = tokio::time::sleep_until(self.next_receipt), if is_due => {
-                    self.told = self.received;
-                    self.next_receipt = Instant::now() + RECEIPT_INTERVAL;
+                () = tokio::time::sleep_until(self.next_ack), if is_due => {
+                    self.acked = self.received;
+                    self.next_ack = Instant::now() + ACK_INTERVAL;
                     let fault = self.service.raft.as_ref().map(RaftRpc::fault).unwrap_or_default();
                     return Some(Ok(PeerAck { received: self.received, fault }));
                 }

@@ -152,11 +152,12 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
         }),
         ..message
     };
-    match taken.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
-        true => Ok(message),
-        false => Err(Status::failed_precondition(
+    if taken.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
+        Ok(message)
+    } else {
+        Err(Status::failed_precondition(
             "cannot send a snapshot above 4 MiB: the peer lacks StreamRaftMessage; upgrade it",
-        )),
+        ))
     }
 }
 
@@ -262,9 +263,10 @@ pub fn next_chunk(first: u64, chunk: Option<Message>) -> Result<Message, ChunkEr
     if found != first {
         return Err(ChunkError::Index { found, first });
     }
-    match chunk.r#type == Some(MessageType::MsgSnap as i32) {
-        true => Ok(chunk),
-        false => Err(ChunkError::NotSnapshot),
+    if chunk.r#type == Some(MessageType::MsgSnap as i32) {
+        Ok(chunk)
+    } else {
+        Err(ChunkError::NotSnapshot)
     }
 }
 

@@ -110,8 +110,8 @@ fn simulate(cluster: &mut Cluster) -> Result {
     repair(cluster, hosts, may_need_force)
 }
 
-/// Repairs the cluster as an operator would, until all hosts are voters of one group. Unless data was
-/// discarded or forked, starting the hosts with each other's addresses must be enough.
+/// Repairs the cluster as an operator would, until all hosts are voters of one group. Unless data
+/// was discarded or forked, starting the hosts with each other's addresses must be enough.
 fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
