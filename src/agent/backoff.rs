@@ -1,36 +1,34 @@
-//! How long to wait before the next try to open a session.
+//! Backoff between session attempts, with the same timing as a Docker Engine's.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// Step of the first failure.
 const STEP: Duration = Duration::from_millis(100);
-/// Longest wait.
 const MAX: Duration = Duration::from_secs(8);
 
-/// Grows with each failure in a row: 100, 300, 700, 1500, 3100, 6300, 8000 ms. The wait itself is uniform
-/// below that, so that the nodes of a cluster do not come back all at once.
+/// A backoff whose ceiling grows with each consecutive failure: 100, 300, 700, 1500, 3100, 6300,
+/// 8000 ms. The delay is uniform below the ceiling, so that nodes do not all reconnect at once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backoff(Duration);
 
 impl Backoff {
-    /// Notes a failure.
+    /// Records a failure.
     pub fn grow(&mut self) {
         self.0 = (STEP + 2 * self.0).min(MAX);
     }
 
-    /// Notes a success.
+    /// Records a success.
     pub fn reset(&mut self) {
         self.0 = Duration::ZERO;
     }
 
-    /// The upper end of the next wait.
+    /// Returns the upper bound of the next delay.
     pub fn ceiling(&self) -> Duration {
         self.0
     }
 
-    /// A wait.
+    /// Returns a random delay.
     pub fn draw<R: Rng>(&self, random: &mut R) -> Duration {
         self.0.mul_f64(random.random::<f64>())
     }
@@ -41,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays() {
+    fn ceiling_grows_and_resets() {
         let mut backoff = Backoff::default();
         let mut random = rand::rng();
         assert_eq!(backoff.draw(&mut random), Duration::ZERO);

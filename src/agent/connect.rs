@@ -1,8 +1,7 @@
-//! How the agent gets a connection to a manager.
+//! Selection of a manager to connect to.
 //!
-//! A node that is a manager itself uses its own control socket as soon as that serves; every other node
-//! chooses one of the known managers by weight. How a remote manager is dialled (TLS,
-//! client certificate) is behind [`Dialer`], so that nothing here knows about certificates.
+//! A manager's agent uses the local control socket once it is serving. Other agents pick a known
+//! manager by weight. TLS is hidden behind [`Dialer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,28 +12,28 @@ use tonic::transport::Channel;
 
 use super::remotes::{NoRemotes, OBSERVATION, Remote, SharedRemotes};
 
-/// Time for establishing a connection, TLS handshake included.
+/// Timeout for connecting, including the TLS handshake.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a manager could not be reached.
+/// An error dialing a manager.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
-    /// The manager's certificate is not from the trusted root. A node that is just joining gives up on
-    /// this, since it was given the address of a foreign cluster.
+    /// The manager's certificate is untrusted. This is fatal for a joining node, which was given
+    /// the address of another cluster.
     #[error("{0}")]
     Untrusted(String),
-    /// Anything else; worth another try.
+    /// Any other failure. It may be retried.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Opens connections to remote managers, with the node's certificate.
+/// A factory of authenticated connections to remote managers.
 pub trait Dialer: Send + Sync + 'static {
-    /// A connection that is established, not merely promised. `addr` is `host:port`.
+    /// Connects eagerly to `addr` (`host:port`).
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>>;
 }
 
-/// No connection to any manager.
+/// An error obtaining a manager connection.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ConnectError {
     #[error(transparent)]
@@ -44,7 +43,7 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// The manager's certificate is not from the trusted root.
+    /// Returns whether the manager's certificate was untrusted.
     pub fn is_untrusted(&self) -> bool {
         matches!(
             self,
@@ -56,7 +55,7 @@ impl ConnectError {
     }
 }
 
-/// Chooses and opens connections to managers.
+/// The connection broker, which selects and dials managers.
 #[derive(Clone)]
 pub struct Broker {
     remotes: SharedRemotes,
@@ -65,7 +64,7 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// `local` is the connection to this node's own control socket while that serves.
+    /// Creates a broker. `local` holds the control socket channel while the local manager serves.
     pub fn new(
         remotes: SharedRemotes,
         dialer: Arc<dyn Dialer>,
@@ -78,7 +77,7 @@ impl Broker {
         }
     }
 
-    /// A broker of a node that is never a manager.
+    /// Creates a broker for a node that is never a manager.
     pub fn remote_only(remotes: SharedRemotes, dialer: Arc<dyn Dialer>) -> Broker {
         Broker::new(remotes, dialer, watch::Sender::new(None).subscribe())
     }
@@ -87,7 +86,7 @@ impl Broker {
         &self.remotes
     }
 
-    /// A connection to this node's own manager if it serves, else to a remote one.
+    /// Connects to the local manager if it is serving, and otherwise to a remote one.
     pub async fn select(&self) -> Result<Connection, ConnectError> {
         let local = self.local.borrow().clone();
         if let Some(channel) = local {
@@ -100,11 +99,11 @@ impl Broker {
         self.select_remote(&[]).await
     }
 
-    /// A connection to a manager other than `excludes` (node IDs or addresses), never the local one.
+    /// Connects to a remote manager that is not in `excludes` (node IDs or addresses).
     pub async fn select_remote(&self, excludes: &[&str]) -> Result<Connection, ConnectError> {
         let remote = self.remotes.select(excludes)?;
-        let dialled = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr)).await;
-        let error = match dialled {
+        let result = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr)).await;
+        let error = match result {
             Ok(Ok(channel)) => {
                 return Ok(Connection {
                     channel,
@@ -113,7 +112,7 @@ impl Broker {
                 });
             }
             Ok(Err(error)) => error,
-            Err(_) => DialError::Failed(format!("no connection within {DIAL_TIMEOUT:?}")),
+            Err(_) => DialError::Failed(format!("timed out after {DIAL_TIMEOUT:?}")),
         };
         self.remotes.observe_if_exists(&remote, -OBSERVATION);
         Err(ConnectError::Dial {
@@ -122,7 +121,7 @@ impl Broker {
         })
     }
 
-    /// Resolves when this node's own manager begins to serve; at once never, even if it serves already.
+    /// Waits until the local manager next starts serving, even if it is serving now.
     pub async fn local_appeared(&self) {
         let mut local = self.local.clone();
         local.mark_unchanged();
@@ -144,7 +143,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Where it leads to, for messages.
+    /// Describes the remote end for log messages.
     pub fn target(&self) -> &str {
         match &self.remote {
             Some(remote) => &remote.addr,
@@ -152,10 +151,10 @@ impl Connection {
         }
     }
 
-    /// Ends the connection and remembers how well it served.
-    pub fn close(self, well: bool) {
+    /// Closes the connection and adjusts the manager's weight.
+    pub fn close(self, success: bool) {
         if let Some(remote) = &self.remote {
-            let observation = if well { OBSERVATION } else { -OBSERVATION };
+            let observation = if success { OBSERVATION } else { -OBSERVATION };
             self.remotes.observe_if_exists(remote, observation);
         }
     }

@@ -1,20 +1,19 @@
-//! What this node remembers of its tasks across a restart: `worker/tasks`, a small RocksDB.
+//! The agent's task database: a small RocksDB in `worker/tasks` that survives restarts.
 //!
-//! | Family | Key | Value |
+//! | Column family | Key | Value |
 //! |---|---|---|
-//! | `meta` | `version`, `salt` | `1`, salt of the row keys |
+//! | `meta` | `version`, `salt` | `1`, salt for deriving the row key |
 //! | `task` | task ID | sealed protobuf `Task` without status |
 //! | `status` | task ID | sealed protobuf `TaskStatus` |
 //! | `assigned` | task ID | `0xFF` |
 //!
-//! Guarantees: the changes of one assignment message are one synced write, done before anybody acts on
-//! them. Statuses are written synced, all that wait in one write, and handed to the reporter afterwards;
-//! if the disk refuses them, they are handed on all the same and written when it works again, since the
-//! managers must not go without news because a worker's disk is full. Task IDs are the only thing readable
-//! on disk. This database is a memory, not a record: if it cannot be read, the managers know everything
-//! in it.
+//! Each assignment message is one synced write, completed before the agent acts on it. Statuses are
+//! synced in batches and then reported. If that write fails they are reported anyway and retried,
+//! so a full disk does not hide task states from the managers. Only task IDs are stored in
+//! plaintext.
 //!
-//! One plain thread does all writing, since each write waits for the disk.
+//! The database is a cache: the managers can resend everything in it. A dedicated thread performs
+//! all writes, since each waits for an fsync.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -38,74 +37,74 @@ const ASSIGNED: &str = "assigned";
 const VERSION: &[u8] = b"1";
 const ASSIGNED_MARK: &[u8] = &[0xff];
 
-/// Memory for rows not yet in files: four families, few and small rows.
+/// Memtable size per column family. Rows are few and small.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
-/// Write-ahead log kept at most before memory is flushed, 4 MiB.
+/// WAL size that triggers a flush.
 const WAL_BYTES_MAX: u64 = 4 << 20;
-/// Disk space that the manifest takes at a time; it stays small.
+/// Manifest preallocation size.
 const MANIFEST_STEP_BYTES: usize = 64 << 10;
-/// The database is compacted when more rows than this, and more than there are tasks, were deleted.
+/// The database is compacted when deletions exceed both this and the number of live tasks.
 const COMPACT_AFTER_DELETES: usize = 1000;
-/// Pause before statuses that the disk refused are written again.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Changes waiting for the thread; assignment messages come one at a time, so few ever wait.
+/// Delay before retrying a failed status write.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum queued changes. Assignment messages are handled serially, so the queue stays short.
 const CHANGES_MAX: usize = 64;
 
-/// The task database could not be opened, read or written.
+/// A task database error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
-    #[error("cannot {attempt} the task database {}: {reason}", path.display())]
+    #[error("cannot {action} the task database {}: {reason}", path.display())]
     Engine {
-        attempt: &'static str,
+        action: &'static str,
         path: PathBuf,
         reason: String,
     },
-    /// Not readable: damaged, or sealed with another key.
-    #[error("the {family} row of task {id} cannot be read: {reason}")]
+    /// A row is corrupt or sealed with another key.
+    #[error("cannot read the {family} row of task {id}: {reason}")]
     Row {
         family: &'static str,
         id: String,
         reason: String,
     },
-    #[error("the task database {} is damaged: {reason}", path.display())]
-    Damaged { path: PathBuf, reason: String },
-    #[error("the task database has format {found:?}, this program reads \"1\"")]
+    #[error("task database {} is corrupt: {reason}", path.display())]
+    Corrupt { path: PathBuf, reason: String },
+    #[error("unsupported task database format {found:?} (expected \"1\")")]
     Version { found: String },
     #[error("the task database is closed")]
     Closed,
-    #[error("the task database is busy: {CHANGES_MAX} changes wait for the disk")]
+    #[error("task database is busy: {CHANGES_MAX} changes are queued")]
     Busy,
     #[error("task database: {0}")]
     Seal(#[from] SealError),
 }
 
 impl DbError {
-    /// What is on disk cannot be read, now or ever: it is worthless to us.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, DbError::Damaged { .. } | DbError::Row { .. })
+    /// Returns whether the data is permanently unreadable.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, DbError::Corrupt { .. } | DbError::Row { .. })
     }
 }
 
 /// The effect of one assignment message.
 #[derive(Debug, Clone, Default)]
 pub struct Assignments {
-    /// New and changed tasks. The status of a new task is stored too, that of a known one is ours.
+    /// New and updated tasks. The status is stored only for new ones; afterwards the agent owns it.
     pub put: Vec<Arc<Task>>,
-    /// Tasks that are no longer assigned. They stay known until they are removed.
+    /// Tasks that are no longer assigned. Their rows remain until they are removed.
     pub unassign: Vec<String>,
 }
 
-/// A task as it was left by an earlier run, with its last status.
+/// A task loaded from disk, with its last status.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredTask {
     pub task: Task,
-    /// Whether it was still assigned; if not, its removal was under way.
+    /// False if the task was being removed.
     pub assigned: bool,
 }
 
 enum Change {
     Assign(Assignments),
-    /// Everything about these tasks.
+    /// Deletes all rows of these tasks.
     Delete(Vec<String>),
 }
 
@@ -114,12 +113,12 @@ type Reply = oneshot::Sender<Result<(), DbError>>;
 #[derive(Default)]
 struct Queue {
     changes: VecDeque<(Change, Reply)>,
-    /// Newest status per task that waits for its write.
+    /// The latest unwritten status of each task.
     statuses: BTreeMap<String, TaskStatus>,
     closing: bool,
 }
 
-/// Called with each status once it is written (or the disk has refused it).
+/// A callback for each status after its write, whether or not that succeeded.
 pub type OnStatus = Arc<dyn Fn(&str, &TaskStatus) + Send + Sync>;
 
 struct Shared {
@@ -127,35 +126,34 @@ struct Shared {
     wake: Condvar,
 }
 
-/// The open task database. Dropping it writes what waits and closes it.
+/// The open task database. Dropping it flushes queued writes.
 pub struct TaskDb {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl TaskDb {
-    /// Like [`TaskDb::open`], but a database that cannot be read is set aside, beside the new one with
-    /// the ending `.damaged`, and an empty one takes its place: the managers send everything again, and
-    /// what still runs is found by the executor.
+    /// Opens the database like [`TaskDb::open`], but renames a corrupt one to `*.damaged` and
+    /// starts empty. The managers resend the assignments, and the executor finds the running tasks.
     pub fn open_or_replace(
         path: &Path,
         key: &WorkerKey,
         on_status: OnStatus,
     ) -> Result<(TaskDb, Vec<StoredTask>), DbError> {
         match TaskDb::open(path, key, on_status.clone()) {
-            Err(error) if error.is_damage() => {
-                let aside = path.with_extension("damaged");
-                tracing::error!(%error, set_aside = %aside.display(), "starting with an empty task database");
-                crate::storage::files::remove_directory(&aside)
-                    .and_then(|()| std::fs::rename(path, &aside))
-                    .map_err(|error| engine_error("set aside", path, &error))?;
+            Err(error) if error.is_corruption() => {
+                let quarantine = path.with_extension("damaged");
+                tracing::error!(%error, moved_to = %quarantine.display(), "task database is corrupt; starting with an empty one");
+                crate::storage::files::remove_directory(&quarantine)
+                    .and_then(|()| std::fs::rename(path, &quarantine))
+                    .map_err(|error| engine_error("quarantine", path, &error))?;
                 TaskDb::open(path, key, on_status)
             }
             opened => opened,
         }
     }
 
-    /// Opens or creates the database and reads all of it.
+    /// Opens or creates the database and loads all tasks.
     pub fn open(
         path: &Path,
         key: &WorkerKey,
@@ -185,17 +183,17 @@ impl TaskDb {
         Ok((db, stored))
     }
 
-    /// Stores the effect of an assignment message. Once this returns, it is on the disk.
+    /// Durably stores the changes of an assignment message.
     pub async fn assign(&self, assignments: Assignments) -> Result<(), DbError> {
         self.change(Change::Assign(assignments)).await
     }
 
-    /// Forgets tasks altogether.
+    /// Deletes tasks.
     pub async fn delete(&self, ids: Vec<String>) -> Result<(), DbError> {
         self.change(Change::Delete(ids)).await
     }
 
-    /// Stores a status soon. One for a task that is not known is dropped.
+    /// Queues a status write. Statuses of unknown tasks are dropped.
     pub fn put_status(&self, id: &str, status: TaskStatus) {
         let mut queue = self.shared.queue.lock();
         if queue.closing {
@@ -229,12 +227,12 @@ impl Drop for TaskDb {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of the task database panicked");
+            tracing::error!("task database writer panicked");
         }
     }
 }
 
-/// The thread's side.
+/// The state of the writer thread.
 struct Writer {
     disk: Disk,
     shared: Arc<Shared>,
@@ -249,18 +247,18 @@ impl Writer {
         while let Some((changes, statuses)) = self.next_work() {
             for (change, reply) in changes {
                 let result = self.apply(change);
-                // Whoever asked may have been cancelled; the change stands all the same.
+                // The caller may have been cancelled. The change applies regardless.
                 let _ = reply.send(result);
             }
             self.write_statuses(statuses);
             self.compact_if_due();
         }
         if let Err(error) = self.disk.db.flush_wal(true) {
-            tracing::warn!(%error, "cannot sync the task database on closing");
+            tracing::warn!(%error, "failed to sync task database on close");
         }
     }
 
-    /// Waits for work and takes all of it; `None` when closing and everything is done.
+    /// Waits for work and drains the queue. Returns `None` once it is closed and empty.
     #[allow(clippy::type_complexity)]
     fn next_work(&self) -> Option<(VecDeque<(Change, Reply)>, BTreeMap<String, TaskStatus>)> {
         let mut queue = self.shared.queue.lock();
@@ -310,7 +308,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes all statuses in one go and hands them on.
+    /// Writes the statuses in one batch and passes them to the callback.
     fn write_statuses(&mut self, mut statuses: BTreeMap<String, TaskStatus>) {
         statuses.retain(|id, _| self.known.contains(id));
         if statuses.is_empty() {
@@ -325,19 +323,19 @@ impl Writer {
             (self.on_status)(id, status);
         }
         if let Err(error) = written {
-            tracing::warn!(%error, tasks = statuses.len(), "cannot store task statuses; trying again");
-            self.put_back(statuses);
+            tracing::warn!(%error, tasks = statuses.len(), "failed to store task statuses; will retry");
+            self.requeue(statuses);
         }
     }
 
-    /// Queues refused statuses again, after a pause; newer ones win.
-    fn put_back(&mut self, statuses: BTreeMap<String, TaskStatus>) {
+    /// Requeues statuses after a delay, unless newer ones have arrived.
+    fn requeue(&mut self, statuses: BTreeMap<String, TaskStatus>) {
         let mut queue = self.shared.queue.lock();
         if queue.closing {
             return;
         }
         if queue.changes.is_empty() {
-            self.shared.wake.wait_for(&mut queue, RETRY_PAUSE);
+            self.shared.wake.wait_for(&mut queue, RETRY_DELAY);
         }
         for (id, status) in statuses {
             queue.statuses.entry(id).or_insert(status);
@@ -352,7 +350,7 @@ impl Writer {
     }
 }
 
-/// RocksDB and the sealing of rows.
+/// The RocksDB instance and its row encryption.
 struct Disk {
     db: DB,
     sealer: Sealer,
@@ -373,7 +371,7 @@ impl Disk {
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families)
             .map_err(|error| rocks_error("open", path, &error))?;
-        let salt = read_or_make_meta(&db, path)?;
+        let salt = load_or_init_meta(&db, path)?;
         Ok(Disk {
             db,
             sealer: key.row_sealer(&salt)?,
@@ -485,7 +483,7 @@ impl Disk {
         id: &str,
         sealed: &[u8],
     ) -> Result<M, DbError> {
-        let damaged = |reason: String| DbError::Row {
+        let corrupt = |reason: String| DbError::Row {
             family,
             id: id.to_owned(),
             reason,
@@ -493,12 +491,12 @@ impl Disk {
         let opened = self
             .sealer
             .open(&[family.as_bytes(), id.as_bytes()], 0, sealed)
-            .map_err(|error| damaged(error.to_string()))?;
-        M::decode(opened.body.as_slice()).map_err(|error| damaged(error.to_string()))
+            .map_err(|error| corrupt(error.to_string()))?;
+        M::decode(opened.body.as_slice()).map_err(|error| corrupt(error.to_string()))
     }
 
-    fn error(&self, attempt: &'static str, error: &rocksdb::Error) -> DbError {
-        rocks_error(attempt, &self.path, error)
+    fn error(&self, action: &'static str, error: &rocksdb::Error) -> DbError {
+        rocks_error(action, &self.path, error)
     }
 }
 
@@ -508,11 +506,11 @@ fn family<'a>(
     path: &Path,
 ) -> Result<&'a rocksdb::ColumnFamily, DbError> {
     db.cf_handle(name)
-        .ok_or_else(|| engine_error("find a table of", path, &name))
+        .ok_or_else(|| engine_error("find a column family of", path, &name))
 }
 
-/// Checks the version and returns the salt; a new database gets both.
-fn read_or_make_meta(db: &DB, path: &Path) -> Result<Vec<u8>, DbError> {
+/// Checks the format version and returns the salt, initializing both in a new database.
+fn load_or_init_meta(db: &DB, path: &Path) -> Result<Vec<u8>, DbError> {
     let meta = family(db, META, path)?;
     let read = |key: &str| {
         db.get_cf(meta, key)
@@ -545,25 +543,25 @@ fn family_options() -> Options {
     options.set_max_write_buffer_number(2);
     options.set_paranoid_checks(true);
     let mut table = rocksdb::BlockBasedOptions::default();
-    // Everything is read once, at the start.
+    // All rows are read once, at startup.
     table.disable_cache();
     options.set_block_based_table_factory(&table);
     options
 }
 
-fn rocks_error(attempt: &'static str, path: &Path, error: &rocksdb::Error) -> DbError {
+fn rocks_error(action: &'static str, path: &Path, error: &rocksdb::Error) -> DbError {
     match error.kind() {
-        rocksdb::ErrorKind::Corruption => DbError::Damaged {
+        rocksdb::ErrorKind::Corruption => DbError::Corrupt {
             path: path.to_owned(),
             reason: error.to_string(),
         },
-        _ => engine_error(attempt, path, error),
+        _ => engine_error(action, path, error),
     }
 }
 
-fn engine_error(attempt: &'static str, path: &Path, error: &dyn std::fmt::Display) -> DbError {
+fn engine_error(action: &'static str, path: &Path, error: &dyn std::fmt::Display) -> DbError {
     DbError::Engine {
-        attempt,
+        action,
         path: path.to_owned(),
         reason: error.to_string(),
     }
@@ -577,24 +575,24 @@ mod tests {
     use crate::agent::testutil::task;
     use crate::api::types::{Annotations, TaskState};
 
-    /// A database directory, and what was handed on.
-    struct Bench {
+    /// A database directory and the statuses reported from it.
+    struct Fixture {
         dir: tempfile::TempDir,
         key: WorkerKey,
-        handed_on: mpsc::UnboundedReceiver<(String, i32)>,
+        reported: mpsc::UnboundedReceiver<(String, i32)>,
         on_status: OnStatus,
     }
 
-    impl Bench {
-        fn new() -> Bench {
+    impl Fixture {
+        fn new() -> Fixture {
             let dir = tempfile::tempdir().unwrap();
             let key =
                 WorkerKey::open_or_create(&dir.path().join("key"), &Default::default()).unwrap();
-            let (sender, handed_on) = mpsc::unbounded_channel();
-            Bench {
+            let (sender, reported) = mpsc::unbounded_channel();
+            Fixture {
                 dir,
                 key,
-                handed_on,
+                reported,
                 on_status: Arc::new(move |id, status| {
                     let _ = sender.send((id.to_owned(), status.state));
                 }),
@@ -609,7 +607,7 @@ mod tests {
             TaskDb::open(&self.path(), &self.key, self.on_status.clone()).unwrap()
         }
 
-        /// What an agent that starts now finds: `id state assigned` per task.
+        /// Reopens the database and returns `id state assigned` for each task.
         fn stored(&self) -> Vec<String> {
             let (_, stored) = self.open();
             stored
@@ -647,66 +645,66 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_and_statuses_survive() {
-        let mut bench = Bench::new();
+    async fn tasks_and_statuses_survive_reopen() {
+        let mut fixture = Fixture::new();
         {
-            let (db, stored) = bench.open();
+            let (db, stored) = fixture.open();
             assert!(stored.is_empty());
             db.assign(assignments(&["a", "b", "c"], &[])).await.unwrap();
             db.put_status("a", running());
             assert_eq!(
-                bench.handed_on.recv().await,
+                fixture.reported.recv().await,
                 Some(("a".to_owned(), TaskState::Running as i32))
             );
-            // A newer version of a known task does not touch our status.
+            // Updating a known task keeps the agent's status.
             db.assign(assignments(&["a"], &["b"])).await.unwrap();
             db.delete(vec!["c".to_owned()]).await.unwrap();
         }
-        assert_eq!(bench.stored(), ["a 512 true", "b 192 false"]);
-        let (_, stored) = bench.open();
+        assert_eq!(fixture.stored(), ["a 512 true", "b 192 false"]);
+        let (_, stored) = fixture.open();
         let service = stored[0].task.service_annotations.as_ref().unwrap();
         assert_eq!(service.name, "canary-service");
     }
 
     #[tokio::test]
-    async fn a_status_of_an_unknown_task_is_dropped() {
-        let mut bench = Bench::new();
+    async fn status_of_unknown_task_is_dropped() {
+        let mut fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             db.put_status("ghost", running());
             db.assign(assignments(&["a"], &[])).await.unwrap();
             db.delete(vec!["a".to_owned()]).await.unwrap();
             db.put_status("a", running());
             db.assign(assignments(&["b"], &[])).await.unwrap();
         }
-        assert!(bench.handed_on.try_recv().is_err());
-        assert_eq!(bench.stored(), ["b 192 true"]);
+        assert!(fixture.reported.try_recv().is_err());
+        assert_eq!(fixture.stored(), ["b 192 true"]);
     }
 
     #[tokio::test]
-    async fn what_waits_on_closing_is_written() {
-        let mut bench = Bench::new();
+    async fn close_flushes_queued_statuses() {
+        let mut fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             db.assign(assignments(&["a"], &[])).await.unwrap();
             for _ in 0..100 {
                 db.put_status("a", running());
             }
         }
-        assert_eq!(bench.stored(), ["a 512 true"]);
-        assert!(bench.handed_on.recv().await.is_some());
+        assert_eq!(fixture.stored(), ["a 512 true"]);
+        assert!(fixture.reported.recv().await.is_some());
     }
 
     #[tokio::test]
-    async fn nothing_but_task_ids_is_readable() {
-        let bench = Bench::new();
+    async fn only_task_ids_are_plaintext() {
+        let fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             db.assign(assignments(&["task-id-1"], &[])).await.unwrap();
             db.put_status("task-id-1", running());
         }
         let mut all = Vec::new();
-        for entry in std::fs::read_dir(bench.path()).unwrap() {
+        for entry in std::fs::read_dir(fixture.path()).unwrap() {
             all.extend(std::fs::read(entry.unwrap().path()).unwrap());
         }
         let holds = |word: &str| all.windows(word.len()).any(|w| w == word.as_bytes());
@@ -715,48 +713,49 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unreadable_database_is_set_aside() {
-        let bench = Bench::new();
+    async fn corrupt_database_is_quarantined() {
+        let fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             db.assign(assignments(&["a"], &[])).await.unwrap();
         }
-        let other = WorkerKey::open_or_create(&bench.dir.path().join("other"), &Default::default())
-            .unwrap();
-        let error = TaskDb::open(&bench.path(), &other, bench.on_status.clone())
+        let other =
+            WorkerKey::open_or_create(&fixture.dir.path().join("other"), &Default::default())
+                .unwrap();
+        let error = TaskDb::open(&fixture.path(), &other, fixture.on_status.clone())
             .err()
             .unwrap();
-        assert!(error.is_damage(), "{error}");
+        assert!(error.is_corruption(), "{error}");
         let (db, stored) =
-            TaskDb::open_or_replace(&bench.path(), &other, bench.on_status.clone()).unwrap();
+            TaskDb::open_or_replace(&fixture.path(), &other, fixture.on_status.clone()).unwrap();
         assert!(stored.is_empty());
-        assert!(bench.dir.path().join("tasks.damaged").exists());
+        assert!(fixture.dir.path().join("tasks.damaged").exists());
         db.assign(assignments(&["b"], &[])).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_newer_format_is_refused() {
-        let bench = Bench::new();
+    async fn newer_format_is_rejected() {
+        let fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             drop(db);
             let names = [META, TASK, STATUS, ASSIGNED];
-            let raw = DB::open_cf(&Options::default(), bench.path(), names).unwrap();
+            let raw = DB::open_cf(&Options::default(), fixture.path(), names).unwrap();
             let meta = raw.cf_handle(META).unwrap();
             raw.put_cf(meta, "version", "2").unwrap();
         }
-        let error = TaskDb::open_or_replace(&bench.path(), &bench.key, bench.on_status.clone())
-            .err()
-            .unwrap();
+        let error =
+            TaskDb::open_or_replace(&fixture.path(), &fixture.key, fixture.on_status.clone())
+                .err()
+                .unwrap();
         assert!(matches!(error, DbError::Version { .. }), "{error}");
     }
 
-    /// After many tasks have come and gone the database is as small as ever.
     #[tokio::test]
-    async fn its_size_follows_the_live_tasks() {
-        let bench = Bench::new();
+    async fn deleted_tasks_are_compacted() {
+        let fixture = Fixture::new();
         {
-            let (db, _) = bench.open();
+            let (db, _) = fixture.open();
             for round in 0..4 {
                 let ids: Vec<String> = (0..600).map(|n| format!("{round}-{n}")).collect();
                 let names: Vec<&str> = ids.iter().map(String::as_str).collect();
@@ -765,8 +764,8 @@ mod tests {
             }
             db.assign(assignments(&["last"], &[])).await.unwrap();
         }
-        assert_eq!(bench.stored(), ["last 192 true"]);
-        let tables: u64 = std::fs::read_dir(bench.path())
+        assert_eq!(fixture.stored(), ["last 192 true"]);
+        let tables: u64 = std::fs::read_dir(fixture.path())
             .unwrap()
             .map(|entry| entry.unwrap())
             .filter(|entry| entry.path().extension().is_some_and(|ext| ext == "sst"))

@@ -1,16 +1,14 @@
-//! The worker's own data key: seals everything the agent writes about its tasks.
+//! The worker's data key, which seals everything that the agent stores about tasks.
 //!
-//! The key is random and lies in `worker/key`, mode 0600, as a small JSON record that names how the key
-//! is wrapped: `none`, the key in clear, on a node that is not locked, and `kek`, sealed with the unlock key, on
-//! one that is. While the unlock key changes the record holds one copy for each, so that the file opens with
-//! whatever the node key file opens with. A record that cannot be opened is refused, never overwritten.
+//! The key is stored as JSON in `worker/key` (mode 0600), either in plaintext (`none`) or wrapped
+//! with the unlock key (`kek`). While the unlock key changes, the file holds one copy per key, so
+//! it always opens with the same key as the node key file. An unreadable file is never overwritten.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use data_encoding::BASE64;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize as _, Zeroizing};
@@ -21,29 +19,30 @@ use crate::identity::keys::key_file::{Kek, KekFollower};
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
 use crate::storage::files;
 
-/// Version of the record.
+/// Version of the file format.
 const VERSION: u32 = 1;
-/// The key in clear.
+/// The key is stored in plaintext.
 const WRAPPING_NONE: &str = "none";
-/// The key sealed with the unlock key.
+/// The key is sealed with the unlock key.
 const WRAPPING_KEK: &str = "kek";
 
-/// The key could not be read or made.
+/// An error loading or creating the worker key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    #[error("cannot {attempt} the worker key {}: {error}", path.display())]
+    #[error("cannot {action} the worker key {}: {error}", path.display())]
     Io {
-        attempt: &'static str,
+        action: &'static str,
         path: PathBuf,
         error: io::Error,
     },
-    #[error("the worker key {} is not usable: {reason}", path.display())]
-    Form { path: PathBuf, reason: String },
+    #[error("invalid worker key {}: {reason}", path.display())]
+    Invalid { path: PathBuf, reason: String },
     #[error("worker key: {0}")]
     Seal(#[from] SealError),
     #[error(
-        "the worker key {} is under another unlock key than the node key: it was copied from elsewhere. Move the \
-         directory it lies in aside; the node then forgets the tasks that it ran", .0.display()
+        "worker key {} uses a different unlock key than the node key, so it was probably \
+         copied from another node; move its directory aside to discard this node's task \
+         records", .0.display()
     )]
     Locked(PathBuf),
 }
@@ -52,31 +51,30 @@ pub enum KeyError {
 struct Record {
     version: u32,
     #[serde(flatten)]
-    first: Copy,
-    /// More copies of the same key.
+    first: WrappedKey,
+    /// The same key under other wrappings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    more: Vec<Copy>,
+    more: Vec<WrappedKey>,
 }
 
-/// The key, wrapped in one way.
 #[derive(Serialize, Deserialize)]
-struct Copy {
+struct WrappedKey {
     wrapping: String,
     key: String,
 }
 
-impl Drop for Copy {
+impl Drop for WrappedKey {
     fn drop(&mut self) {
         self.key.zeroize();
     }
 }
 
-/// The data key of this node's worker half.
+/// The agent's data encryption key.
 #[derive(Debug, Clone)]
 pub struct WorkerKey(Dek);
 
 impl WorkerKey {
-    /// Reads the key of a node whose key file is under this KEK, or makes a new one if there is no file.
+    /// Loads the key using the node's `kek`, or creates it if the file does not exist.
     pub fn open_or_create(path: &Path, kek: &Kek) -> Result<WorkerKey, KeyError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => Zeroizing::new(bytes),
@@ -91,12 +89,12 @@ impl WorkerKey {
         let copies = record.more.iter().chain([&record.first]);
         let opened = copies.filter_map(|copy| copy.open(kek)).next();
         let key = WorkerKey(opened.ok_or_else(|| KeyError::Locked(path.to_owned()))?);
-        let wanted = match kek.key() {
+        let expected = match kek.key() {
             None => WRAPPING_NONE,
             Some(_) => WRAPPING_KEK,
         };
-        if !record.more.is_empty() || record.first.wrapping != wanted {
-            // A change of the unlock key was interrupted.
+        if !record.more.is_empty() || record.first.wrapping != expected {
+            // Finish an interrupted unlock key change.
             key.write(path, &[kek])?;
         }
         Ok(key)
@@ -116,7 +114,7 @@ impl WorkerKey {
             .ok_or_else(|| KeyError::Locked(path.to_owned()))
     }
 
-    /// What changes the wrapping of this key, which lies at `path`, together with the node key.
+    /// Returns a [`KekFollower`] that rewraps the key at `path` when the node's KEK changes.
     pub fn follower(&self, path: &Path) -> Arc<dyn KekFollower> {
         Arc::new(Follower {
             path: path.to_owned(),
@@ -126,11 +124,11 @@ impl WorkerKey {
 
     /// Writes one copy for each KEK.
     fn write(&self, path: &Path, keks: &[&Kek]) -> Result<(), KeyError> {
-        let copies = keks.iter().map(|kek| Copy::wrap(&self.0, kek));
-        let mut copies = copies.collect::<io::Result<Vec<Copy>>>();
+        let copies = keks.iter().map(|kek| WrappedKey::wrap(&self.0, kek));
+        let mut copies = copies.collect::<io::Result<Vec<WrappedKey>>>();
         let first = copies.as_mut().ok().and_then(Vec::pop);
         let record = copies.and_then(|more| {
-            let first = first.ok_or_else(|| io::Error::other("no wrapping was asked for"))?;
+            let first = first.ok_or_else(|| io::Error::other("no KEK given"))?;
             let record = Record {
                 version: VERSION,
                 first,
@@ -143,13 +141,12 @@ impl WorkerKey {
             .map_err(|error| io_error("write", path, error))
     }
 
-    /// A sealer for the rows of the task database with this salt.
+    /// Returns a sealer for the rows of the task database.
     pub(crate) fn row_sealer(&self, salt: &[u8]) -> Result<Sealer, SealError> {
         Sealer::new(DekRing::single(self.0.clone()), salt, "worker rows")
     }
 
-    /// The key for the log of one task. It opens nothing but that log, so that it can be given to the
-    /// process that writes it.
+    /// Derives the key of one task's log. It opens nothing else, so it can be given to the shim.
     pub(crate) fn log_key(&self, task_id: &str) -> Result<Dek, SealError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.expose());
         let mut context = hmac::Context::with_key(&key);
@@ -167,15 +164,15 @@ struct Follower {
 impl KekFollower for Follower {
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         self.key.write(&self.path, keks).map_err(|error| FileError {
-            action: "wrap anew",
+            action: "rewrap",
             path: self.path.clone(),
             source: io::Error::other(error),
         })
     }
 }
 
-impl Copy {
-    fn wrap(key: &Dek, kek: &Kek) -> io::Result<Copy> {
+impl WrappedKey {
+    fn wrap(key: &Dek, kek: &Kek) -> io::Result<WrappedKey> {
         let (wrapping, wrapped) = match kek.key() {
             None => (WRAPPING_NONE, Zeroizing::new(key.expose().to_vec())),
             Some(kek) => {
@@ -183,15 +180,15 @@ impl Copy {
                 (WRAPPING_KEK, Zeroizing::new(sealed))
             }
         };
-        Ok(Copy {
+        Ok(WrappedKey {
             wrapping: wrapping.to_owned(),
             key: BASE64.encode(&wrapped),
         })
     }
 
-    /// The key, if it is in clear or this KEK opens it.
+    /// Unwraps the key, if it is in plaintext or sealed with `kek`.
     fn open(&self, kek: &Kek) -> Option<Dek> {
-        let wrapped = Zeroizing::new(BASE64.decode(&self.key).ok()?);
+        let wrapped = Zeroizing::new(BASE64.decode(self.key.as_bytes()).ok()?);
         let opened = match self.wrapping.as_str() {
             WRAPPING_NONE => wrapped,
             WRAPPING_KEK => dek::open(&wrapped, Some(kek.key()?)).ok()?,
@@ -201,30 +198,34 @@ impl Copy {
     }
 }
 
-/// Reads a record, as far as this release knows its form.
+/// Parses the file and checks that its version and wrapping are supported.
 fn parse(path: &Path, bytes: &[u8]) -> Result<Record, KeyError> {
-    let form = |reason: String| KeyError::Form {
+    let invalid = |reason: String| KeyError::Invalid {
         path: path.to_owned(),
         reason,
     };
-    let record: Record = serde_json::from_slice(bytes).map_err(|error| form(error.to_string()))?;
-    let is_known = |copy: &Copy| [WRAPPING_NONE, WRAPPING_KEK].contains(&copy.wrapping.as_str());
+    let record: Record =
+        serde_json::from_slice(bytes).map_err(|error| invalid(error.to_string()))?;
+    let is_known =
+        |copy: &WrappedKey| [WRAPPING_NONE, WRAPPING_KEK].contains(&copy.wrapping.as_str());
     if record.version != VERSION || !is_known(&record.first) {
-        return Err(form(format!(
-            "version {} with wrapping {:?}; a newer release wrote it, use that",
+        return Err(invalid(format!(
+            "version {} with wrapping {:?} requires a newer release",
             record.version, record.first.wrapping
         )));
     }
     if record.first.wrapping == WRAPPING_NONE {
-        let key = BASE64.decode(&record.first.key).map(Zeroizing::new);
-        Dek::from_bytes(&key.map_err(|error| form(error.to_string()))?)?;
+        let key = BASE64
+            .decode(record.first.key.as_bytes())
+            .map(Zeroizing::new);
+        Dek::from_bytes(&key.map_err(|error| invalid(error.to_string()))?)?;
     }
     Ok(record)
 }
 
-fn io_error(attempt: &'static str, path: &Path, error: io::Error) -> KeyError {
+fn io_error(action: &'static str, path: &Path, error: io::Error) -> KeyError {
     KeyError::Io {
-        attempt,
+        action,
         path: path.to_owned(),
         error,
     }
@@ -237,23 +238,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_once_and_read_again() {
+    fn key_is_created_once() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        let clear = Kek::default();
-        let made = WorkerKey::open_or_create(&path, &clear).unwrap();
-        let read = WorkerKey::open_or_create(&path, &clear).unwrap();
-        assert_eq!(made.0.expose(), read.0.expose());
+        let unlocked = Kek::default();
+        let created = WorkerKey::open_or_create(&path, &unlocked).unwrap();
+        let read = WorkerKey::open_or_create(&path, &unlocked).unwrap();
+        assert_eq!(created.0.expose(), read.0.expose());
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_ne!(
-            made.log_key("a").unwrap().expose(),
-            made.log_key("b").unwrap().expose()
+            created.log_key("a").unwrap().expose(),
+            created.log_key("b").unwrap().expose()
         );
     }
 
     #[test]
-    fn unknown_forms_are_refused_and_kept() {
+    fn invalid_file_is_rejected_and_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         for content in [
@@ -269,32 +270,31 @@ mod tests {
         }
     }
 
-    // Whatever the wrapping is changed from and to, it opens with both while it changes.
     #[test]
-    fn the_wrapping_follows_the_unlock_key() {
+    fn both_keks_open_file_during_rewrap() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        let (clear, old, new) = (Kek::default(), Kek::new(b"old", 1), Kek::new(b"new", 2));
-        let key = WorkerKey::open_or_create(&path, &clear).unwrap();
+        let (unlocked, old, new) = (Kek::default(), Kek::new(b"old", 1), Kek::new(b"new", 2));
+        let key = WorkerKey::open_or_create(&path, &unlocked).unwrap();
         let follower = key.follower(&path);
         let opens = |kek: &Kek| {
-            // Opening tidies up.
+            // Opening rewrites the file, so restore it afterwards.
             let content = std::fs::read(&path).unwrap();
             let opened = WorkerKey::open_or_create(&path, kek);
             std::fs::write(&path, content).unwrap();
             opened.is_ok_and(|opened| opened.0.expose() == key.0.expose())
         };
-        for (from, to) in [(&clear, &old), (&old, &new), (&new, &clear)] {
+        for (from, to) in [(&unlocked, &old), (&old, &new), (&new, &unlocked)] {
             follower.wrap_for(&[from, to]).unwrap();
             assert!(opens(from) && opens(to));
             follower.wrap_for(&[to]).unwrap();
             assert!(opens(to));
             assert_eq!(opens(from), to.key().is_none());
             let text = std::fs::read_to_string(&path).unwrap();
-            let in_clear = text.contains(&BASE64.encode(key.0.expose()));
-            assert_eq!(in_clear, to.key().is_none());
+            let is_plaintext = text.contains(&BASE64.encode(key.0.expose()));
+            assert_eq!(is_plaintext, to.key().is_none());
         }
-        // What an interrupted change has left is settled at the next start.
+        // The next start completes an interrupted change.
         follower.wrap_for(&[&old, &new]).unwrap();
         WorkerKey::open_or_create(&path, &new).unwrap();
         assert!(opens(&new) && !opens(&old));

@@ -1,10 +1,10 @@
-//! What the kernel says about this machine.
+//! Host information for the node description.
 
 use std::io;
 
 use crate::api::types::{NodeDescription, Platform, Resources};
 
-/// Host name, platform, processors and memory.
+/// Returns the host's name, platform, CPUs and memory.
 pub(crate) fn describe() -> io::Result<NodeDescription> {
     let system = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
@@ -26,7 +26,7 @@ pub(crate) fn describe() -> io::Result<NodeDescription> {
     })
 }
 
-/// The version our own drivers report.
+/// Returns the engine version that the built-in executors report.
 pub(crate) fn engine_version() -> String {
     format!("swarmd/{}", env!("CARGO_PKG_VERSION"))
 }
@@ -37,10 +37,5 @@ fn total_memory_bytes() -> io::Result<i64> {
         .find_map(|line| line.strip_prefix("MemTotal:"))
         .and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<i64>().ok())
         .map(|kib| kib.saturating_mul(1024))
-        .ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "/proc/meminfo does not say how much memory there is",
-            )
-        })
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no MemTotal in /proc/meminfo"))
 }

@@ -1,32 +1,26 @@
-//! The worker: what every node runs to take work from the managers.
+//! The agent, which runs on every node and executes the tasks assigned to it.
 //!
 //! ```text
-//!  managers ──Session──▶ view ─────────────▶ node (roles, certificates)
-//!     │                   └─▶ remotes, executor configuration
-//!     ├──Assignments──▶ sequence ─▶ worker ─▶ task database (synced) ─▶ one driver per task
-//!     │                                                                  │ machine: which step is due
-//!     │                                                                  ▼ controller: does it
-//!     └◀──UpdateTaskStatus── reporter ◀── task database ◀────────── status of the task
+//! manager ── Session ──────▶ view ──▶ node (role, certificates), remotes, executor
+//!         ── Assignments ──▶ worker ──▶ task database ──▶ driver ──▶ controller
+//!         ◀─ UpdateTaskStatus ── reporter ◀── task database ◀──┘
 //! ```
 //!
-//! A manager cannot tell this agent from a Docker Engine's. What it adds: the tasks on a node outlive the
-//! agent process, its restart and its upgrade; nothing readable of them is kept on the disk; and no
-//! status is lost on the way, for it is stored before it is sent and sent until it is taken.
+//! It speaks the same protocol as a Docker Engine's agent. Assignments are synced to disk before
+//! they are acted on, and statuses are stored before they are sent and resent until acknowledged.
+//! Tasks survive restarts and upgrades of the agent, and their data is encrypted at rest.
 //!
-//! - [`run`]: start, stop, leave; the loop that keeps a session
-//! - [`session`](self): registration, heartbeats, streams, until the first error
-//! - [`connect`], [`remotes`]: which manager, and how to get to it
-//! - [`worker`], [`db`], [`dependencies`]: assignments and what is remembered of them
-//! - [`task`]: the state machine of a task and its driver
-//! - [`reporter`]: statuses on their way to the managers
-//! - [`exec`]: what drivers implement
-//! - [`exec::process`]: the driver that runs programs of the host; [`exec::none`]: the one that runs nothing; [`exec::sim`]: the one
-//!   that only pretends to
+//! - [`run`]: startup, shutdown and the reconnect loop.
+//! - `session`: registration, heartbeats and streams of one session.
+//! - [`connect`], [`remotes`]: manager selection.
+//! - [`worker`], [`db`]: applying and persisting assignments.
+//! - [`task`]: the per-task state machine and its driver.
+//! - [`reporter`]: delivery of task statuses.
+//! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
 
 pub mod backoff;
 pub mod connect;
 pub mod db;
-pub mod dependencies;
 pub mod exec;
 pub mod key;
 mod logs;
@@ -35,6 +29,7 @@ pub mod remotes;
 pub mod reporter;
 pub mod run;
 mod session;
+mod sim_worker;
 pub mod task;
 #[cfg(test)]
 pub(crate) mod testutil;
@@ -42,7 +37,7 @@ pub mod view;
 pub mod worker;
 
 pub use connect::{Broker, ConnectError, Connection, DialError, Dialer};
-pub use dependencies::Dependencies;
+pub use exec::dependencies::Dependencies;
 pub use exec::{Controller, Executor, ExecutorError, TaskError};
 pub use key::WorkerKey;
 pub use remotes::{Remote, SharedRemotes};

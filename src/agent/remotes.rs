@@ -1,12 +1,9 @@
-//! The managers a node may connect to, with what it has learnt about each.
+//! The weighted set of managers that a node can connect to.
 //!
-//! [`Remotes`] is a pure weighted set: good experience raises a manager's weight, bad experience lowers
-//! it, and the choice is random in proportion. [`SharedRemotes`] is the one copy of a node, shared by
-//! everything that dials managers, and keeps the addresses (never the weights) in `state.json`, so that a
-//! restarted node finds its cluster without being told again.
-//!
-//! Guarantees: weights stay within ±[`WEIGHT_MAX`], a choice is made whenever there is a manager that is
-//! not excluded, and the file is replaced as a whole or not at all.
+//! Successes raise a manager's weight, failures lower it, and selection is random in proportion to
+//! the weight. Selection always succeeds if any manager is eligible. [`SharedRemotes`] is the
+//! node's shared instance. It atomically persists the addresses, but not the weights, to
+//! `state.json`, so that a restarted node finds its cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,15 +17,15 @@ use tokio::sync::watch;
 
 use crate::api::types::{Peer, WeightedPeer};
 
-/// Weights and observations are clipped to ± this.
+/// Bound on the magnitude of weights and observations.
 pub const WEIGHT_MAX: i64 = 256;
-/// What one good (+) or bad (−) experience counts.
+/// The observation for one success. A failure counts as its negative.
 pub const OBSERVATION: i64 = 10;
-/// Added to each weight when choosing, so that managers with weight 0 are chosen at all.
+/// Added to each weight during selection, so that managers with weight 0 remain eligible.
 const BIAS: f64 = 0.001;
-/// Managers kept at most: far above any raft group, a bound on what a hostile list can take.
+/// Maximum number of managers, to bound a hostile list. Far above any raft group's size.
 const REMOTES_MAX: usize = 1024;
-/// Largest `state.json` that is read, 1 MiB.
+/// Maximum size of `state.json`.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A manager: its node ID (empty while unknown) and its remote address.
@@ -49,7 +46,7 @@ impl From<&Peer> for Remote {
     }
 }
 
-/// No manager to choose from.
+/// The error returned when no manager is eligible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no remote hosts provided")]
 pub struct NoRemotes;
@@ -61,8 +58,8 @@ pub struct Remotes {
 }
 
 impl Remotes {
-    /// Takes an experience into account: the new weight is the mean of the old one and `observation`,
-    /// rounded up. Unknown managers start at 0.
+    /// Sets the weight to the mean of its old value and `observation`, rounded up. New managers
+    /// start at 0.
     pub fn observe(&mut self, remote: &Remote, observation: i64) {
         let known = self.weights.len();
         match self.weights.get_mut(remote) {
@@ -74,20 +71,20 @@ impl Remotes {
         }
     }
 
-    /// Like [`Remotes::observe`], but leaves unknown managers unknown.
+    /// Calls [`Remotes::observe`] only if the manager is known.
     pub fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
         if self.weights.contains_key(remote) {
             self.observe(remote, observation);
         }
     }
 
-    /// The weight of a known manager.
+    /// Returns the weight of a known manager.
     pub fn weight(&self, remote: &Remote) -> Option<i64> {
         self.weights.get(remote).copied()
     }
 
-    /// Chooses a manager whose node ID and address are both not among `excludes`.
-    pub fn select<R: Rng>(&self, excludes: &[&str], random: &mut R) -> Result<Remote, NoRemotes> {
+    /// Selects a manager whose node ID and address are not in `excludes`.
+    pub fn select<R: Rng>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
         let candidates: Vec<(&Remote, f64)> = self
             .weights
             .iter()
@@ -100,20 +97,20 @@ impl Remotes {
             .collect();
         let total: f64 = candidates.iter().map(|(_, share)| share).sum();
         let (last, _) = candidates.last().ok_or(NoRemotes)?;
-        let mut point = random.random::<f64>() * total;
+        let mut point = rng.random::<f64>() * total;
         for (remote, share) in &candidates {
             point -= share;
             if point < 0.0 {
                 return Ok((*remote).clone());
             }
         }
-        // Rounding may leave a sliver at the end.
+        // Reachable only through floating-point rounding.
         Ok((*last).clone())
     }
 
-    /// Replaces the set by the managers of a session message: each is observed with its weight, every
-    /// other one is forgotten. A list without any usable entry changes nothing, since it would leave the
-    /// node without a way back.
+    /// Replaces the set with the managers in a session message, observing each with its weight. An
+    /// empty list is ignored, because the node could never reconnect.
+    //@ replace
     pub fn take_list(&mut self, managers: &[WeightedPeer]) {
         let listed: Vec<(Remote, i64)> = managers
             .iter()
@@ -133,7 +130,7 @@ impl Remotes {
         }
     }
 
-    /// All managers, sorted by node ID, then address.
+    /// Returns all managers, sorted by node ID and address.
     pub fn list(&self) -> Vec<Remote> {
         self.weights.keys().cloned().collect()
     }
@@ -149,7 +146,7 @@ fn blend(old: i64, observation: i64) -> i64 {
     (sum.div_euclid(2) + sum.rem_euclid(2)).clamp(-WEIGHT_MAX, WEIGHT_MAX)
 }
 
-/// The node's one set of managers.
+/// The node's shared set of managers.
 #[derive(Clone)]
 pub struct SharedRemotes {
     remotes: Arc<Mutex<Remotes>>,
@@ -157,7 +154,7 @@ pub struct SharedRemotes {
 }
 
 impl SharedRemotes {
-    /// A set that starts with these managers, each observed once as good.
+    /// Creates a set with one success recorded for each initial manager.
     pub fn new(initial: impl IntoIterator<Item = Remote>) -> SharedRemotes {
         let mut remotes = Remotes::default();
         for remote in initial {
@@ -170,11 +167,12 @@ impl SharedRemotes {
         }
     }
 
-    /// Adds managers that are chosen once those that are there have failed.
-    pub fn add_spare(&self, spare: impl IntoIterator<Item = Remote>) {
+    /// Adds managers with weight 0, which are rarely selected until the others fail.
+    //@ add_fallbacks
+    pub fn add_spare(&self, fallbacks: impl IntoIterator<Item = Remote>) {
         let list = {
             let mut remotes = self.remotes.lock();
-            for remote in spare {
+            for remote in fallbacks {
                 if remotes.weight(&remote).is_none() {
                     remotes.observe(&remote, 0);
                 }
@@ -184,7 +182,7 @@ impl SharedRemotes {
         self.list.send_replace(list);
     }
 
-    /// The sorted set, and its changes.
+    /// Subscribes to the sorted list of managers.
     pub fn watch(&self) -> watch::Receiver<Vec<Remote>> {
         self.list.subscribe()
     }
@@ -200,6 +198,7 @@ impl SharedRemotes {
     }
 
     /// See [`Remotes::take_list`].
+    //@ replace
     pub fn take_list(&self, managers: &[WeightedPeer]) {
         let list = {
             let mut remotes = self.remotes.lock();
@@ -213,8 +212,8 @@ impl SharedRemotes {
         });
     }
 
-    /// Keeps `state.json` equal to the set until it is dropped. A failed write is logged and made up for
-    /// with the next change: the file is a help for the next start, not a record.
+    /// Writes each change to `path` until all clones are dropped. The file is only a hint for the
+    /// next start, so a failed write is logged and retried on the next change.
     pub async fn persist(self, path: std::path::PathBuf) {
         let mut list = self.watch();
         drop(self);
@@ -225,10 +224,10 @@ impl SharedRemotes {
             match written {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot store the list of managers");
+                    tracing::warn!(path = %path.display(), %error, "failed to save manager list");
                 }
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "storing the list of managers failed");
+                    tracing::warn!(path = %path.display(), %error, "failed to save manager list");
                 }
             }
             if list.changed().await.is_err() {
@@ -247,7 +246,7 @@ pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "{} has {} bytes, more than a list of managers can have",
+                    "{} is too large for a manager list ({} bytes)",
                     path.display(),
                     metadata.len()
                 ),
@@ -266,7 +265,7 @@ pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
     })
 }
 
-/// Replaces `state.json` (mode 0600, synced, renamed) if the sorted set differs from what it holds.
+/// Atomically replaces `state.json` (mode 0600) if the set has changed.
 pub fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
     let mut sorted = remotes.to_vec();
     sorted.sort();
@@ -323,10 +322,10 @@ mod tests {
     }
 
     #[test]
-    fn excluded_by_id_or_address_and_empty() {
-        let mut random = StdRng::seed_from_u64(1);
+    fn select_honors_exclusions() {
+        let mut rng = StdRng::seed_from_u64(1);
         assert_eq!(
-            Remotes::default().select(&[], &mut random),
+            Remotes::default().select(&[], &mut rng),
             Err(NoRemotes),
             "{NoRemotes}"
         );
@@ -336,16 +335,16 @@ mod tests {
         remotes.observe(&remote("b", "b:1"), 10);
         for exclude in ["a", "a:1"] {
             for _ in 0..50 {
-                let chosen = remotes.select(&[exclude], &mut random).unwrap();
+                let chosen = remotes.select(&[exclude], &mut rng).unwrap();
                 assert_eq!(chosen.node_id, "b");
             }
         }
-        assert_eq!(remotes.select(&["a", "b:1"], &mut random), Err(NoRemotes));
+        assert_eq!(remotes.select(&["a", "b:1"], &mut rng), Err(NoRemotes));
     }
 
     #[test]
-    fn one_bad_experience_makes_a_choice_rare_but_zero_weights_are_chosen() {
-        let mut random = StdRng::seed_from_u64(7);
+    fn failed_manager_is_rarely_selected() {
+        let mut rng = StdRng::seed_from_u64(7);
         let mut remotes = Remotes::default();
         for id in ["a", "b", "c"] {
             for _ in 0..12 {
@@ -355,7 +354,7 @@ mod tests {
         remotes.observe(&remote("c", "c"), -10);
         let mut counts: Map<String, u32> = Map::new();
         for _ in 0..20_000 {
-            let chosen = remotes.select(&[], &mut random).unwrap();
+            let chosen = remotes.select(&[], &mut rng).unwrap();
             *counts.entry(chosen.node_id).or_default() += 1;
         }
         assert!(counts.get("c").copied().unwrap_or(0) < 20, "{counts:?}");
@@ -366,7 +365,7 @@ mod tests {
             remotes.observe(&remote(id, id), 0);
         }
         let chosen: std::collections::BTreeSet<String> = (0..200)
-            .map(|_| remotes.select(&[], &mut random).unwrap().node_id)
+            .map(|_| remotes.select(&[], &mut rng).unwrap().node_id)
             .collect();
         assert_eq!(chosen.len(), 2);
     }
@@ -388,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_replaces_everything_but_an_empty_one_is_ignored() {
+    fn list_replaces_set_unless_empty() {
         let shared = SharedRemotes::new([remote("", "join:2377")]);
         let mut watch = shared.watch();
         assert_eq!(*watch.borrow_and_update(), [remote("", "join:2377")]);
@@ -407,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_holds_the_sorted_set_without_weights() {
+    fn file_holds_sorted_set_without_weights() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         assert_eq!(load(&path).unwrap(), []);
@@ -441,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_reach_the_file() {
+    async fn changes_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let shared = SharedRemotes::new([remote("", "join:2377")]);
@@ -453,17 +452,17 @@ mod tests {
     }
 
     #[test]
-    fn spare_managers_are_for_when_the_others_fail() {
+    fn fallbacks_are_used_after_failures() {
         let given = remote("", "join:2377");
         let shared = SharedRemotes::new([given.clone()]);
         shared.add_spare([remote("m1", "a:1"), given.clone()]);
         assert_eq!(shared.watch().borrow().len(), 2);
-        let spare = |shared: &SharedRemotes| {
+        let fallbacks = |shared: &SharedRemotes| {
             let chosen = (0..200).map(|_| shared.select(&[]).unwrap());
             chosen.filter(|chosen| *chosen != given).count()
         };
-        assert!(spare(&shared) < 10);
+        assert!(fallbacks(&shared) < 10);
         shared.observe_if_exists(&given, -OBSERVATION);
-        assert!(spare(&shared) > 50);
+        assert!(fallbacks(&shared) > 50);
     }
 }

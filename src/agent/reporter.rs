@@ -1,10 +1,8 @@
-//! Tells the managers what became of the tasks.
+//! Delivery of task statuses to the managers.
 //!
-//! For each task only the newest status counts; it is sent until a manager has taken it. What was taken is
-//! not sent again, except after a new registration, when the worker hands over the status of every task
-//! anew. One status per call, as Docker Engines do it; when many wait, several per call.
-//!
-//! [`Pending`] is the pure part; [`Reporter`] sends.
+//! Only the latest status of each task is kept, and it is resent until acknowledged. A new session
+//! resends all statuses. Like a Docker Engine, the reporter sends one status per call, but it
+//! batches them when many are pending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,51 +18,50 @@ use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{TaskStatus, UpdateTaskStatusRequest};
 
-/// Statuses per call at most (spec 08, "Do better" 25).
+/// Maximum statuses per call.
 const BATCH_MAX: usize = 1024;
-/// Bytes of the statuses of one call at most, unless a single one has more. Managers refuse calls of more than 4 MiB,
-/// and the reason why a task failed may quote its spec.
+/// Maximum size of a batch, unless one status is larger. Managers reject calls over 4 MiB, and a
+/// task's error may quote its spec.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
-/// Up to this many waiting statuses go one by one, as Docker Engines send them.
+/// Largest backlog that is sent one status at a time.
 const SINGLE_MAX: usize = 8;
-/// A manager that has not taken a report by then has failed.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The statuses that wait to be sent, and those that were taken in this session.
+/// The unsent statuses, and those acknowledged in this session.
 #[derive(Debug, Default)]
 pub struct Pending {
     waiting: BTreeMap<String, TaskStatus>,
-    taken: BTreeMap<String, TaskStatus>,
-    /// Task after which the next call begins, so that no task starves.
+    acked: BTreeMap<String, TaskStatus>,
+    /// Round-robin cursor, so that no task starves.
     cursor: String,
 }
 
 impl Pending {
-    /// Takes a status in, unless it says nothing new or is behind a newer one.
+    /// Queues a status unless it is a duplicate or older than the latest.
     pub fn put(&mut self, id: &str, status: TaskStatus) {
-        let newest = self.waiting.get(id).or_else(|| self.taken.get(id));
+        let newest = self.waiting.get(id).or_else(|| self.acked.get(id));
         if newest.is_some_and(|newest| newest.state > status.state || *newest == status) {
             return;
         }
         self.waiting.insert(id.to_owned(), status);
     }
 
-    /// A new registration: everything is worth sending again.
-    pub fn start_over(&mut self, statuses: impl IntoIterator<Item = (String, TaskStatus)>) {
-        self.taken.clear();
+    /// Queues `statuses` for a new session, discarding earlier acknowledgements.
+    pub fn reset(&mut self, statuses: impl IntoIterator<Item = (String, TaskStatus)>) {
+        self.acked.clear();
         for (id, status) in statuses {
             self.put(&id, status);
         }
     }
 
-    /// Forgets a task that is gone.
+    /// Drops the state of a removed task.
     pub fn forget(&mut self, id: &str) {
         self.waiting.remove(id);
-        self.taken.remove(id);
+        self.acked.remove(id);
     }
 
-    /// What the next call carries; empty if nothing waits.
-    pub fn next_call(&mut self) -> Vec<(String, TaskStatus)> {
+    /// Returns the next batch, which is empty if nothing is pending.
+    pub fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
         let count = if self.waiting.len() > SINGLE_MAX {
             BATCH_MAX
         } else {
@@ -73,7 +70,7 @@ impl Pending {
         self.next(count)
     }
 
-    /// Up to `count` waiting statuses that fit into one call, beginning after those that went last.
+    /// Returns up to `count` statuses after the cursor, within the size limit.
     fn next(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let after = self
@@ -85,31 +82,31 @@ impl Pending {
             bytes += id.len() + status.encoded_len();
             is_first || bytes <= BATCH_BYTES_MAX
         };
-        let call: Vec<(String, TaskStatus)> = after
+        let batch: Vec<(String, TaskStatus)> = after
             .chain(self.waiting.iter())
             .take(count.min(self.waiting.len()))
             .take_while(fits)
             .map(|(id, status)| (id.clone(), status.clone()))
             .collect();
-        if let Some((last, _)) = call.last() {
+        if let Some((last, _)) = batch.last() {
             self.cursor.clone_from(last);
         }
-        call
+        batch
     }
 
-    /// A manager took these.
-    pub fn taken(&mut self, call: Vec<(String, TaskStatus)>) {
-        for (id, status) in call {
+    /// Records the acknowledgement of a batch.
+    pub fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
+        for (id, status) in batch {
             if self.waiting.get(&id) == Some(&status) {
                 self.waiting.remove(&id);
             }
-            self.taken.insert(id, status);
+            self.acked.insert(id, status);
         }
     }
 
-    /// The managers do not want to hear of these.
-    pub fn unwanted(&mut self, call: &[(String, TaskStatus)]) {
-        for (id, status) in call {
+    /// Drops statuses that the manager has rejected.
+    pub fn discard(&mut self, batch: &[(String, TaskStatus)]) {
+        for (id, status) in batch {
             if self.waiting.get(id) == Some(status) {
                 self.waiting.remove(id);
             }
@@ -121,16 +118,16 @@ impl Pending {
     }
 }
 
-/// One registration to report through.
+/// The session through which statuses are reported.
 #[derive(Clone)]
 pub struct ReportChannel {
     pub client: DispatcherClient<Channel>,
     pub session_id: String,
-    /// Told why reports fail, which ends the session.
+    /// Receives the error that ends the session.
     pub failed: tokio::sync::mpsc::Sender<Status>,
 }
 
-/// Sends statuses through whatever session there is.
+/// The sender of task statuses, which outlives individual sessions.
 pub struct Reporter {
     pending: Mutex<Pending>,
     wake: Notify,
@@ -146,34 +143,34 @@ impl Reporter {
         })
     }
 
-    /// A task has a new status.
+    /// Queues a status.
     pub fn put(&self, id: &str, status: &TaskStatus) {
         let mut status = status.clone();
-        // Only managers fill these in.
+        // These fields are set by managers.
         status.applied_by.clear();
         status.applied_at = None;
         self.pending.lock().put(id, status);
         self.wake.notify_one();
     }
 
-    /// A task is gone from this node.
+    /// Drops the state of a removed task.
     pub fn forget(&self, id: &str) {
         self.pending.lock().forget(id);
     }
 
-    /// A registration succeeded: report everything through it.
+    /// Switches to a new session and resends `statuses`.
     pub fn session_started(&self, channel: ReportChannel, statuses: Vec<(String, TaskStatus)>) {
-        self.pending.lock().start_over(statuses);
+        self.pending.lock().reset(statuses);
         self.channel.send_replace(Some(channel));
         self.wake.notify_one();
     }
 
-    /// The session ended; reports wait for the next one.
+    /// Pauses reporting until the next session.
     pub fn session_ended(&self) {
         self.channel.send_replace(None);
     }
 
-    /// Sends for ever.
+    /// Sends statuses until the future is dropped.
     pub async fn run(&self) {
         let mut channel = self.channel.subscribe();
         loop {
@@ -194,12 +191,12 @@ impl Reporter {
     /// Sends until the session fails.
     async fn send_all(&self, mut channel: ReportChannel) {
         loop {
-            let call = self.pending.lock().next_call();
-            if call.is_empty() {
+            let batch = self.pending.lock().next_batch();
+            if batch.is_empty() {
                 self.wake.notified().await;
                 continue;
             }
-            if let Err(status) = self.send(&mut channel, call).await {
+            if let Err(status) = self.send(&mut channel, batch).await {
                 // The session may be ending for another reason already.
                 let _ = channel.failed.try_send(status);
                 return std::future::pending().await;
@@ -207,25 +204,25 @@ impl Reporter {
         }
     }
 
-    /// Makes one call. An error is one that ends the session.
+    /// Sends one batch. An error ends the session.
     async fn send(
         &self,
         channel: &mut ReportChannel,
-        call: Vec<(String, TaskStatus)>,
+        batch: Vec<(String, TaskStatus)>,
     ) -> Result<(), Status> {
-        match report(channel, &call).await {
-            Ok(()) => self.pending.lock().taken(call),
-            Err(status) if status.code() == Code::NotFound => self.pending.lock().unwanted(&call),
-            // One of the tasks is not ours in the managers' eyes. Find out which, so that it does not
-            // keep the others from being reported.
-            Err(status) if status.code() == Code::PermissionDenied && call.len() > 1 => {
-                for single in call {
+        match report(channel, &batch).await {
+            Ok(()) => self.pending.lock().acknowledge(batch),
+            Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
+            // One task is not assigned to this node. Send individually, so it cannot block the
+            // rest.
+            Err(status) if status.code() == Code::PermissionDenied && batch.len() > 1 => {
+                for single in batch {
                     Box::pin(self.send(channel, vec![single])).await?;
                 }
             }
             Err(status) => {
                 if status.code() == Code::PermissionDenied {
-                    self.pending.lock().unwanted(&call);
+                    self.pending.lock().discard(&batch);
                 }
                 return Err(status);
             }
@@ -234,8 +231,8 @@ impl Reporter {
     }
 }
 
-async fn report(channel: &mut ReportChannel, call: &[(String, TaskStatus)]) -> Result<(), Status> {
-    let updates = call
+async fn report(channel: &mut ReportChannel, batch: &[(String, TaskStatus)]) -> Result<(), Status> {
+    let updates = batch
         .iter()
         .map(|(id, status)| TaskStatusUpdate {
             task_id: id.clone(),
@@ -247,10 +244,8 @@ async fn report(channel: &mut ReportChannel, call: &[(String, TaskStatus)]) -> R
         updates,
     };
     match tokio::time::timeout(REPORT_TIMEOUT, channel.client.update_task_status(request)).await {
-        Ok(answer) => answer.map(|_| ()),
-        Err(_) => Err(Status::deadline_exceeded(
-            "the manager did not take a status report in time",
-        )),
+        Ok(response) => response.map(|_| ()),
+        Err(_) => Err(Status::deadline_exceeded("status report timed out")),
     }
 }
 
@@ -261,7 +256,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::agent::testutil::{Asked, FakeManager, Mood};
+    use crate::agent::testutil::{Behavior, Call, FakeManager};
     use crate::api::types::TaskState;
 
     fn status(state: TaskState) -> TaskStatus {
@@ -271,63 +266,64 @@ mod tests {
         }
     }
 
-    fn states(call: &[(String, TaskStatus)]) -> Vec<(&str, i32)> {
-        call.iter()
+    fn states(batch: &[(String, TaskStatus)]) -> Vec<(&str, i32)> {
+        batch
+            .iter()
             .map(|(id, status)| (id.as_str(), status.state))
             .collect()
     }
 
     #[test]
-    fn only_the_newest_status_counts() {
+    fn only_latest_status_is_sent() {
         let mut pending = Pending::default();
         pending.put("a", status(TaskState::Running));
         pending.put("a", status(TaskState::Starting));
-        assert_eq!(states(&pending.next_call()), [("a", 512)]);
+        assert_eq!(states(&pending.next_batch()), [("a", 512)]);
         pending.put("a", status(TaskState::Failed));
-        let call = pending.next_call();
-        assert_eq!(states(&call), [("a", 704)]);
-        pending.taken(call);
+        let batch = pending.next_batch();
+        assert_eq!(states(&batch), [("a", 704)]);
+        pending.acknowledge(batch);
         assert!(pending.is_empty());
         pending.put("a", status(TaskState::Failed));
-        assert!(pending.is_empty(), "it was taken already");
-        pending.start_over([("a".to_owned(), status(TaskState::Failed))]);
-        assert_eq!(states(&pending.next_call()), [("a", 704)]);
+        assert!(pending.is_empty(), "already acknowledged");
+        pending.reset([("a".to_owned(), status(TaskState::Failed))]);
+        assert_eq!(states(&pending.next_batch()), [("a", 704)]);
         pending.forget("a");
         assert!(pending.is_empty());
     }
 
     #[test]
-    fn a_status_that_came_during_a_call_is_sent_too() {
+    fn status_queued_during_call_is_sent() {
         let mut pending = Pending::default();
         pending.put("a", status(TaskState::Running));
-        let call = pending.next_call();
+        let batch = pending.next_batch();
         pending.put("a", status(TaskState::Failed));
-        pending.taken(call);
-        assert_eq!(states(&pending.next_call()), [("a", 704)]);
-        pending.unwanted(&[("a".to_owned(), status(TaskState::Running))]);
-        assert!(!pending.is_empty(), "another one is unwanted");
+        pending.acknowledge(batch);
+        assert_eq!(states(&pending.next_batch()), [("a", 704)]);
+        pending.discard(&[("a".to_owned(), status(TaskState::Running))]);
+        assert!(!pending.is_empty(), "only the older status was rejected");
     }
 
     #[test]
-    fn few_go_one_by_one_in_turn_and_many_together() {
+    fn small_backlog_is_sent_singly_and_large_in_batches() {
         let mut pending = Pending::default();
         for id in ["a", "b", "c"] {
             pending.put(id, status(TaskState::Running));
         }
-        let turns: Vec<String> = (0..4).map(|_| pending.next_call()[0].0.clone()).collect();
-        assert_eq!(turns, ["a", "b", "c", "a"]);
+        let order: Vec<String> = (0..4).map(|_| pending.next_batch()[0].0.clone()).collect();
+        assert_eq!(order, ["a", "b", "c", "a"]);
         for n in 0..2000 {
             pending.put(&format!("t{n:04}"), status(TaskState::Running));
         }
-        let call = pending.next_call();
-        assert_eq!(call.len(), BATCH_MAX);
+        let batch = pending.next_batch();
+        assert_eq!(batch.len(), BATCH_MAX);
         let distinct: std::collections::BTreeSet<&str> =
-            call.iter().map(|(id, _)| id.as_str()).collect();
+            batch.iter().map(|(id, _)| id.as_str()).collect();
         assert_eq!(distinct.len(), BATCH_MAX);
     }
 
     #[test]
-    fn long_reasons_are_spread_over_several_calls() {
+    fn batches_respect_size_limit() {
         let mut pending = Pending::default();
         for n in 0..100 {
             let rejected = TaskStatus {
@@ -336,19 +332,19 @@ mod tests {
             };
             pending.put(&format!("t{n:02}"), rejected);
         }
-        let mut taken = 0;
+        let mut acked = 0;
         while !pending.is_empty() {
-            let call = pending.next_call();
-            let bytes: usize = call.iter().map(|(_, status)| status.err.len()).sum();
+            let batch = pending.next_batch();
+            let bytes: usize = batch.iter().map(|(_, status)| status.err.len()).sum();
             assert!(bytes > 0 && bytes <= BATCH_BYTES_MAX, "{bytes}");
-            taken += call.len();
-            pending.taken(call);
+            acked += batch.len();
+            pending.acknowledge(batch);
         }
-        assert_eq!(taken, 100);
+        assert_eq!(acked, 100);
     }
 
     #[test]
-    fn every_final_status_is_taken_once_however_often_calls_fail() {
+    fn final_status_is_delivered_once_despite_failures() {
         let mut random = StdRng::seed_from_u64(5);
         let mut pending = Pending::default();
         let steps = [
@@ -357,7 +353,7 @@ mod tests {
             TaskState::Running,
             TaskState::Complete,
         ];
-        let mut taken: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+        let mut acked: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         let mut moves: Vec<(usize, usize)> =
             (0..100).flat_map(|n| (0..4).map(move |s| (s, n))).collect();
         moves.sort_by_key(|(step, _)| *step);
@@ -366,20 +362,20 @@ mod tests {
             for (step, n) in queue.by_ref().take(7) {
                 pending.put(&format!("task-{n}"), status(steps[step]));
             }
-            let call = pending.next_call();
-            if call.is_empty() {
+            let batch = pending.next_batch();
+            if batch.is_empty() {
                 break;
             }
             if random.random_bool(0.1) {
                 continue;
             }
-            for (id, status) in &call {
-                taken.entry(id.clone()).or_default().push(status.state);
+            for (id, status) in &batch {
+                acked.entry(id.clone()).or_default().push(status.state);
             }
-            pending.taken(call);
+            pending.acknowledge(batch);
         }
-        assert_eq!(taken.len(), 100);
-        for (id, states) in taken {
+        assert_eq!(acked.len(), 100);
+        for (id, states) in acked {
             assert_eq!(states.last(), Some(&(TaskState::Complete as i32)), "{id}");
             assert!(states.is_sorted_by(|a, b| a < b), "{id}: {states:?}");
         }
@@ -388,11 +384,11 @@ mod tests {
     async fn connected() -> (
         Arc<Reporter>,
         FakeManager,
-        mpsc::UnboundedReceiver<Asked>,
+        mpsc::UnboundedReceiver<Call>,
         ReportChannel,
         mpsc::Receiver<Status>,
     ) {
-        let (manager, asked) = FakeManager::start();
+        let (manager, calls) = FakeManager::start();
         let (failed, failures) = mpsc::channel(1);
         let channel = ReportChannel {
             client: DispatcherClient::new(manager.channel().await),
@@ -402,12 +398,12 @@ mod tests {
         let reporter = Reporter::new();
         let running = reporter.clone();
         tokio::spawn(async move { running.run().await });
-        (reporter, manager, asked, channel, failures)
+        (reporter, manager, calls, channel, failures)
     }
 
-    async fn next_report(asked: &mut mpsc::UnboundedReceiver<Asked>) -> Vec<(String, i32)> {
-        match asked.recv().await {
-            Some(Asked::Statuses(call)) => call
+    async fn next_report(calls: &mut mpsc::UnboundedReceiver<Call>) -> Vec<(String, i32)> {
+        match calls.recv().await {
+            Some(Call::Statuses(batch)) => batch
                 .into_iter()
                 .map(|(id, status)| (id, status.state))
                 .collect(),
@@ -416,50 +412,50 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reports_wait_for_a_session_and_carry_nothing_of_the_managers() {
-        let (reporter, _manager, mut asked, channel, _failures) = connected().await;
+    async fn reports_wait_for_session() {
+        let (reporter, _manager, mut calls, channel, _failures) = connected().await;
         let mut stored = status(TaskState::Running);
         stored.applied_by = "manager".to_owned();
         stored.applied_at = Some(Default::default());
         reporter.put("a", &stored);
         tokio::task::yield_now().await;
-        assert!(asked.try_recv().is_err());
+        assert!(calls.try_recv().is_err());
         reporter.session_started(channel, vec![("b".to_owned(), status(TaskState::Failed))]);
-        assert_eq!(next_report(&mut asked).await, [("a".to_owned(), 512)]);
-        assert_eq!(next_report(&mut asked).await, [("b".to_owned(), 704)]);
+        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 704)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unknown_tasks_are_forgotten_and_other_errors_end_the_session() {
-        let (reporter, manager, mut asked, channel, mut failures) = connected().await;
-        manager.set_statuses(Mood::Bad(Status::not_found("node not registered")));
+    async fn not_found_drops_status_and_other_errors_end_session() {
+        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        manager.set_statuses(Behavior::Fail(Status::not_found("node not registered")));
         reporter.session_started(channel.clone(), Vec::new());
         reporter.put("a", &status(TaskState::Running));
-        assert_eq!(next_report(&mut asked).await, [("a".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), 512)]);
 
-        manager.set_statuses(Mood::Bad(Status::aborted("dispatcher is stopped")));
+        manager.set_statuses(Behavior::Fail(Status::aborted("dispatcher is stopped")));
         reporter.put("b", &status(TaskState::Running));
-        assert_eq!(next_report(&mut asked).await, [("b".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 512)]);
         assert_eq!(failures.recv().await.unwrap().code(), Code::Aborted);
         reporter.session_ended();
 
-        manager.set_statuses(Mood::Well);
+        manager.set_statuses(Behavior::Succeed);
         reporter.session_started(channel, Vec::new());
-        assert_eq!(next_report(&mut asked).await, [("b".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 512)]);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(asked.try_recv().is_err(), "everything is taken");
+        assert!(calls.try_recv().is_err(), "everything is acknowledged");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_of_another_node_does_not_hold_up_the_others() {
-        let (reporter, manager, mut asked, channel, mut failures) = connected().await;
-        manager.set_statuses(Mood::Bad(Status::permission_denied(
+    async fn denied_batch_is_retried_individually() {
+        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        manager.set_statuses(Behavior::Fail(Status::permission_denied(
             "cannot update a task not assigned this node",
         )));
         let all = (0..20).map(|n| (format!("t{n:02}"), status(TaskState::Running)));
         reporter.session_started(channel, all.collect());
-        assert_eq!(next_report(&mut asked).await.len(), 20);
-        assert_eq!(next_report(&mut asked).await, [("t00".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await.len(), 20);
+        assert_eq!(next_report(&mut calls).await, [("t00".to_owned(), 512)]);
         assert_eq!(
             failures.recv().await.unwrap().code(),
             Code::PermissionDenied
@@ -467,12 +463,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_manager_that_does_not_answer_ends_the_session() {
-        let (reporter, manager, mut asked, channel, mut failures) = connected().await;
-        manager.set_statuses(Mood::Silent);
+    async fn report_timeout_ends_session() {
+        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        manager.set_statuses(Behavior::Hang);
         reporter.session_started(channel, Vec::new());
         reporter.put("a", &status(TaskState::Running));
-        next_report(&mut asked).await;
+        next_report(&mut calls).await;
         assert_eq!(
             failures.recv().await.unwrap().code(),
             Code::DeadlineExceeded

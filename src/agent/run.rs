@@ -1,4 +1,4 @@
-//! The agent as a whole: opens the local task database, resumes its tasks, keeps a session.
+//! The agent's lifecycle: open the task database, resume tasks, and maintain a session.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,56 +12,55 @@ use tokio_util::sync::CancellationToken;
 use super::backoff::Backoff;
 use super::connect::Broker;
 use super::db::{DbError, TaskDb};
-use super::dependencies::Dependencies;
-use super::exec::sim::{self, SimExecutor};
-use super::exec::{Executor, ExecutorError};
+use super::exec::Executor;
+use super::exec::dependencies::Dependencies;
+use super::exec::sim::SimExecutor;
 use super::key::{KeyError, WorkerKey};
-use super::remotes::SharedRemotes;
 use super::reporter::Reporter;
-use super::session::{Session, SessionEnd};
+use super::session::{Context, Session, SessionEnd};
 use super::view::{ClusterView, NodeChanges};
 use super::worker::{Left, Worker};
-use crate::api::types::{NodeDescription, NodeTlsInfo};
+use crate::api::types::NodeTlsInfo;
 use crate::storage::files;
 
-/// Longest wait for the removal of all tasks when the node leaves.
+/// Timeout for removing all tasks when the node leaves.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A session that fails sooner than this has not shown that the next one will last.
-const BRIEF: Duration = Duration::from_secs(5);
+/// A session that fails sooner than this does not reset the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// What an agent needs to run.
+/// The configuration of an agent.
 pub struct AgentConfig {
-    /// Name under which the node is reported; empty for that of the machine.
+    /// The reported hostname. Empty selects the host's.
     pub hostname: String,
     /// `<state directory>/worker`, created 0700 if missing. Holds the task database.
     pub worker_dir: PathBuf,
-    /// Key of that directory, from `<worker_dir>/key`.
+    /// The key loaded from `<worker_dir>/key`.
     pub worker_key: WorkerKey,
-    /// `<state directory>/state.json`: where the managers are remembered.
+    /// `<state directory>/state.json`, which stores the known managers.
     pub state_file: PathBuf,
     pub broker: Broker,
     pub executor: Arc<dyn Executor>,
-    /// The same that the executor was made with.
+    /// Must be the instance that the executor uses.
     pub dependencies: Arc<Dependencies>,
-    /// Part of the node's description that depends on its certificates; a change is published at once.
+    /// The TLS part of the node description. A change starts a new session immediately.
     pub tls_info: watch::Receiver<Option<NodeTlsInfo>>,
-    /// The node is just joining: end instead of trying again if the manager that was given is not of the
-    /// cluster whose root was downloaded. Applies until the first registration.
+    /// Fails instead of retrying if a manager's certificate is untrusted. Set for a joining node,
+    /// and effective until its first registration.
     pub fail_if_untrusted: bool,
 }
 
-/// What a simulated agent needs to run: tasks take time and nothing else, and nothing is kept on the disk.
+/// The configuration of a simulated agent, which stores nothing on disk.
 pub struct SimAgentConfig {
-    /// Name under which the node is reported.
+    /// The reported hostname.
     pub hostname: String,
     pub broker: Broker,
-    /// Describes the node, and knows how its tasks behave.
+    /// The source of the node description and the task behavior.
     pub executor: Arc<SimExecutor>,
     pub tls_info: watch::Receiver<Option<NodeTlsInfo>>,
 }
 
-/// The agent could not start, or ended by itself.
+/// An error that prevents the agent from starting or continuing.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AgentError {
     #[error("cannot create the worker directory {}: {reason}", path.display())]
@@ -70,10 +69,10 @@ pub enum AgentError {
     Key(Arc<KeyError>),
     #[error(transparent)]
     Db(#[from] DbError),
-    /// The manager is not one of the cluster that this node wants to join.
+    /// The manager belongs to another cluster.
     #[error("{0}; this node trusts another cluster: check the address of the manager")]
     Untrusted(String),
-    /// Stopped before it was ever registered.
+    /// The agent was stopped before it registered.
     #[error("the agent has stopped")]
     Stopped,
 }
@@ -84,7 +83,7 @@ impl From<KeyError> for AgentError {
     }
 }
 
-/// Where the agent stands.
+/// The lifecycle state of the agent.
 #[derive(Debug, Clone)]
 enum Phase {
     Starting,
@@ -93,36 +92,12 @@ enum Phase {
     Ended(Result<(), AgentError>),
 }
 
-/// What the parts of a session share.
-pub(crate) struct Context {
-    pub(crate) worker: Worker,
-    pub(crate) reporter: Arc<Reporter>,
-    pub(crate) executor: Arc<dyn Executor>,
-    pub(crate) remotes: SharedRemotes,
-    pub(crate) view: watch::Sender<ClusterView>,
-    pub(crate) tls_info: watch::Receiver<Option<NodeTlsInfo>>,
-    hostname: String,
-}
-
-impl Context {
-    /// The node's complete description.
-    pub(crate) async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
-        let mut description = self.executor.describe().await?;
-        if !self.hostname.is_empty() {
-            description.hostname.clone_from(&self.hostname);
-        }
-        description.tls_info = self.tls_info.borrow().clone();
-        Ok(description)
-    }
-}
-
-/// The working half of a node.
+/// The entry point for starting an agent.
 pub struct Agent;
 
 impl Agent {
-    /// Opens the task database, resumes the tasks it holds and starts to look for a manager.
-    ///
-    /// The tasks of an earlier run go on at once, manager or not.
+    /// Opens the task database and starts connecting. Stored tasks resume immediately, without
+    /// waiting for a manager.
     pub async fn start(config: AgentConfig) -> Result<AgentHandle, AgentError> {
         files::create_directory(&config.worker_dir, 0o700).map_err(|error| {
             AgentError::Directory {
@@ -157,10 +132,10 @@ impl Agent {
         Ok(parts.run(context, config.broker))
     }
 
-    /// Starts an agent that carries out its assignments only in its mind. Thousands fit into one process.
+    /// Starts a lightweight agent that simulates its tasks. One process can run thousands.
     pub fn start_simulated(config: SimAgentConfig) -> AgentHandle {
         let reporter = Reporter::new();
-        let (worker, worker_task) = sim::worker::start(&config.executor, reporter.clone());
+        let (worker, worker_task) = super::sim_worker::start(&config.executor, reporter.clone());
         let context = Context {
             worker,
             reporter,
@@ -179,7 +154,7 @@ impl Agent {
     }
 }
 
-/// What runs beside an agent's sessions.
+/// The background tasks and options of an agent.
 struct Parts {
     worker_task: JoinHandle<()>,
     persisting: Option<JoinHandle<()>>,
@@ -187,7 +162,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Keeps sessions until the handle says stop, then ends everything.
+    /// Spawns the session loop, and shuts everything down when it ends.
     fn run(self, context: Context, broker: Broker) -> AgentHandle {
         let context = Arc::new(context);
         let stop = CancellationToken::new();
@@ -200,20 +175,20 @@ impl Parts {
         };
         let reporter = context.reporter.clone();
         let reporting = tokio::spawn(async move { reporter.run().await });
-        let loop_ = SessionLoop {
+        let sessions = SessionLoop {
             context: context.clone(),
             broker,
             phase: phase.clone(),
             fail_if_untrusted: self.fail_if_untrusted,
-            was_brief: false,
+            failed_quickly: false,
         };
         tokio::spawn(async move {
             let ended = tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(()),
-                error = loop_.run() => Err(error),
+                error = sessions.run() => Err(error),
             };
-            // The worker may have ended already, after a leave.
+            // The worker may already have stopped after a leave.
             let _ = context.worker.stop().await;
             if self.worker_task.await.is_err() {
                 tracing::error!("the worker panicked");
@@ -228,7 +203,7 @@ impl Parts {
     }
 }
 
-/// Opening reads and writes the disk, so it happens beside the runtime.
+/// Opens the task database on the blocking pool.
 async fn open_db(
     config: &AgentConfig,
     reporter: Arc<Reporter>,
@@ -245,18 +220,18 @@ async fn open_db(
     }
 }
 
-/// Keeps a session for as long as the agent runs.
+/// The loop that reopens sessions with backoff.
 struct SessionLoop {
     context: Arc<Context>,
     broker: Broker,
     phase: watch::Sender<Phase>,
     fail_if_untrusted: bool,
-    /// The last session failed soon after it had begun.
-    was_brief: bool,
+    /// Whether the last session failed within [`STABLE_AFTER`].
+    failed_quickly: bool,
 }
 
 impl SessionLoop {
-    /// Returns only if the agent cannot go on.
+    /// Runs until a fatal error.
     async fn run(mut self) -> AgentError {
         let mut backoff = Backoff::default();
         let mut session_id = String::new();
@@ -264,18 +239,18 @@ impl SessionLoop {
             self.wait(&backoff).await;
             match self.session(&mut backoff, &mut session_id).await {
                 Ok(SessionEnd::NewDescription) => {
-                    tracing::info!("the node's description changed; telling the managers");
+                    tracing::info!("node description changed; reopening session");
                 }
                 Ok(SessionEnd::Failed(reason)) => {
                     backoff.grow();
-                    tracing::warn!(reason, next_try_within = ?backoff.ceiling(), "session with the managers ended");
+                    tracing::warn!(reason, max_backoff = ?backoff.ceiling(), "agent session failed");
                 }
                 Err(fatal) => return fatal,
             }
         }
     }
 
-    /// Waits out the back-off; a manager that comes up on this very node cuts it short.
+    /// Waits for the backoff delay, or until the local manager starts serving.
     async fn wait(&self, backoff: &Backoff) {
         let delay = backoff.draw(&mut rand::rng());
         tokio::select! {
@@ -284,7 +259,7 @@ impl SessionLoop {
         }
     }
 
-    /// One try to open a session, and the session if it opens.
+    /// Opens one session and runs it to its end.
     async fn session(
         &mut self,
         backoff: &mut Backoff,
@@ -308,8 +283,8 @@ impl SessionLoop {
             Err(end) => return Ok(end),
         };
         session_id.clone_from(&session.id);
-        // To register is no success if what follows has just failed, and may fail again.
-        if !self.was_brief {
+        // Registration alone does not reset the backoff if the last session failed quickly.
+        if !self.failed_quickly {
             backoff.reset();
         }
         self.fail_if_untrusted = false;
@@ -321,10 +296,11 @@ impl SessionLoop {
             first
         });
         tracing::info!(manager = session.target(), "registered with the managers");
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let end = session.run(&self.context).await;
-        self.was_brief = matches!(end, SessionEnd::Failed(_)) && begin.elapsed() < BRIEF;
-        if !self.was_brief {
+        self.failed_quickly =
+            matches!(end, SessionEnd::Failed(_)) && started_at.elapsed() < STABLE_AFTER;
+        if !self.failed_quickly {
             backoff.reset();
         }
         Ok(end)
@@ -340,7 +316,7 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
-    /// Waits for the first registration. Fails if the agent ends before.
+    /// Waits for the first registration. Fails if the agent stops first.
     pub async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
         let reached = phase
@@ -354,7 +330,7 @@ impl AgentHandle {
         }
     }
 
-    /// Waits until the agent has ended, by itself or because it was told to.
+    /// Waits until the agent has stopped.
     pub async fn ended(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
         let reached = phase
@@ -367,24 +343,23 @@ impl AgentHandle {
         }
     }
 
-    /// What the managers say about this node and the cluster.
+    /// Subscribes to the managers' view of this node and the cluster.
     pub fn view(&self) -> watch::Receiver<ClusterView> {
         self.view.clone()
     }
 
-    /// The changes of that view which the node has to act on, from the very first one.
+    /// Returns the changes that the node must act on, starting with the initial state.
     pub fn changes(&self) -> NodeChanges {
         NodeChanges::new(self.view.clone())
     }
 
-    /// Ends the session and leaves the tasks running. Returns when everything of the agent
-    /// has ended.
+    /// Stops the agent and waits for it. Tasks keep running.
     pub async fn stop(&self) -> Result<(), AgentError> {
         self.stop.cancel();
         self.ended().await
     }
 
-    /// Removes all tasks, waiting for that at most [`LEAVE_TIMEOUT`], then stops.
+    /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops.
     pub async fn leave(&self) -> Result<Left, AgentError> {
         let left = self.worker.leave(LEAVE_TIMEOUT).await;
         self.stop().await?;
@@ -401,9 +376,9 @@ mod tests {
 
     use super::*;
     use crate::agent::connect::DialError;
-    use crate::agent::remotes::Remote;
+    use crate::agent::remotes::{Remote, SharedRemotes};
     use crate::agent::testutil::{
-        Asked, FakeDialer, FakeManager, Mood, Shared, TestExecutor, complete, incremental, put,
+        Behavior, Call, FakeDialer, FakeManager, Shared, TestExecutor, complete, incremental, put,
         remove, task,
     };
     use crate::api::types::{
@@ -411,10 +386,10 @@ mod tests {
     };
 
     /// An agent with one manager, both in memory; only the task database is on disk.
-    struct Bench {
+    struct Fixture {
         dir: tempfile::TempDir,
         manager: FakeManager,
-        asked: UnboundedReceiver<Asked>,
+        calls: UnboundedReceiver<Call>,
         executor: Arc<TestExecutor>,
         tls_info: watch::Sender<Option<NodeTlsInfo>>,
         remotes: SharedRemotes,
@@ -438,9 +413,9 @@ mod tests {
         }
     }
 
-    impl Bench {
-        fn new() -> Bench {
-            let (manager, asked) = FakeManager::start();
+    impl Fixture {
+        fn new() -> Fixture {
+            let (manager, calls) = FakeManager::start();
             manager.set_message(SessionMessage {
                 node: Some(Node {
                     id: "node".to_owned(),
@@ -451,10 +426,10 @@ mod tests {
                 root_ca: b"root".to_vec(),
                 ..Default::default()
             });
-            Bench {
+            Fixture {
                 dir: tempfile::tempdir().unwrap(),
                 manager,
-                asked,
+                calls,
                 executor: TestExecutor::new(),
                 tls_info: watch::Sender::new(None),
                 remotes: SharedRemotes::new([remote("", "manager:1")]),
@@ -490,36 +465,36 @@ mod tests {
             Agent::start(self.config()).await.unwrap()
         }
 
-        /// The next question of a kind; others are skipped.
-        async fn next<T>(&mut self, wanted: impl Fn(&Asked) -> Option<T>) -> T {
+        /// Returns the next call that `select` accepts, skipping the others.
+        async fn next<T>(&mut self, select: impl Fn(&Call) -> Option<T>) -> T {
             loop {
-                let asked = self.asked.recv().await.unwrap();
-                if let Some(found) = wanted(&asked) {
+                let call = self.calls.recv().await.unwrap();
+                if let Some(found) = select(&call) {
                     return found;
                 }
             }
         }
 
         async fn next_session(&mut self) -> String {
-            self.next(|asked| match asked {
-                Asked::Session { id, .. } => Some(id.clone()),
+            self.next(|call| match call {
+                Call::Session { id, .. } => Some(id.clone()),
                 _ => None,
             })
             .await
         }
 
         async fn next_assignments(&mut self) -> String {
-            self.next(|asked| match asked {
-                Asked::Assignments(id) => Some(id.clone()),
+            self.next(|call| match call {
+                Call::Assignments(id) => Some(id.clone()),
                 _ => None,
             })
             .await
         }
 
-        /// The next report of a task.
+        /// Returns the next reported state of a task.
         async fn next_state(&mut self, task: &str) -> i32 {
-            self.next(|asked| match asked {
-                Asked::Statuses(call) => call
+            self.next(|call| match call {
+                Call::Statuses(call) => call
                     .iter()
                     .find(|(id, _)| id == task)
                     .map(|(_, status)| status.state),
@@ -533,28 +508,28 @@ mod tests {
         }
     }
 
-    fn heartbeat(asked: &Asked) -> Option<String> {
-        match asked {
-            Asked::Heartbeat(id) => Some(id.clone()),
+    fn heartbeat(call: &Call) -> Option<String> {
+        match call {
+            Call::Heartbeat(id) => Some(id.clone()),
             _ => None,
         }
     }
 
-    fn listen(asked: &Asked) -> Option<()> {
-        (*asked == Asked::Listen).then_some(())
+    fn listen(call: &Call) -> Option<()> {
+        (*call == Call::Listen).then_some(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_registers_and_learns_about_the_cluster() {
-        let mut bench = Bench::new();
-        bench.executor.description.lock().hostname = "kernel's name".to_owned();
-        let agent = bench.start().await;
+    async fn registers_and_applies_session_messages() {
+        let mut fixture = Fixture::new();
+        fixture.executor.description.lock().hostname = "kernel's name".to_owned();
+        let agent = fixture.start().await;
         agent.ready().await.unwrap();
-        let Asked::Session { id, description } = bench.asked.recv().await.unwrap() else {
+        let Call::Session { id, description } = fixture.calls.recv().await.unwrap() else {
             panic!("the first call opens a session");
         };
         assert_eq!((id.as_str(), description.hostname.as_str()), ("", "box"));
-        assert_eq!(bench.next(heartbeat).await, "session-1");
+        assert_eq!(fixture.next(heartbeat).await, "session-1");
 
         let mut changes = agent.changes();
         use crate::agent::view::NodeChange;
@@ -564,11 +539,14 @@ mod tests {
             changes.next().await,
             Some(NodeChange::Role(NodeRole::Worker))
         );
-        assert_eq!(bench.remotes.watch().borrow()[0], remote("m1", "manager:1"));
-        let log = bench.executor.taken_log();
+        assert_eq!(
+            fixture.remotes.watch().borrow()[0],
+            remote("m1", "manager:1")
+        );
+        let log = fixture.executor.take_log();
         assert_eq!(log[..2], ["configure node", "6 keys"]);
 
-        // Further messages count too; a status alone is no change for the executor.
+        // Later messages apply too, but a status change does not reconfigure the executor.
         let mut node = Node {
             id: "node".to_owned(),
             ..Default::default()
@@ -581,15 +559,15 @@ mod tests {
                 ..Default::default()
             })
         };
-        bench.manager.say(message(&node));
+        fixture.manager.send_session(message(&node));
         node.role = NodeRole::Manager as i32;
-        bench.manager.say(message(&node));
+        fixture.manager.send_session(message(&node));
         assert_eq!(
             changes.next().await,
             Some(NodeChange::Role(NodeRole::Manager))
         );
-        assert_eq!(bench.remotes.watch().borrow().len(), 2);
-        let configured = bench.executor.taken_log();
+        assert_eq!(fixture.remotes.watch().borrow().len(), 2);
+        let configured = fixture.executor.take_log();
         let count = configured.iter().filter(|l| l.starts_with("configure"));
         assert_eq!(count.count(), 1);
         agent.stop().await.unwrap();
@@ -597,124 +575,126 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_list_of_managers_is_remembered() {
-        let bench = Bench::new();
-        let agent = bench.start().await;
+    async fn manager_list_is_persisted() {
+        let fixture = Fixture::new();
+        let agent = fixture.start().await;
         agent.ready().await.unwrap();
-        let path = bench.dir.path().join("state.json");
-        let wanted = [remote("m1", "manager:1")];
-        while !crate::agent::remotes::load(&path).is_ok_and(|list| list == wanted) {
+        let path = fixture.dir.path().join("state.json");
+        let expected = [remote("m1", "manager:1")];
+        while !crate::agent::remotes::load(&path).is_ok_and(|list| list == expected) {
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn heartbeats_follow_the_period_they_are_given() {
-        let mut bench = Bench::new();
-        bench.manager.set_period(7);
-        let agent = bench.start().await;
+    async fn heartbeats_use_period_from_manager() {
+        let mut fixture = Fixture::new();
+        fixture.manager.set_period(7);
+        let agent = fixture.start().await;
         agent.ready().await.unwrap();
-        bench.next(heartbeat).await;
-        let begin = Instant::now();
+        fixture.next(heartbeat).await;
+        let started_at = Instant::now();
         for _ in 0..3 {
-            bench.next(heartbeat).await;
+            fixture.next(heartbeat).await;
         }
-        let waited = begin.elapsed().as_secs_f64();
+        let waited = started_at.elapsed().as_secs_f64();
         assert!((21.0..21.5).contains(&waited), "{waited}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_description_opens_a_session_with_the_same_id() {
-        let mut bench = Bench::new();
-        let _agent = bench.start().await;
-        assert_eq!(bench.next_session().await, "");
-        bench.next(heartbeat).await;
+    async fn new_description_reopens_session_with_same_id() {
+        let mut fixture = Fixture::new();
+        let _agent = fixture.start().await;
+        assert_eq!(fixture.next_session().await, "");
+        fixture.next(heartbeat).await;
 
-        // Nothing changes: no new session, however long.
-        bench.tls_info.send_replace(None);
+        // Without a change, the session stays open.
+        fixture.tls_info.send_replace(None);
         let quiet = Instant::now() + Duration::from_secs(300);
         while Instant::now() < quiet {
-            let asked = bench.asked.recv().await.unwrap();
-            assert!(!matches!(asked, Asked::Session { .. }), "{asked:?}");
+            let call = fixture.calls.recv().await.unwrap();
+            assert!(!matches!(call, Call::Session { .. }), "{call:?}");
         }
 
-        // The executor's part is looked at every 20 s.
-        let begin = Instant::now();
-        bench.executor.description.lock().fips = true;
-        assert_eq!(bench.next_session().await, "session-1");
-        assert!(begin.elapsed() <= Duration::from_millis(20_100));
+        // The executor's description is polled every 20 s.
+        let started_at = Instant::now();
+        fixture.executor.description.lock().fips = true;
+        assert_eq!(fixture.next_session().await, "session-1");
+        assert!(started_at.elapsed() <= Duration::from_millis(20_100));
 
-        // The certificate's part at once, and there is no pause before the new session.
-        bench.next(heartbeat).await;
-        let begin = Instant::now();
+        // A TLS change applies immediately, without backoff.
+        fixture.next(heartbeat).await;
+        let started_at = Instant::now();
         let info = NodeTlsInfo {
             trust_root: b"new".to_vec(),
             ..Default::default()
         };
-        bench.tls_info.send_replace(Some(info.clone()));
-        let described = bench
-            .next(|asked| match asked {
-                Asked::Session { id, description } => Some((id.clone(), description.clone())),
+        fixture.tls_info.send_replace(Some(info.clone()));
+        let described = fixture
+            .next(|call| match call {
+                Call::Session { id, description } => Some((id.clone(), description.clone())),
                 _ => None,
             })
             .await;
         assert_eq!(described.0, "session-1");
         assert_eq!(described.1.tls_info, Some(info));
-        assert!(begin.elapsed() < Duration::from_millis(50));
+        assert!(started_at.elapsed() < Duration::from_millis(50));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_comes_back_whatever_its_manager_does() {
-        let mut bench = Bench::new();
-        let _agent = bench.start().await;
-        bench.next_session().await;
-        bench.next(heartbeat).await;
+    async fn reconnects_after_any_session_failure() {
+        let mut fixture = Fixture::new();
+        let _agent = fixture.start().await;
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
 
-        // The session stream ends, with and without a word.
-        bench
+        // The session stream ends, with and without an error.
+        fixture
             .manager
-            .say(Err(Status::aborted("node must disconnect")));
-        assert_eq!(bench.next_session().await, "session-1");
-        bench.next(heartbeat).await;
-        bench.manager.hang_up();
-        assert_eq!(bench.next_session().await, "session-1");
-        bench.next(heartbeat).await;
+            .send_session(Err(Status::aborted("node must disconnect")));
+        assert_eq!(fixture.next_session().await, "session-1");
+        fixture.next(heartbeat).await;
+        fixture.manager.hang_up();
+        assert_eq!(fixture.next_session().await, "session-1");
+        fixture.next(heartbeat).await;
 
-        // Heartbeats are refused, or not answered. A mood counts from the next beat on.
-        bench
+        // Heartbeats fail or time out. Each setting applies from the next heartbeat.
+        fixture
             .manager
-            .set_heartbeat(Mood::Bad(Status::invalid_argument("session invalid")));
-        bench.next_session().await;
-        bench.next(heartbeat).await;
-        bench.manager.set_heartbeat(Mood::Silent);
-        bench.next_session().await;
-        bench.next(heartbeat).await;
-        bench.manager.set_heartbeat(Mood::Well);
-        bench.next_session().await;
-        bench.next(heartbeat).await;
+            .set_heartbeat(Behavior::Fail(Status::invalid_argument("session invalid")));
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
+        fixture.manager.set_heartbeat(Behavior::Hang);
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
+        fixture.manager.set_heartbeat(Behavior::Succeed);
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
 
-        // The log broker fails; one that is not there at all does not matter.
-        bench
+        // A failing log broker ends the session, unlike an unimplemented one.
+        fixture
             .manager
-            .set_logs(Some(Mood::Bad(Status::unavailable("no"))));
-        bench.manager.hang_up();
-        bench.next_session().await;
-        bench.next(listen).await;
-        bench.next_session().await;
-        bench.manager.set_logs(Some(Mood::Well));
+            .set_logs(Some(Behavior::Fail(Status::unavailable("no"))));
+        fixture.manager.hang_up();
+        fixture.next_session().await;
+        fixture.next(listen).await;
+        fixture.next_session().await;
+        fixture.manager.set_logs(Some(Behavior::Succeed));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delays_grow_with_failures_and_start_over_after_success() {
-        let mut bench = Bench::new();
-        bench.manager.set_session(Mood::Bad(Status::unavailable(
-            "node node exceeded rate limit count of registrations",
-        )));
-        let _agent = bench.start().await;
-        bench.next_session().await;
+    async fn backoff_grows_and_resets_after_success() {
+        let mut fixture = Fixture::new();
+        fixture
+            .manager
+            .set_session(Behavior::Fail(Status::unavailable(
+                "node node exceeded rate limit count of registrations",
+            )));
+        let _agent = fixture.start().await;
+        fixture.next_session().await;
         let mut last = Instant::now();
         for ceiling_ms in [100, 300, 700, 1500, 3100, 6300, 8000, 8000] {
-            bench.next_session().await;
+            fixture.next_session().await;
             let waited = last.elapsed();
             assert!(
                 waited <= Duration::from_millis(ceiling_ms + 50),
@@ -722,21 +702,21 @@ mod tests {
             );
             last = Instant::now();
         }
-        bench.manager.set_session(Mood::Well);
-        bench.next_session().await;
-        bench.next(heartbeat).await;
-        bench.manager.hang_up();
+        fixture.manager.set_session(Behavior::Succeed);
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
+        fixture.manager.hang_up();
         let last = Instant::now();
-        bench.next_session().await;
+        fixture.next_session().await;
         assert!(last.elapsed() <= Duration::from_millis(150));
 
-        // A manager that takes the call and says nothing is given 5 s.
-        tokio::time::sleep(2 * BRIEF).await;
-        bench.manager.set_session(Mood::Silent);
-        bench.manager.hang_up();
-        bench.next_session().await;
+        // Registration times out after 5 s.
+        tokio::time::sleep(2 * STABLE_AFTER).await;
+        fixture.manager.set_session(Behavior::Hang);
+        fixture.manager.hang_up();
+        fixture.next_session().await;
         let last = Instant::now();
-        bench.next_session().await;
+        fixture.next_session().await;
         let waited = last.elapsed();
         assert!(
             waited >= Duration::from_secs(5) && waited < Duration::from_millis(5350),
@@ -744,29 +724,29 @@ mod tests {
         );
     }
 
-    // A node whose disk is full, for instance, can register, and nothing more.
+    // For example, a node with a full disk can register but not accept assignments.
     #[tokio::test(start_paused = true)]
-    async fn delays_grow_too_when_sessions_fail_at_once() {
-        let mut bench = Bench::new();
-        let refused = Status::unavailable("no");
-        bench.manager.set_heartbeat(Mood::Bad(refused));
-        let _agent = bench.start().await;
-        let begin = Instant::now();
+    async fn backoff_grows_when_sessions_fail_quickly() {
+        let mut fixture = Fixture::new();
+        let status = Status::unavailable("no");
+        fixture.manager.set_heartbeat(Behavior::Fail(status));
+        let _agent = fixture.start().await;
+        let started_at = Instant::now();
         for _ in 0..20 {
-            bench.next_session().await;
+            fixture.next_session().await;
         }
-        let took = begin.elapsed();
+        let took = started_at.elapsed();
         assert!(took > Duration::from_secs(15), "{took:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_foreign_manager_ends_only_a_node_that_never_registered() {
+    async fn untrusted_manager_is_fatal_only_before_registration() {
         let foreign = || Some(DialError::Untrusted("unknown issuer".to_owned()));
-        let bench = Bench::new();
-        bench.manager.refuse(foreign());
+        let fixture = Fixture::new();
+        fixture.manager.set_dial_error(foreign());
         let config = AgentConfig {
             fail_if_untrusted: true,
-            ..bench.config()
+            ..fixture.config()
         };
         let agent = Agent::start(config).await.unwrap();
         let error = agent.ready().await.unwrap_err();
@@ -774,131 +754,133 @@ mod tests {
         assert!(error.to_string().contains("unknown issuer"), "{error}");
         assert!(agent.ended().await.is_err());
 
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let config = AgentConfig {
             fail_if_untrusted: true,
-            ..bench.config()
+            ..fixture.config()
         };
         let _agent = Agent::start(config).await.unwrap();
-        bench.next_session().await;
-        bench.next(heartbeat).await;
-        bench.manager.refuse(foreign());
-        bench.manager.hang_up();
+        fixture.next_session().await;
+        fixture.next(heartbeat).await;
+        fixture.manager.set_dial_error(foreign());
+        fixture.manager.hang_up();
         tokio::time::sleep(Duration::from_secs(60)).await;
-        bench.manager.refuse(None);
-        bench.next_session().await;
+        fixture.manager.set_dial_error(None);
+        fixture.next_session().await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn assignments_are_run_and_reported() {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
-        bench
+        fixture
             .manager
             .set_assignments(Some(complete(vec![running("a")])));
-        let agent = bench.start().await;
-        bench.until_state("a", TaskState::Running).await;
-        bench.manager.assign(incremental(1, vec![running("b")]));
-        bench.until_state("b", TaskState::Running).await;
-        bench.executor.exit("b");
-        bench.until_state("b", TaskState::Complete).await;
-        bench.manager.assign(incremental(2, vec![remove("b")]));
+        let agent = fixture.start().await;
+        fixture.until_state("a", TaskState::Running).await;
+        fixture.manager.assign(incremental(1, vec![running("b")]));
+        fixture.until_state("b", TaskState::Running).await;
+        fixture.executor.exit("b");
+        fixture.until_state("b", TaskState::Complete).await;
+        fixture.manager.assign(incremental(2, vec![remove("b")]));
 
-        // After a new registration everything is reported again, and only what is still there.
-        bench.manager.set_assignments(None);
-        bench.manager.hang_up();
-        bench.next_session().await;
-        assert_eq!(bench.next_state("a").await, TaskState::Running as i32);
+        // A new session reports the remaining tasks again.
+        fixture.manager.set_assignments(None);
+        fixture.manager.hang_up();
+        fixture.next_session().await;
+        assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
 
         // Stopping leaves the tasks alone.
-        bench.executor.taken_log();
+        fixture.executor.take_log();
         agent.stop().await.unwrap();
-        assert!(bench.executor.taken_log().is_empty());
+        assert!(fixture.executor.take_log().is_empty());
         agent.ended().await.unwrap();
         agent.ready().await.unwrap_err();
 
-        // The next agent knows them before it has a manager, and reports them when it has one.
-        bench
+        // A restarted agent resumes the tasks without a manager and reports them later.
+        fixture
             .manager
-            .refuse(Some(DialError::Failed("away".to_owned())));
-        let agent = bench.start().await;
-        bench.manager.refuse(None);
-        assert_eq!(bench.next_state("a").await, TaskState::Running as i32);
-        assert!(!bench.executor.taken_log().contains(&"start a".to_owned()));
-        // From here on the disk is waited for, which takes real time.
+            .set_dial_error(Some(DialError::Failed("away".to_owned())));
+        let agent = fixture.start().await;
+        fixture.manager.set_dial_error(None);
+        assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
+        assert!(!fixture.executor.take_log().contains(&"start a".to_owned()));
+        // Leaving waits for the disk, which needs real time.
         tokio::time::resume();
         assert_eq!(agent.leave().await.unwrap(), Left::Clean);
-        assert!(bench.executor.taken_log().contains(&"remove a".to_owned()));
+        assert!(fixture.executor.take_log().contains(&"remove a".to_owned()));
     }
 
-    /// A list that does not follow is not applied; everything is asked for again.
     #[tokio::test(start_paused = true)]
-    async fn a_gap_is_healed_by_a_complete_list() {
-        let mut bench = Bench::new();
+    async fn sequence_gap_triggers_resync() {
+        let mut fixture = Fixture::new();
         let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
-        bench
+        fixture
             .manager
             .set_assignments(Some(complete(vec![running("a")])));
-        let _agent = bench.start().await;
-        bench.until_state("a", TaskState::Running).await;
-        bench.executor.taken_log();
-        bench
+        let _agent = fixture.start().await;
+        fixture.until_state("a", TaskState::Running).await;
+        fixture.executor.take_log();
+        fixture
             .manager
             .assign(incremental(5, vec![running("wrong"), remove("a")]));
-        bench.next_assignments().await;
-        bench.manager.assign(incremental(1, vec![running("b")]));
-        bench.until_state("b", TaskState::Running).await;
-        let log = bench.executor.taken_log();
+        fixture.next_assignments().await;
+        fixture.manager.assign(incremental(1, vec![running("b")]));
+        fixture.until_state("b", TaskState::Running).await;
+        let log = fixture.executor.take_log();
         assert!(
             !log.iter()
                 .any(|line| line.contains("wrong") || line == "remove a"),
             "{log:?}"
         );
 
-        // A manager that never gets it right costs the session, not a busy loop.
-        bench
+        // Persistent gaps end the session instead of causing a busy loop.
+        fixture
             .manager
             .set_assignments(Some(incremental(3, vec![running("wrong")])));
-        bench.manager.hang_up();
-        bench.next_session().await;
-        let mut asked = 0;
+        fixture.manager.hang_up();
+        fixture.next_session().await;
+        let mut requests = 0;
         loop {
-            match bench.asked.recv().await.unwrap() {
-                Asked::Assignments(_) => asked += 1,
-                Asked::Session { .. } => break,
+            match fixture.calls.recv().await.unwrap() {
+                Call::Assignments(_) => requests += 1,
+                Call::Session { .. } => break,
                 _ => {}
             }
         }
-        assert_eq!(asked, 4);
+        assert_eq!(requests, 4);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_own_manager_is_preferred_and_noticed_at_once() {
-        let mut bench = Bench::new();
-        let (own, mut own_asked) = FakeManager::start();
-        bench
+    async fn local_manager_is_used_as_soon_as_it_serves() {
+        let mut fixture = Fixture::new();
+        let (own, mut local_calls) = FakeManager::start();
+        fixture
             .manager
-            .set_session(Mood::Bad(Status::unavailable("no leader")));
-        let agent = bench.start().await;
+            .set_session(Behavior::Fail(Status::unavailable("no leader")));
+        let agent = fixture.start().await;
         for _ in 0..8 {
-            bench.next_session().await;
+            fixture.next_session().await;
         }
-        let begin = Instant::now();
-        bench.local.send_replace(Some(own.channel().await));
+        let started_at = Instant::now();
+        fixture.local.send_replace(Some(own.channel().await));
         agent.ready().await.unwrap();
-        assert!(begin.elapsed() < Duration::from_millis(20), "no back-off");
+        assert!(
+            started_at.elapsed() < Duration::from_millis(20),
+            "no back-off"
+        );
         assert!(matches!(
-            own_asked.recv().await,
-            Some(Asked::Session { .. })
+            local_calls.recv().await,
+            Some(Call::Session { .. })
         ));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_without_managers_waits_for_one() {
-        let bench = Bench::new();
+    async fn waits_while_no_manager_is_known() {
+        let fixture = Fixture::new();
         let config = AgentConfig {
             broker: Broker::remote_only(SharedRemotes::new([]), Arc::new(FakeDialer::default())),
-            ..bench.config()
+            ..fixture.config()
         };
         let agent = Agent::start(config).await.unwrap();
         let early = tokio::time::timeout(Duration::from_secs(600), agent.ready()).await;
@@ -908,12 +890,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_worker_directory_is_private() {
+    async fn worker_directory_is_private() {
         use std::os::unix::fs::PermissionsExt as _;
-        let bench = Bench::new();
-        let agent = bench.start().await;
+        let fixture = Fixture::new();
+        let agent = fixture.start().await;
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode(&bench.dir.path().join("worker")), 0o700);
+        assert_eq!(mode(&fixture.dir.path().join("worker")), 0o700);
         agent.stop().await.unwrap();
     }
 
@@ -922,33 +904,33 @@ mod tests {
         use super::*;
 
         #[tokio::test]
-        async fn tasks_that_the_disk_does_not_take_are_given_back() {
+        async fn tasks_are_rejected_if_they_cannot_be_stored() {
             let scenario = fail::FailScenario::setup();
-            let mut bench = Bench::new();
+            let mut fixture = Fixture::new();
             let assigned = task("a", TaskState::Running, TaskState::Assigned);
             let list = complete(vec![put(assigned)]);
-            bench.manager.set_assignments(Some(list));
+            fixture.manager.set_assignments(Some(list));
             fail::cfg("tasks::write", "return").unwrap();
-            let _agent = bench.start().await;
-            bench.until_state("a", TaskState::Rejected).await;
-            // If the managers still want it here, it runs as soon as there is room.
+            let _agent = fixture.start().await;
+            fixture.until_state("a", TaskState::Rejected).await;
+            // A task that is still assigned runs once the disk recovers.
             fail::remove("tasks::write");
-            bench.until_state("a", TaskState::Running).await;
+            fixture.until_state("a", TaskState::Running).await;
             scenario.teardown();
         }
 
         #[tokio::test(start_paused = true)]
-        async fn a_node_whose_disk_hangs_falls_silent() {
+        async fn heartbeats_stop_while_disk_hangs() {
             let scenario = fail::FailScenario::setup();
-            let mut bench = Bench::new();
+            let mut fixture = Fixture::new();
             fail::cfg("tasks::write", "pause").unwrap();
-            let _agent = bench.start().await;
-            bench.next_session().await;
-            assert_eq!(bench.next_session().await, "session-1");
-            let silence = tokio::time::timeout(Duration::from_secs(600), bench.next(heartbeat));
+            let _agent = fixture.start().await;
+            fixture.next_session().await;
+            assert_eq!(fixture.next_session().await, "session-1");
+            let silence = tokio::time::timeout(Duration::from_secs(600), fixture.next(heartbeat));
             assert!(silence.await.is_err());
             fail::remove("tasks::write");
-            bench.next(heartbeat).await;
+            fixture.next(heartbeat).await;
             scenario.teardown();
         }
     }

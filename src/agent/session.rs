@@ -1,63 +1,80 @@
-//! One session with a manager: from the registration to the first error.
+//! A single session with a manager, from registration to the first error.
 //!
-//! A session is one connection with a `Session` stream, heartbeats, an `Assignments` stream and a
-//! subscription to log requests. Any error of any of them ends all of it; the agent then starts a new one.
-//! Nothing here outlives the session: what the managers said goes to the view, the worker and the
-//! reporter.
-//!
-//! Checks that the lists of one stream of assignments follow each other without a gap.
-//!
-//! A stream begins with a complete list; each further one says which state it applies to and which it
-//! results in. After a gap the reference is forgotten, so that the fresh stream
-//! starts clean ("Do better" 22).
+//! A session is one connection that carries the `Session` stream, heartbeats, the `Assignments`
+//! stream and log subscriptions. A failure of any of them ends the session, and the agent opens a
+//! new one. All state that outlives it is in [`Context`].
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::connect::Connection;
-use super::reporter::ReportChannel;
-use super::run::Context;
-use super::view::same_node;
-use super::worker::ListKind;
+use super::exec::{Executor, ExecutorError};
+use super::remotes::SharedRemotes;
+use super::reporter::{ReportChannel, Reporter};
+use super::view::{ClusterView, same_node};
+use super::worker::{ListKind, Worker};
 use crate::api::time;
 use crate::api::types::assignments_message::Type;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::log_broker_client::LogBrokerClient;
 use crate::api::types::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, ListenSubscriptionsRequest,
-    NodeDescription, SessionMessage, SessionRequest,
+    NodeDescription, NodeTlsInfo, SessionMessage, SessionRequest,
 };
 
-/// Time from the call to the first session message.
+/// Timeout for the first session message.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for one heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Heartbeat period if the manager names none.
+/// Heartbeat period if the manager sends none.
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
-/// Shortest heartbeat period that is obeyed: a bound on what a mistaken answer can cost.
+/// Lower bound on the period, so that a bad response cannot cause a busy loop.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
-/// How often the node's description is compared.
+/// Interval for checking whether the node description has changed.
 const DESCRIPTION_PERIOD: Duration = Duration::from_secs(20);
-/// Pause before the stream of assignments is opened again after a gap; twice as long each time.
-const GAP_PAUSE: Duration = Duration::from_millis(100);
+/// Base delay before reopening the assignment stream after a gap. It doubles per gap.
+const GAP_DELAY: Duration = Duration::from_millis(100);
 /// More gaps than this in a row end the session.
 const GAPS_MAX: u32 = 3;
-/// How long a session goes on whose assignments could not be taken, so that the managers hear which.
-const REFUSAL_TIME: Duration = Duration::from_secs(1);
-/// How long the worker may take for a list of assignments: it waits for the disk once.
-const TAKING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before ending a session whose assignments failed, so that the rejections are reported.
+const REJECTION_GRACE: Duration = Duration::from_secs(1);
+/// Timeout for applying an assignment set, which needs one synced write.
+const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest message accepted.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Why a session ended.
+/// The agent state that sessions use.
+pub(crate) struct Context {
+    pub(crate) worker: Worker,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) executor: Arc<dyn Executor>,
+    pub(crate) remotes: SharedRemotes,
+    pub(crate) view: watch::Sender<ClusterView>,
+    pub(crate) tls_info: watch::Receiver<Option<NodeTlsInfo>>,
+    pub(crate) hostname: String,
+}
+
+impl Context {
+    /// Builds the node description.
+    pub(crate) async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+        let mut description = self.executor.describe().await?;
+        if !self.hostname.is_empty() {
+            description.hostname.clone_from(&self.hostname);
+        }
+        description.tls_info = self.tls_info.borrow().clone();
+        Ok(description)
+    }
+}
+
+/// The reason a session ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionEnd {
-    /// The node has another description than it registered with.
+    /// The node description has changed since registration.
     #[error("the node's description changed")]
     NewDescription,
     #[error("{0}")]
@@ -78,12 +95,12 @@ pub(crate) struct Session {
     client: DispatcherClient<Channel>,
     connection: Connection,
     messages: Streaming<SessionMessage>,
-    /// What the node registered with.
+    /// The description sent at registration.
     description: NodeDescription,
 }
 
 impl Session {
-    /// Registers with a manager, or takes up the session `previous_id` again.
+    /// Registers with a manager, resuming the session `previous_id` if possible.
     pub(crate) async fn register(
         context: &Context,
         connection: Connection,
@@ -113,7 +130,7 @@ impl Session {
                     messages,
                     description,
                 };
-                take_message(context, first).await;
+                handle_message(context, first).await;
                 Ok(session)
             }
             Err(end) => {
@@ -149,7 +166,7 @@ impl Session {
             Some(status) = reports_failed.recv() => failed("cannot report task statuses", &status),
         };
         context.reporter.session_ended();
-        // A new description is a fresh session with whoever is chosen; it says nothing about this one.
+        // A description change is not the manager's fault and does not lower its weight.
         if matches!(end, SessionEnd::Failed(_)) {
             self.connection.close(false);
         }
@@ -169,11 +186,9 @@ async fn open(
         .into_inner();
     match messages.message().await {
         Ok(Some(first)) if !first.session_id.is_empty() => Ok((first, messages)),
-        Ok(Some(_)) => Err(SessionEnd::Failed(
-            "the manager named no session".to_owned(),
-        )),
+        Ok(Some(_)) => Err(SessionEnd::Failed("manager sent no session ID".to_owned())),
         Ok(None) => Err(SessionEnd::Failed(
-            "the manager closed the session at once".to_owned(),
+            "manager closed the session during registration".to_owned(),
         )),
         Err(status) => Err(failed("cannot open a session", &status)),
     }
@@ -182,19 +197,19 @@ async fn open(
 async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage>) -> SessionEnd {
     loop {
         match messages.message().await {
-            Ok(Some(message)) => take_message(context, message).await,
+            Ok(Some(message)) => handle_message(context, message).await,
             Ok(None) => return SessionEnd::Failed("the manager closed the session".to_owned()),
             Err(status) => return failed("session ended", &status),
         }
     }
 }
 
-/// Acts on what a manager says about the node and the cluster.
-async fn take_message(context: &Context, message: SessionMessage) {
+/// Applies a session message to the manager list, the view and the executor.
+async fn handle_message(context: &Context, message: SessionMessage) {
     context.remotes.take_list(&message.managers);
     let before = context.view.borrow().clone();
     context.view.send_if_modified(|view| {
-        view.take(message);
+        view.apply(message);
         *view != before
     });
     let after = context.view.borrow().clone();
@@ -202,12 +217,12 @@ async fn take_message(context: &Context, message: SessionMessage) {
         && let Some(node) = after.node.clone()
         && let Err(error) = context.executor.configure(node).await
     {
-        tracing::error!(%error, "cannot configure the executor for this node");
+        tracing::error!(%error, "failed to configure executor");
     }
     if before.network_keys != after.network_keys
         && let Err(error) = context.executor.set_network_keys(after.network_keys).await
     {
-        tracing::error!(%error, "cannot hand the network keys to the executor");
+        tracing::error!(%error, "failed to set network keys");
     }
 }
 
@@ -216,10 +231,10 @@ async fn heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -
         let request = HeartbeatRequest {
             session_id: session_id.clone(),
         };
-        let answer = tokio::time::timeout(HEARTBEAT_TIMEOUT, client.heartbeat(request)).await;
-        let period = match answer {
-            Ok(Ok(answer)) => answer.into_inner().period,
-            Ok(Err(status)) => return failed("heartbeat refused", &status),
+        let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, client.heartbeat(request)).await;
+        let period = match response {
+            Ok(Ok(response)) => response.into_inner().period,
+            Ok(Err(status)) => return failed("heartbeat failed", &status),
             Err(_) => return SessionEnd::Failed("heartbeat timed out".to_owned()),
         };
         let period = match time::to_std_or_zero(period.as_ref()) {
@@ -230,7 +245,7 @@ async fn heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -
     }
 }
 
-/// Reads assignments and has the worker apply them. A gap is healed by asking for everything again.
+/// Passes assignments to the worker. After a gap, reopens the stream to get a complete set.
 async fn assignments(
     context: &Context,
     mut client: DispatcherClient<Channel>,
@@ -243,16 +258,16 @@ async fn assignments(
         };
         let mut stream = match client.assignments(request).await {
             Ok(stream) => stream.into_inner(),
-            Err(status) => return failed("cannot ask for assignments", &status),
+            Err(status) => return failed("cannot open assignment stream", &status),
         };
         let mut sequence = Sequence::default();
         loop {
             let message = match stream.message().await {
                 Ok(Some(message)) => message,
                 Ok(None) => {
-                    return SessionEnd::Failed("the manager ended the assignments".to_owned());
+                    return SessionEnd::Failed("manager closed the assignment stream".to_owned());
                 }
-                Err(status) => return failed("assignments ended", &status),
+                Err(status) => return failed("assignment stream failed", &status),
             };
             let kind = match sequence.check(&message) {
                 SequenceCheck::Complete => ListKind::Complete,
@@ -261,28 +276,28 @@ async fn assignments(
                     tracing::warn!(
                         applies_to = message.applies_to,
                         results_in = message.results_in,
-                        "a list of assignments does not follow the one before; asking for all of them"
+                        "gap in assignment sequence; resynchronizing"
                     );
                     break;
                 }
             };
-            // Beyond that its disk hangs. The next session begins with a question to the worker, and without an answer
-            // there are no heartbeats: the node is down, and what it was given goes to others.
-            let taking = context.worker.assign(kind, message.changes);
-            let Ok(taken) = tokio::time::timeout(TAKING_TIMEOUT, taking).await else {
-                return SessionEnd::Failed("the disk does not take the assignments".to_owned());
+            // A timeout means that the disk hangs. The next session then blocks on the worker
+            // before its first heartbeat, so the node is marked down and its tasks are rescheduled.
+            let applying = context.worker.assign(kind, message.changes);
+            let Ok(applied) = tokio::time::timeout(ASSIGN_TIMEOUT, applying).await else {
+                return SessionEnd::Failed("timed out storing assignments".to_owned());
             };
-            if let Err(error) = taken {
-                tokio::time::sleep(REFUSAL_TIME).await;
+            if let Err(error) = applied {
+                tokio::time::sleep(REJECTION_GRACE).await;
                 return SessionEnd::Failed(error.to_string());
             }
             gaps = 0;
         }
         gaps += 1;
         if gaps > GAPS_MAX {
-            return SessionEnd::Failed("the lists of assignments never fit together".to_owned());
+            return SessionEnd::Failed("too many gaps in the assignment sequence".to_owned());
         }
-        tokio::time::sleep(GAP_PAUSE * 2u32.pow(gaps)).await;
+        tokio::time::sleep(GAP_DELAY * 2u32.pow(gaps)).await;
     }
 }
 
@@ -321,7 +336,7 @@ async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     }
 }
 
-/// Ends the session when the node no longer is what it registered as.
+/// Ends the session when the node description changes.
 async fn description_changes(context: &Context, registered: &NodeDescription) -> SessionEnd {
     let mut tls_info = context.tls_info.clone();
     tls_info.mark_unchanged();
@@ -334,39 +349,40 @@ async fn description_changes(context: &Context, registered: &NodeDescription) ->
             Ok(now) if now != *registered => return SessionEnd::NewDescription,
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot describe this node; its last description stands")
+                tracing::warn!(%error, "failed to describe node; keeping the last description")
             }
         }
     }
 }
 
-/// What to do with a list.
+/// The classification of an assignment message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SequenceCheck {
-    /// It is everything: what is not in it goes.
+    /// Replaces all assignments.
     Complete,
-    /// It changes what the lists before have built up.
+    /// Applies on top of the previous message.
     Incremental,
-    /// It must not be applied; the stream is useless from here on.
+    /// Out of sequence. It must not be applied, and the stream must be reopened.
     Gap,
 }
 
-/// The state that the lists of one stream have built up so far.
+/// The gap detector of an assignment stream. The stream starts with a complete set, and each later
+/// message's `applies_to` must equal the previous `results_in`.
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
-    /// `None` before the first list.
+    /// The last `results_in`, or `None` at the start and after a gap.
     reference: Option<String>,
 }
 
 impl Sequence {
-    /// Judges the next list of the stream.
+    /// Classifies the next message.
     pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
         let follows = match &self.reference {
             None => complete,
             Some(reference) => *reference == message.applies_to,
         };
-        // A complete list in the middle of a stream stands on its own only if it says so.
+        // A complete set restarts the sequence only if its `applies_to` is empty.
         let fresh = complete && message.applies_to.is_empty();
         if !follows && !fresh {
             self.reference = None;
@@ -395,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn chained_lists_are_taken() {
+    fn consecutive_messages_are_accepted() {
         let mut sequence = Sequence::default();
         let complete = list(Type::Complete, "", "1");
         assert_eq!(sequence.check(&complete), SequenceCheck::Complete);
@@ -410,12 +426,12 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_found_and_forgotten() {
+    fn gap_requires_complete_set() {
         let mut sequence = Sequence::default();
         assert_eq!(
             sequence.check(&list(Type::Incremental, "1", "2")),
             SequenceCheck::Gap,
-            "a stream begins with everything"
+            "a stream must start with a complete set"
         );
         assert_eq!(
             sequence.check(&list(Type::Complete, "", "1")),
@@ -428,7 +444,7 @@ mod tests {
         assert_eq!(
             sequence.check(&list(Type::Incremental, "1", "2")),
             SequenceCheck::Gap,
-            "nothing follows a gap but a complete list"
+            "only a complete set may follow a gap"
         );
         assert_eq!(
             sequence.check(&list(Type::Complete, "", "1")),

@@ -1,4 +1,4 @@
-//! Doubles for the agent's tests: a manager in memory, and an executor that runs nothing.
+//! Test doubles: an in-memory manager and a recording executor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::api::types::dispatcher_server::{Dispatcher, DispatcherServer};
 use crate::api::types::log_broker_server::{LogBroker, LogBrokerServer};
 use crate::api::types::*;
 
-/// What an executor double saw, in order.
+/// The calls that a [`TestExecutor`] received, in order.
 pub(crate) type Log = Arc<Mutex<Vec<String>>>;
 
-/// Tasks run until they are told to end; `exit` ends one.
+/// An executor whose tasks run until [`Self::exit`] is called.
 #[derive(Default)]
 pub(crate) struct TestExecutor {
     pub(crate) log: Log,
@@ -38,11 +38,11 @@ impl TestExecutor {
         Arc::default()
     }
 
-    fn note(&self, text: String) {
+    fn record(&self, text: String) {
         self.log.lock().push(text);
     }
 
-    pub(crate) fn taken_log(&self) -> Vec<String> {
+    pub(crate) fn take_log(&self) -> Vec<String> {
         std::mem::take(&mut self.log.lock())
     }
 
@@ -56,7 +56,7 @@ impl TestExecutor {
     }
 }
 
-/// So that the executor can be shared between a test and the agent.
+/// A [`TestExecutor`] shared between a test and the agent.
 pub(crate) struct Shared(pub(crate) Arc<TestExecutor>);
 
 impl Executor for Shared {
@@ -65,7 +65,7 @@ impl Executor for Shared {
     }
 
     fn configure(&self, node: Arc<Node>) -> BoxFuture<'_, Result<(), ExecutorError>> {
-        self.0.note(format!("configure {}", node.id));
+        self.0.record(format!("configure {}", node.id));
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -73,13 +73,13 @@ impl Executor for Shared {
         &self,
         keys: Arc<Vec<EncryptionKey>>,
     ) -> BoxFuture<'_, Result<(), ExecutorError>> {
-        self.0.note(format!("{} keys", keys.len()));
+        self.0.record(format!("{} keys", keys.len()));
         Box::pin(std::future::ready(Ok(())))
     }
 
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
         if self.0.panicking.lock().as_deref() == Some(&task.id) {
-            panic!("as the test wants it");
+            panic!("injected panic");
         }
         let controller = TestController {
             executor: self.0.clone(),
@@ -93,7 +93,7 @@ impl Executor for Shared {
 
     fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         let ids: Vec<String> = task_ids.into_iter().collect();
-        self.0.note(format!("retain {}", ids.join(" ")));
+        self.0.record(format!("retain {}", ids.join(" ")));
         Box::pin(std::future::ready(()))
     }
 }
@@ -106,7 +106,7 @@ struct TestController {
 
 impl TestController {
     fn done(&self, what: &str) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.executor.note(format!("{what} {}", self.id));
+        self.executor.record(format!("{what} {}", self.id));
         Box::pin(std::future::ready(Ok(())))
     }
 }
@@ -146,9 +146,9 @@ impl Controller for TestController {
     }
 }
 
-/// What a manager double is asked.
+/// A call received by a [`FakeManager`].
 #[derive(Debug, PartialEq)]
-pub(crate) enum Asked {
+pub(crate) enum Call {
     Session {
         id: String,
         description: Box<NodeDescription>,
@@ -159,57 +159,55 @@ pub(crate) enum Asked {
     Listen,
 }
 
-/// How a manager double answers a call.
+/// The response of a [`FakeManager`] to one kind of call.
 #[derive(Clone, Default)]
-pub(crate) enum Mood {
+pub(crate) enum Behavior {
     #[default]
-    Well,
-    /// With this error.
-    Bad(Status),
-    /// Never.
-    Silent,
+    Succeed,
+    Fail(Status),
+    Hang,
 }
 
-type Answers<T> = mpsc::UnboundedSender<Result<T, Status>>;
+type StreamSender<T> = mpsc::UnboundedSender<Result<T, Status>>;
 
 #[derive(Default)]
 struct State {
     sessions: u32,
-    session: Mood,
-    heartbeat: Mood,
-    statuses: Mood,
+    session: Behavior,
+    heartbeat: Behavior,
+    statuses: Behavior,
     /// `None`: the log broker is not implemented.
-    logs: Option<Mood>,
+    logs: Option<Behavior>,
     period: Option<prost_types::Duration>,
     /// The open streams, newest last.
-    session_streams: Vec<Answers<SessionMessage>>,
-    assignment_streams: Vec<Answers<AssignmentsMessage>>,
-    log_streams: Vec<Answers<SubscriptionMessage>>,
-    /// What each first session message says besides the session.
+    session_streams: Vec<StreamSender<SessionMessage>>,
+    assignment_streams: Vec<StreamSender<AssignmentsMessage>>,
+    log_streams: Vec<StreamSender<SubscriptionMessage>>,
+    /// Template of the first session message.
     message: SessionMessage,
-    /// Sent at once to whoever asks for assignments.
+    /// The first message of each assignment stream.
     assignments: Option<AssignmentsMessage>,
 }
 
-/// A manager in memory.
+/// An in-memory dispatcher and log broker.
 #[derive(Clone)]
 pub(crate) struct FakeManager {
     state: Arc<Mutex<State>>,
-    asked: mpsc::UnboundedSender<Asked>,
+    calls: mpsc::UnboundedSender<Call>,
     connections: mpsc::Sender<Result<DuplexStream, std::io::Error>>,
-    refuse: Arc<Mutex<Option<DialError>>>,
+    dial_error: Arc<Mutex<Option<DialError>>>,
 }
 
 impl FakeManager {
-    /// A manager, and what it is asked. Its log broker is not implemented, and nothing is assigned.
-    pub(crate) fn start() -> (FakeManager, mpsc::UnboundedReceiver<Asked>) {
-        let (asked, questions) = mpsc::unbounded_channel();
+    /// Starts a manager with no assignments and no log broker, and returns its call log.
+    pub(crate) fn start() -> (FakeManager, mpsc::UnboundedReceiver<Call>) {
+        let (calls, received) = mpsc::unbounded_channel();
         let (connections, incoming) = mpsc::channel(1);
         let manager = FakeManager {
             state: Arc::default(),
-            asked,
+            calls,
             connections,
-            refuse: Arc::default(),
+            dial_error: Arc::default(),
         };
         tokio::spawn(
             tonic::transport::Server::builder()
@@ -218,23 +216,23 @@ impl FakeManager {
                 .serve_with_incoming(ReceiverStream::new(incoming)),
         );
         manager.set_assignments(Some(complete(Vec::new())));
-        (manager, questions)
+        (manager, received)
     }
 
-    pub(crate) fn set_session(&self, mood: Mood) {
-        self.state.lock().session = mood;
+    pub(crate) fn set_session(&self, behavior: Behavior) {
+        self.state.lock().session = behavior;
     }
 
-    pub(crate) fn set_heartbeat(&self, mood: Mood) {
-        self.state.lock().heartbeat = mood;
+    pub(crate) fn set_heartbeat(&self, behavior: Behavior) {
+        self.state.lock().heartbeat = behavior;
     }
 
-    pub(crate) fn set_statuses(&self, mood: Mood) {
-        self.state.lock().statuses = mood;
+    pub(crate) fn set_statuses(&self, behavior: Behavior) {
+        self.state.lock().statuses = behavior;
     }
 
-    pub(crate) fn set_logs(&self, mood: Option<Mood>) {
-        self.state.lock().logs = mood;
+    pub(crate) fn set_logs(&self, behavior: Option<Behavior>) {
+        self.state.lock().logs = behavior;
     }
 
     pub(crate) fn set_period(&self, seconds: i64) {
@@ -249,42 +247,42 @@ impl FakeManager {
         self.state.lock().assignments = message;
     }
 
-    /// Connections fail like this until further notice.
-    pub(crate) fn refuse(&self, error: Option<DialError>) {
-        *self.refuse.lock() = error;
+    /// Makes dials fail with `error` until it is cleared.
+    pub(crate) fn set_dial_error(&self, error: Option<DialError>) {
+        *self.dial_error.lock() = error;
     }
 
-    /// Says something on the newest session stream.
-    pub(crate) fn say(&self, message: Result<SessionMessage, Status>) {
+    /// Sends a message on the latest session stream.
+    pub(crate) fn send_session(&self, message: Result<SessionMessage, Status>) {
         let state = self.state.lock();
         let _ = state.session_streams.last().unwrap().send(message);
     }
 
-    /// Assigns on the newest stream of assignments.
+    /// Sends a message on the latest assignment stream.
     pub(crate) fn assign(&self, message: AssignmentsMessage) {
         let state = self.state.lock();
         let _ = state.assignment_streams.last().unwrap().send(Ok(message));
     }
 
-    /// Ends the newest session stream without a word.
+    /// Closes the latest session stream without an error.
     pub(crate) fn hang_up(&self) {
         self.state.lock().session_streams.pop();
     }
 
-    async fn mood(mood: Mood) -> Result<(), Status> {
-        match mood {
-            Mood::Well => Ok(()),
-            Mood::Bad(status) => Err(status),
-            Mood::Silent => std::future::pending().await,
+    async fn respond(behavior: Behavior) -> Result<(), Status> {
+        match behavior {
+            Behavior::Succeed => Ok(()),
+            Behavior::Fail(status) => Err(status),
+            Behavior::Hang => std::future::pending().await,
         }
     }
 
-    fn note(&self, asked: Asked) {
-        let _ = self.asked.send(asked);
+    fn record(&self, call: Call) {
+        let _ = self.calls.send(call);
     }
 }
 
-/// Dials manager doubles by address.
+/// A dialer that maps addresses to fake managers.
 #[derive(Default)]
 pub(crate) struct FakeDialer(pub(crate) BTreeMap<String, FakeManager>);
 
@@ -292,8 +290,9 @@ impl Dialer for FakeDialer {
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>> {
         let manager = self.0.get(addr).cloned();
         Box::pin(async move {
-            let manager = manager.ok_or_else(|| DialError::Failed("nobody there".to_owned()))?;
-            if let Some(error) = manager.refuse.lock().clone() {
+            let manager =
+                manager.ok_or_else(|| DialError::Failed("connection refused".to_owned()))?;
+            if let Some(error) = manager.dial_error.lock().clone() {
                 return Err(error);
             }
             Ok(manager.channel().await)
@@ -302,7 +301,6 @@ impl Dialer for FakeDialer {
 }
 
 impl FakeManager {
-    /// A connection to this manager.
     pub(crate) async fn channel(&self) -> Channel {
         let connections = self.connections.clone();
         let connector = tower::service_fn(move |_: http::Uri| {
@@ -321,7 +319,7 @@ impl FakeManager {
     }
 }
 
-fn stream<T>() -> (Answers<T>, UnboundedReceiverStream<Result<T, Status>>) {
+fn stream<T>() -> (StreamSender<T>, UnboundedReceiverStream<Result<T, Status>>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     (sender, UnboundedReceiverStream::new(receiver))
 }
@@ -337,12 +335,12 @@ impl Dispatcher for FakeManager {
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let request = request.into_inner();
-        self.note(Asked::Session {
+        self.record(Call::Session {
             id: request.session_id.clone(),
             description: Box::new(request.description.unwrap_or_default()),
         });
-        let mood = self.state.lock().session.clone();
-        Self::mood(mood).await?;
+        let behavior = self.state.lock().session.clone();
+        Self::respond(behavior).await?;
         let mut state = self.state.lock();
         state.sessions += 1;
         let session_id = match request.session_id.as_str() {
@@ -363,12 +361,12 @@ impl Dispatcher for FakeManager {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        self.note(Asked::Heartbeat(request.into_inner().session_id));
-        let (mood, period) = {
+        self.record(Call::Heartbeat(request.into_inner().session_id));
+        let (behavior, period) = {
             let state = self.state.lock();
             (state.heartbeat.clone(), state.period)
         };
-        Self::mood(mood).await?;
+        Self::respond(behavior).await?;
         Ok(Response::new(HeartbeatResponse { period }))
     }
 
@@ -376,15 +374,15 @@ impl Dispatcher for FakeManager {
         &self,
         request: Request<UpdateTaskStatusRequest>,
     ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
-        let mood = self.state.lock().statuses.clone();
+        let behavior = self.state.lock().statuses.clone();
         let updates = request.into_inner().updates;
-        self.note(Asked::Statuses(
+        self.record(Call::Statuses(
             updates
                 .into_iter()
                 .map(|update| (update.task_id, update.status.unwrap_or_default()))
                 .collect(),
         ));
-        Self::mood(mood).await?;
+        Self::respond(behavior).await?;
         Ok(Response::new(UpdateTaskStatusResponse {}))
     }
 
@@ -406,7 +404,7 @@ impl Dispatcher for FakeManager {
         &self,
         request: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        self.note(Asked::Assignments(request.into_inner().session_id));
+        self.record(Call::Assignments(request.into_inner().session_id));
         let (sender, receiver) = stream();
         let mut state = self.state.lock();
         if let Some(message) = state.assignments.clone() {
@@ -425,12 +423,12 @@ impl LogBroker for FakeManager {
         &self,
         _request: Request<ListenSubscriptionsRequest>,
     ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
-        self.note(Asked::Listen);
-        let mood = self.state.lock().logs.clone();
-        match mood {
+        self.record(Call::Listen);
+        let behavior = self.state.lock().logs.clone();
+        match behavior {
             None => Err(Status::unimplemented("no log broker")),
-            Some(mood) => {
-                Self::mood(mood).await?;
+            Some(behavior) => {
+                Self::respond(behavior).await?;
                 let (sender, receiver) = stream();
                 self.state.lock().log_streams.push(sender);
                 Ok(Response::new(receiver))
@@ -446,7 +444,6 @@ impl LogBroker for FakeManager {
     }
 }
 
-/// A task with these states.
 pub(crate) fn task(id: &str, desired: TaskState, state: TaskState) -> Task {
     Task {
         id: id.to_owned(),
@@ -459,12 +456,12 @@ pub(crate) fn task(id: &str, desired: TaskState, state: TaskState) -> Task {
     }
 }
 
-/// A change that adds or updates a task.
+/// Returns a change that adds or updates a task.
 pub(crate) fn put(task: Task) -> AssignmentChange {
     change(assignment::Item::Task(task), true)
 }
 
-/// A change that removes a task.
+/// Returns a change that removes a task.
 pub(crate) fn remove(id: &str) -> AssignmentChange {
     let task = Task {
         id: id.to_owned(),
@@ -480,7 +477,6 @@ pub(crate) fn change(item: assignment::Item, update: bool) -> AssignmentChange {
     }
 }
 
-/// A complete list.
 pub(crate) fn complete(changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     AssignmentsMessage {
         r#type: assignments_message::Type::Complete as i32,
@@ -490,7 +486,6 @@ pub(crate) fn complete(changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     }
 }
 
-/// A list of differences.
 pub(crate) fn incremental(from: u32, changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     AssignmentsMessage {
         r#type: assignments_message::Type::Incremental as i32,

@@ -1,7 +1,7 @@
-//! What the managers say about this node and the cluster: the newest session message, and what changed.
+//! The managers' view of this node and the cluster, as received in session messages.
 //!
-//! The view is level-triggered: whoever waits for changes always gets the difference between what it saw
-//! last and what holds now. Intermediate states that nobody looked at are not reported.
+//! The view is level-triggered: a subscriber gets the difference between the state it last saw and
+//! the current one, and may miss intermediate states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use crate::api::types::issuance_status::State as IssuanceState;
 use crate::api::types::{Certificate, EncryptionKey, Node, NodeRole, SessionMessage};
 
-/// The newest of what the managers said. Everything is empty before the first session.
+/// The latest session state. It is empty before the first session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClusterView {
-    /// This node's object, complete.
+    /// This node's object.
     pub node: Option<Arc<Node>>,
     /// PEM of the roots to trust, exactly as sent; empty while unknown.
     pub root_ca: Arc<Vec<u8>>,
@@ -23,8 +23,8 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Takes a session message in. What a message leaves out stays as it is.
-    pub(crate) fn take(&mut self, message: SessionMessage) {
+    /// Applies a session message. Absent fields keep their values.
+    pub(crate) fn apply(&mut self, message: SessionMessage) {
         if let Some(node) = message.node {
             self.node = Some(Arc::new(node));
         }
@@ -36,25 +36,24 @@ impl ClusterView {
         }
     }
 
-    /// The role an operator wants this node to have.
+    /// Returns the role that the operator has requested.
     pub fn desired_role(&self) -> Option<NodeRole> {
         let spec = self.node.as_ref()?.spec.as_ref()?;
         NodeRole::try_from(spec.desired_role).ok()
     }
 
-    /// The role the managers will certify this node for.
+    /// Returns the role for which the CA will issue certificates.
     pub fn role(&self) -> Option<NodeRole> {
         NodeRole::try_from(self.node.as_ref()?.role).ok()
     }
 
-    /// The managers ask for a new certificate.
+    /// Returns whether the managers have requested a certificate renewal.
     pub fn wants_rotation(&self) -> bool {
         self.certificate()
             .and_then(|certificate| certificate.status.as_ref())
             .is_some_and(|status| status.state == IssuanceState::Rotate as i32)
     }
 
-    /// What the cluster has on record about the node's certificate.
     fn certificate(&self) -> Option<&Certificate> {
         self.node.as_ref()?.certificate.as_ref()
     }
@@ -64,14 +63,14 @@ impl ClusterView {
     }
 }
 
-/// Keys count as new if any of them has a logical time that no known one has.
+/// Returns whether any offered key has an unknown Lamport time.
 fn has_new_key(known: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
     offered
         .iter()
         .any(|new| known.iter().all(|old| old.lamport_time != new.lamport_time))
 }
 
-/// The same node, status and bookkeeping aside.
+/// Compares two nodes, ignoring metadata and status.
 pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => {
@@ -87,23 +86,22 @@ pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> b
     }
 }
 
-/// One difference that the node has to act on.
+/// A change that the node must act on.
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeChange {
-    /// An operator wants another role.
+    /// The desired role changed.
     DesiredRole(NodeRole),
-    /// The managers certify the node for another role: renew the certificate.
+    /// The observed role changed, so the certificate must be renewed.
     Role(NodeRole),
-    /// The managers ask for a new certificate.
+    /// The managers requested a certificate renewal.
     CertificateRotation,
-    /// Other root certificates than before, PEM: trust them if they differ from the trusted ones.
+    /// The PEM root bundle changed.
     RootCa(Arc<Vec<u8>>),
-    /// Port for overlay traffic.
+    /// The overlay data path port changed.
     VxlanPort(u32),
 }
 
-/// What changed from one view to a later one. Before the first session nothing is known, so the first
-/// view reports its roles and root too.
+/// Returns the changes between two views. The first view reports its roles and root as changes.
 pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     let mut changes = Vec::new();
     if let Some(root) = Some(&after.root_ca).filter(|root| !root.is_empty())
@@ -121,7 +119,7 @@ pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     {
         changes.push(NodeChange::Role(role));
     }
-    // A second order may come before the view has shown that the first was carried out.
+    // Compare the entire record: a second request can arrive before the first is seen to complete.
     if after.wants_rotation() && after.certificate() != before.certificate() {
         changes.push(NodeChange::CertificateRotation);
     }
@@ -132,7 +130,7 @@ pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     changes
 }
 
-/// The changes of the view, one after another.
+/// A stream of [`NodeChange`]s.
 pub struct NodeChanges {
     view: watch::Receiver<ClusterView>,
     seen: ClusterView,
@@ -148,7 +146,7 @@ impl NodeChanges {
         }
     }
 
-    /// The next change; `None` when the agent has ended. Dropping the future loses nothing.
+    /// Returns the next change, or `None` once the agent has stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<NodeChange> {
         loop {
             let now = self.view.borrow_and_update().clone();
@@ -199,7 +197,7 @@ mod tests {
         let sender = watch::Sender::new(ClusterView::default());
         let mut changes = NodeChanges::new(sender.subscribe());
         let worker = node(NodeRole::Worker, NodeRole::Worker);
-        sender.send_modify(|view| view.take(message(worker.clone())));
+        sender.send_modify(|view| view.apply(message(worker.clone())));
         assert_eq!(
             changes.next().await,
             Some(NodeChange::RootCa(Arc::new(b"root".to_vec())))
@@ -222,7 +220,7 @@ mod tests {
             ..Default::default()
         });
         promoted.vxlanudp_port = 4789;
-        sender.send_modify(|view| view.take(message(promoted)));
+        sender.send_modify(|view| view.apply(message(promoted)));
         assert_eq!(
             changes.next().await,
             Some(NodeChange::DesiredRole(NodeRole::Manager))
@@ -234,10 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_taken_if_any_is_new_and_never_emptied() {
+    fn keys_are_replaced_only_if_one_is_new() {
         let mut view = ClusterView::default();
         let mut offer = |keys: Vec<EncryptionKey>| {
-            view.take(SessionMessage {
+            view.apply(SessionMessage {
                 network_bootstrap_keys: keys,
                 ..Default::default()
             });
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn status_and_bookkeeping_are_no_change_of_the_node() {
+    fn same_node_ignores_status_and_metadata() {
         let one = node(NodeRole::Worker, NodeRole::Worker);
         let mut other = one.clone();
         other.status = Some(NodeStatus {

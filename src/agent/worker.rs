@@ -1,10 +1,9 @@
-//! Turns assignments into running task drivers.
+//! The actor that turns assignments into task drivers.
 //!
-//! One actor owns the set of tasks. Each assignment message is applied in this order: dependencies, then
-//! the database (one synced write), then the drivers. Nothing begins by a message that is not on the disk; what is
-//! to end does so all the same, since it may be what fills the disk.
-//! Removals run beside everything else; a task is forgotten only after nothing of it is left, so that an
-//! agent killed in the middle goes on removing when it is back.
+//! An assignment message is applied to the dependencies, then to the database in one synced write,
+//! and then to the drivers. If the write fails, no task starts, but tasks still stop, since they
+//! may be what fills the disk. Removals run concurrently. A task's rows are deleted last, so a
+//! restarted agent resumes an interrupted removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,46 +13,48 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 use super::db::{Assignments, DbError, StoredTask, TaskDb};
-use super::dependencies::Dependencies;
 use super::exec::Executor;
+use super::exec::dependencies::Dependencies;
 use super::reporter::Reporter;
 use super::task::driver::{StatusSink, TaskHandle};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::{Assignment, AssignmentChange, Task, TaskState, TaskStatus};
 
-/// Requests waiting for the actor; sessions make one at a time.
+/// Capacity of the request queue. Sessions send one request at a time.
 const REQUESTS_MAX: usize = 16;
 
-/// A driver that panics once more than this is not started again before the agent is.
+/// Maximum restarts of a panicking driver per agent process.
 const PANICS_MAX: u32 = 2;
 
-/// Whether a list is everything or a difference.
+/// The type of an assignment set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+//@ AssignmentKind
 pub enum ListKind {
     Complete,
     Incremental,
 }
 
-/// The worker is gone or could not store what it was given.
+/// An error from a [`Worker`] request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WorkerError {
     #[error("the worker has stopped")]
     Stopped,
-    #[error("cannot take assignments: {0}")]
+    #[error("cannot store assignments: {0}")]
     Db(#[from] DbError),
 }
 
-/// What leaving achieved.
+/// The result of removing all tasks when the node leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+//@ LeaveOutcome
 pub enum Left {
-    /// Nothing of any task is left on this node.
+    /// All tasks were removed.
     Clean,
     /// This many tasks could not be removed in time.
     Remaining(usize),
 }
 
-/// What a session asks of whatever carries out a node's assignments.
+/// A request to a real or simulated worker.
 pub(crate) enum Request {
     Assign {
         kind: ListKind,
@@ -69,14 +70,14 @@ pub(crate) enum Request {
     Stop(oneshot::Sender<()>),
 }
 
-/// Talks to the actor.
+/// A handle to the worker actor.
 #[derive(Clone)]
 pub struct Worker {
     requests: mpsc::Sender<Request>,
 }
 
 impl Worker {
-    /// Starts the tasks of an earlier run and then waits for assignments.
+    /// Resumes the stored tasks and starts the actor.
     pub fn start(
         db: TaskDb,
         stored: Vec<StoredTask>,
@@ -108,13 +109,13 @@ impl Worker {
         (worker, join)
     }
 
-    /// A worker whose requests are answered by whoever reads them.
+    /// Creates a handle and the receiver of its requests.
     pub(crate) fn channel() -> (Worker, mpsc::Receiver<Request>) {
         let (requests, inbox) = mpsc::channel(REQUESTS_MAX);
         (Worker { requests }, inbox)
     }
 
-    /// Applies a list. Dropping the future does not stop a list halfway.
+    /// Applies an assignment set. Dropping the future does not interrupt it.
     pub async fn assign(
         &self,
         kind: ListKind,
@@ -125,43 +126,43 @@ impl Worker {
             changes,
             reply,
         };
-        self.ask(request).await?
+        self.call(request).await?
     }
 
-    /// The current status of every task.
+    /// Returns the current status of every task.
     pub async fn statuses(&self) -> Result<Vec<(String, TaskStatus)>, WorkerError> {
-        self.ask(Request::Statuses).await
+        self.call(Request::Statuses).await
     }
 
     /// Returns the tasks that may have logs on this node.
     pub async fn tasks(&self) -> Result<Vec<Arc<Task>>, WorkerError> {
-        self.ask(Request::Tasks).await
+        self.call(Request::Tasks).await
     }
 
-    /// Removes all tasks, and waits for that at most this long.
+    /// Removes all tasks, waiting up to `timeout`.
     pub async fn leave(&self, timeout: Duration) -> Result<Left, WorkerError> {
-        self.ask(|reply| Request::Leave { timeout, reply }).await
+        self.call(|reply| Request::Leave { timeout, reply }).await
     }
 
-    /// Ends all drivers, leaves the workloads running, and ends the actor.
+    /// Stops the drivers and the actor. Workloads keep running.
     pub async fn stop(&self) -> Result<(), WorkerError> {
-        self.ask(Request::Stop).await
+        self.call(Request::Stop).await
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, WorkerError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.requests
             .send(request(reply))
             .await
             .map_err(|_| WorkerError::Stopped)?;
-        answer.await.map_err(|_| WorkerError::Stopped)
+        response.await.map_err(|_| WorkerError::Stopped)
     }
 }
 
-/// Statuses go to the database first, which hands them to the reporter.
+/// A sink that stores statuses. The database then passes them to the reporter.
 struct DbSink(Arc<TaskDb>);
 
 impl StatusSink for DbSink {
@@ -173,9 +174,9 @@ impl StatusSink for DbSink {
 struct Entry {
     handle: TaskHandle,
     driver: AbortHandle,
-    /// How often the driver has panicked.
+    /// Number of driver panics so far.
     panics: u32,
-    /// The task is being removed; if it is assigned again meanwhile, it starts anew afterwards.
+    /// Whether the task is being removed. A reassignment waits in `next` until that completes.
     removing: bool,
     next: Option<Arc<Task>>,
 }
@@ -187,14 +188,14 @@ struct Actor {
     dependencies: Arc<Dependencies>,
     reporter: Arc<Reporter>,
     tasks: BTreeMap<String, Entry>,
-    /// Drivers; yields the ID of each that has ended, and whether it panicked.
+    /// Yields the task ID of each driver that exits, and whether it panicked.
     ended: JoinSet<(String, bool)>,
-    /// The node leaves: no assignment counts any more.
+    /// Set once the node is leaving. Further assignments are rejected.
     leaving: bool,
 }
 
 impl Actor {
-    /// Goes on with what an earlier run left.
+    /// Restarts the drivers and removals of stored tasks.
     fn resume(&mut self, stored: Vec<StoredTask>) {
         for StoredTask { task, assigned } in stored {
             let id = task.id.clone();
@@ -255,14 +256,14 @@ impl Actor {
         removals.retain(|id| self.tasks.get(id).is_some_and(|entry| !entry.removing));
         let put: Vec<Arc<Task>> = updates
             .into_values()
-            .filter(|task| self.says_something(task))
+            .filter(|task| self.is_new_or_changed(task))
             .collect();
         let stored = self.db.assign(Assignments {
             put: put.clone(),
             unassign: removals.iter().cloned().collect(),
         });
         if let Err(error) = stored.await {
-            self.refuse(&put, &error);
+            self.reject(&put, &error);
             self.stop_unstored(&put, &removals);
             return Err(error.into());
         }
@@ -279,26 +280,26 @@ impl Actor {
         Ok(())
     }
 
-    /// Gives new tasks back that cannot be stored. Without a word of them the managers would wait for ever.
-    fn refuse(&self, tasks: &[Arc<Task>], error: &DbError) {
+    /// Reports new tasks that could not be stored as rejected, so the managers reschedule them.
+    fn reject(&self, tasks: &[Arc<Task>], error: &DbError) {
         for task in tasks {
             let status = task.status.clone().unwrap_or_default();
             if self.tasks.contains_key(&task.id) || status.state > TaskState::Assigned as i32 {
                 continue;
             }
-            let refused = TaskStatus {
+            let rejected = TaskStatus {
                 state: TaskState::Rejected as i32,
-                message: "not taken by this node".to_owned(),
+                message: "rejected by the node".to_owned(),
                 err: error.to_string(),
                 timestamp: Some(crate::api::time::now()),
                 ..status
             };
-            self.reporter.put(&task.id, &refused);
+            self.reporter.put(&task.id, &rejected);
         }
     }
 
-    /// Stops what is to end although that cannot be stored. What is left of a removed task goes with the first list
-    /// that can be; an agent that starts again before finds that the program has ended.
+    /// Stops tasks after a failed write. Their resources are freed by the next set that is stored;
+    /// an agent that restarts before then finds that they have exited.
     fn stop_unstored(&self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
@@ -315,8 +316,8 @@ impl Actor {
         }
     }
 
-    /// Whether a listed task is unknown here or differs from what is known.
-    fn says_something(&self, task: &Task) -> bool {
+    /// Returns whether the task is new or has changed.
+    fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
             Some(entry) if !entry.removing => {
                 super::task::machine::is_update(&entry.handle.task(), task)
@@ -332,7 +333,7 @@ impl Actor {
                 entry.handle.update(task);
             }
             None => {
-                // It may have been refused before, and that not been told yet.
+                // Drop any unsent rejection from an earlier attempt.
                 self.reporter.forget(&task.id);
                 self.spawn(task);
             }
@@ -365,7 +366,7 @@ impl Actor {
         self.reporter.forget(id);
     }
 
-    /// A driver ended: its task is removed, or it panicked.
+    /// Handles a driver that finished its removal or panicked.
     async fn driver_ended(&mut self, ended: Result<(String, bool), tokio::task::JoinError>) {
         let Ok((id, panicked)) = ended else { return };
         let Some(entry) = self.tasks.remove(&id) else {
@@ -380,7 +381,7 @@ impl Actor {
         }
         if let Err(error) = self.db.delete(vec![id.clone()]).await {
             // The next start removes it again, which is harmless.
-            tracing::warn!(task = %id, %error, "cannot forget a removed task");
+            tracing::warn!(task = %id, %error, "failed to delete removed task");
         }
         self.reporter.forget(&id);
         if let Some(task) = entry.next {
@@ -391,20 +392,20 @@ impl Actor {
             match self.db.assign(again).await {
                 Ok(()) => self.spawn(task),
                 Err(error) => {
-                    tracing::error!(task = %id, %error, "cannot store a task that came back")
+                    tracing::error!(task = %id, %error, "failed to store reassigned task")
                 }
             }
         }
     }
 
-    /// A panic in a driver is a bug; the task fails for it and the node goes on.
+    /// Fails the task whose driver panicked, without affecting the others.
     fn restart_after_panic(&mut self, id: &str, entry: Entry) {
-        tracing::error!(task = %id, "the driver of a task panicked; the task counts as failed");
+        tracing::error!(task = %id, "task driver panicked; marking the task as failed");
         let mut task = Task::clone(&entry.handle.task());
         let mut status = entry.handle.status();
         if status.state <= TaskState::Running as i32 {
             status.state = TaskState::Failed as i32;
-            status.err = "internal error of the agent".to_owned();
+            status.err = "internal agent error".to_owned();
             status.timestamp = Some(crate::api::time::now());
             self.db.put_status(id, status.clone());
         }
@@ -431,7 +432,7 @@ impl Actor {
 
     async fn leave(&mut self, timeout: Duration) -> Left {
         if let Err(error) = self.assign(ListKind::Complete, Vec::new()).await {
-            tracing::warn!(%error, "cannot store that all tasks go");
+            tracing::warn!(%error, "failed to store task removals");
             let ids: Vec<String> = self.tasks.keys().cloned().collect();
             ids.iter().for_each(|id| self.start_removal(id));
         }
@@ -444,7 +445,7 @@ impl Actor {
                 }
             }
         };
-        // What is left then is counted below.
+        // Tasks that remain after the timeout are counted below.
         let _ = tokio::time::timeout(timeout, all_gone).await;
         match self.tasks.len() {
             0 => Left::Clean,
@@ -452,7 +453,7 @@ impl Actor {
         }
     }
 
-    /// Ends all drivers; those that are removing a task go on with it after the next start.
+    /// Stops all drivers. Removals in progress resume at the next start.
     async fn close_all(&mut self) {
         for entry in self.tasks.values() {
             if entry.removing {
@@ -466,7 +467,7 @@ impl Actor {
     }
 }
 
-/// Tasks to have (by ID, the last one wins) and tasks to remove.
+/// Splits task changes into updates and removals. The last change to a task wins.
 pub(crate) fn split(
     changes: Vec<AssignmentChange>,
 ) -> (BTreeMap<String, Arc<Task>>, BTreeSet<String>) {
@@ -501,7 +502,7 @@ mod tests {
     use crate::api::types::{Config, Secret};
 
     /// A worker on a directory that outlives it.
-    struct Bench {
+    struct Fixture {
         dir: PathBuf,
         executor: Arc<TestExecutor>,
         dependencies: Arc<Dependencies>,
@@ -509,12 +510,12 @@ mod tests {
         actor: JoinHandle<()>,
     }
 
-    impl Bench {
-        fn start(dir: &std::path::Path) -> Bench {
-            Bench::start_with(dir, TestExecutor::new())
+    impl Fixture {
+        fn start(dir: &std::path::Path) -> Fixture {
+            Fixture::start_with(dir, TestExecutor::new())
         }
 
-        fn start_with(dir: &std::path::Path, executor: Arc<TestExecutor>) -> Bench {
+        fn start_with(dir: &std::path::Path, executor: Arc<TestExecutor>) -> Fixture {
             let (db, stored) = open_db(dir);
             let dependencies = Dependencies::new();
             let (worker, actor) = Worker::start(
@@ -524,7 +525,7 @@ mod tests {
                 dependencies.clone(),
                 Reporter::new(),
             );
-            Bench {
+            Fixture {
                 dir: dir.to_owned(),
                 executor,
                 dependencies,
@@ -547,7 +548,7 @@ mod tests {
                 .unwrap();
         }
 
-        /// `id state` of every task, once they are as expected.
+        /// Waits until the tasks, formatted as `id state`, equal `expected`.
         async fn expect(&self, expected: &[&str]) {
             let deadline = std::time::Instant::now() + Duration::from_secs(30);
             loop {
@@ -579,7 +580,7 @@ mod tests {
         TaskDb::open(&dir.join("tasks"), &key, Arc::new(|_, _| {})).unwrap()
     }
 
-    /// What is on the disk: `id state assigned` per task.
+    /// Returns `id state assigned` for each stored task.
     fn on_disk(dir: &std::path::Path) -> Vec<String> {
         let (_, stored) = open_db(dir);
         stored
@@ -616,10 +617,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn complete_lists_replace_everything() {
+    async fn complete_set_replaces_all_assignments() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench
+        let fixture = Fixture::start(dir.path());
+        fixture
             .complete(vec![
                 runs("a"),
                 runs("b"),
@@ -627,32 +628,32 @@ mod tests {
                 config("c1", true),
             ])
             .await;
-        bench.expect(&["a 512", "b 512"]).await;
-        bench
+        fixture.expect(&["a 512", "b 512"]).await;
+        fixture
             .complete(vec![runs("b"), runs("c"), secret("s2", true)])
             .await;
-        bench.expect(&["b 512", "c 512"]).await;
-        let (secrets, configs, _) = bench.dependencies.ids();
+        fixture.expect(&["b 512", "c 512"]).await;
+        let (secrets, configs, _) = fixture.dependencies.ids();
         assert_eq!((secrets, configs), (vec!["s2".to_owned()], vec![]));
-        let log = bench.executor.taken_log();
+        let log = fixture.executor.take_log();
         assert!(log.contains(&"remove a".to_owned()), "{log:?}");
         assert!(
             !log.contains(&"update b".to_owned()),
             "nothing new for b: {log:?}"
         );
-        // Empty, and with changes that say nothing.
-        bench.complete(vec![AssignmentChange::default()]).await;
-        bench.expect(&[]).await;
-        let dir_path = bench.stop().await;
+        // A set with only an empty change.
+        fixture.complete(vec![AssignmentChange::default()]).await;
+        fixture.expect(&[]).await;
+        let dir_path = fixture.stop().await;
         assert!(on_disk(&dir_path).is_empty());
     }
 
     #[tokio::test]
-    async fn differences_add_and_remove() {
+    async fn incremental_sets_add_and_remove() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![]).await;
-        bench
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![]).await;
+        fixture
             .incremental(vec![
                 runs("a"),
                 runs("b"),
@@ -661,8 +662,8 @@ mod tests {
                 secret("unknown", false),
             ])
             .await;
-        bench.expect(&["a 512", "b 512"]).await;
-        bench
+        fixture.expect(&["a 512", "b 512"]).await;
+        fixture
             .incremental(vec![
                 put(task("a", TaskState::Shutdown, TaskState::Running)),
                 remove("b"),
@@ -675,117 +676,116 @@ mod tests {
                 config("c1", true),
             ])
             .await;
-        bench.expect(&["a 640", "c 512"]).await;
-        let (secrets, configs, _) = bench.dependencies.ids();
+        fixture.expect(&["a 640", "c 512"]).await;
+        let (secrets, configs, _) = fixture.dependencies.ids();
         assert_eq!((secrets, configs), (vec![], vec!["c1".to_owned()]));
-        // A desired state never goes back.
-        bench
+        // The desired state never moves backwards.
+        fixture
             .incremental(vec![put(task(
                 "a",
                 TaskState::Running,
                 TaskState::Assigned,
             ))])
             .await;
-        bench.expect(&["a 640", "c 512"]).await;
-        let dir_path = bench.stop().await;
+        fixture.expect(&["a 640", "c 512"]).await;
+        let dir_path = fixture.stop().await;
         assert_eq!(on_disk(&dir_path), ["a 640 true", "c 512 true"]);
     }
 
     #[tokio::test]
-    async fn tasks_go_on_with_their_stored_status() {
+    async fn tasks_resume_with_stored_status() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![runs("a"), runs("b")]).await;
-        bench.expect(&["a 512", "b 512"]).await;
-        bench.executor.exit("b");
-        bench.expect(&["a 512", "b 576"]).await;
-        bench.stop().await;
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![runs("a"), runs("b")]).await;
+        fixture.expect(&["a 512", "b 512"]).await;
+        fixture.executor.exit("b");
+        fixture.expect(&["a 512", "b 576"]).await;
+        fixture.stop().await;
 
-        let bench = Bench::start(dir.path());
-        bench.expect(&["a 512", "b 576"]).await;
+        let fixture = Fixture::start(dir.path());
+        fixture.expect(&["a 512", "b 576"]).await;
         assert!(
-            bench.executor.taken_log().is_empty(),
+            fixture.executor.take_log().is_empty(),
             "nothing is started twice"
         );
-        bench.complete(vec![runs("a"), runs("b")]).await;
-        bench.executor.exit("a");
-        bench.expect(&["a 576", "b 576"]).await;
-        assert_eq!(bench.executor.taken_log(), ["retain a b"]);
-        bench.stop().await;
+        fixture.complete(vec![runs("a"), runs("b")]).await;
+        fixture.executor.exit("a");
+        fixture.expect(&["a 576", "b 576"]).await;
+        assert_eq!(fixture.executor.take_log(), ["retain a b"]);
+        fixture.stop().await;
     }
 
-    /// A removal that was under way is finished after a restart, and the task may come back meanwhile.
     #[tokio::test]
-    async fn removals_survive_a_restart_and_tasks_may_come_back() {
+    async fn removal_survives_restart_and_reassignment() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![runs("a")]).await;
-        bench.expect(&["a 512"]).await;
-        bench.executor.stuck.store(true, Ordering::Release);
-        bench.complete(vec![]).await;
-        bench.expect(&[]).await;
-        let path = bench.stop().await;
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![runs("a")]).await;
+        fixture.expect(&["a 512"]).await;
+        fixture.executor.stuck.store(true, Ordering::Release);
+        fixture.complete(vec![]).await;
+        fixture.expect(&[]).await;
+        let path = fixture.stop().await;
         assert_eq!(on_disk(&path), ["a 512 false"]);
 
         let executor = TestExecutor::new();
         executor.stuck.store(true, Ordering::Release);
-        let bench = Bench::start_with(dir.path(), executor);
-        bench.expect(&[]).await;
-        bench.complete(vec![runs("a")]).await;
-        assert_eq!(bench.executor.taken_log(), ["retain a"]);
-        let path = bench.stop().await;
+        let fixture = Fixture::start_with(dir.path(), executor);
+        fixture.expect(&[]).await;
+        fixture.complete(vec![runs("a")]).await;
+        assert_eq!(fixture.executor.take_log(), ["retain a"]);
+        let path = fixture.stop().await;
         assert_eq!(
             on_disk(&path),
             ["a 512 true"],
             "assigned again, not yet removed"
         );
 
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![]).await;
-        bench.expect(&[]).await;
-        bench.complete(vec![runs("a")]).await;
-        bench.expect(&["a 512"]).await;
-        bench.stop().await;
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![]).await;
+        fixture.expect(&[]).await;
+        fixture.complete(vec![runs("a")]).await;
+        fixture.expect(&["a 512"]).await;
+        fixture.stop().await;
     }
 
     #[tokio::test]
     async fn leaving_removes_everything() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![runs("a"), runs("b")]).await;
-        bench.expect(&["a 512", "b 512"]).await;
-        let left = bench.worker.leave(Duration::from_secs(60)).await.unwrap();
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![runs("a"), runs("b")]).await;
+        fixture.expect(&["a 512", "b 512"]).await;
+        let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
         assert_eq!(left, Left::Clean);
-        let refused = bench
+        let rejected = fixture
             .worker
             .assign(ListKind::Complete, vec![runs("c")])
             .await;
-        assert!(refused.is_err(), "a node that leaves takes nothing more");
-        bench.stop().await;
+        assert!(rejected.is_err(), "a leaving node accepts no assignments");
+        fixture.stop().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leaving_does_not_wait_for_ever() {
+    async fn leave_times_out() {
         let dir = tempfile::tempdir().unwrap();
-        let bench = Bench::start(dir.path());
-        bench.complete(vec![runs("a"), runs("b")]).await;
-        bench.expect(&["a 512", "b 512"]).await;
-        bench.executor.stuck.store(true, Ordering::Release);
-        let left = bench.worker.leave(Duration::from_secs(60)).await.unwrap();
+        let fixture = Fixture::start(dir.path());
+        fixture.complete(vec![runs("a"), runs("b")]).await;
+        fixture.expect(&["a 512", "b 512"]).await;
+        fixture.executor.stuck.store(true, Ordering::Release);
+        let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
         assert_eq!(left, Left::Remaining(2));
-        bench.stop().await;
+        fixture.stop().await;
     }
 
     #[tokio::test]
-    async fn a_panic_fails_its_task_only() {
+    async fn driver_panic_fails_only_its_task() {
         let dir = tempfile::tempdir().unwrap();
         let executor = TestExecutor::new();
         *executor.panicking.lock() = Some("bad".to_owned());
-        let bench = Bench::start_with(dir.path(), executor);
-        bench.complete(vec![runs("bad"), runs("good")]).await;
-        // Tried a few times, then left out until the next start.
-        bench.expect(&["good 512"]).await;
-        let path = bench.stop().await;
+        let fixture = Fixture::start_with(dir.path(), executor);
+        fixture.complete(vec![runs("bad"), runs("good")]).await;
+        // The driver is restarted a few times and then dropped.
+        fixture.expect(&["good 512"]).await;
+        let path = fixture.stop().await;
         assert_eq!(on_disk(&path), ["bad 704 true", "good 512 true"]);
     }
 
@@ -794,24 +794,26 @@ mod tests {
         use super::*;
 
         #[tokio::test]
-        async fn what_is_to_end_ends_although_the_disk_is_full() {
+        async fn tasks_stop_even_if_disk_is_full() {
             let scenario = fail::FailScenario::setup();
             let dir = tempfile::tempdir().unwrap();
-            let bench = Bench::start(dir.path());
-            bench.complete(vec![runs("a"), runs("b"), runs("c")]).await;
-            bench.expect(&["a 512", "b 512", "c 512"]).await;
+            let fixture = Fixture::start(dir.path());
+            fixture
+                .complete(vec![runs("a"), runs("b"), runs("c")])
+                .await;
+            fixture.expect(&["a 512", "b 512", "c 512"]).await;
             fail::cfg("tasks::write", "return").unwrap();
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
             let changes = vec![stopped, remove("b"), runs("d")];
-            let taken = bench.worker.assign(ListKind::Incremental, changes).await;
-            assert!(matches!(taken, Err(WorkerError::Db(_))));
-            bench.expect(&["a 640", "b 640", "c 512"]).await;
+            let result = fixture.worker.assign(ListKind::Incremental, changes).await;
+            assert!(matches!(result, Err(WorkerError::Db(_))));
+            fixture.expect(&["a 640", "b 640", "c 512"]).await;
 
             fail::remove("tasks::write");
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
-            bench.complete(vec![stopped, runs("c")]).await;
-            bench.expect(&["a 640", "c 512"]).await;
-            bench.stop().await;
+            fixture.complete(vec![stopped, runs("c")]).await;
+            fixture.expect(&["a 640", "c 512"]).await;
+            fixture.stop().await;
             scenario.teardown();
         }
     }

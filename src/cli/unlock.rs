@@ -132,7 +132,7 @@ mod tests {
         for (command, expected) in [
             ("false", "--unlock-key-command failed"),
             ("echo SWMKEY-needle", "invalid key string"),
-            ("true", "there is no unlock key"),
+            ("true", "no unlock key given"),
         ] {
             let error = format!("{:#}", run(command).unwrap_err());
             assert!(error.contains(expected), "{error}");

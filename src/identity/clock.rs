@@ -1,9 +1,7 @@
-//! The time by which certificates are judged.
+//! The wall clock used for certificate validity.
 //!
-//! Everything in this room that compares a validity period takes its time from a [`Clock`], never
-//! from the system directly. A program can be given an offset, so that the life of a certificate can
-//! be tested without touching the machine's clock; a test can follow tokio's clock, so that virtual
-//! time moves certificates too.
+//! All validity checks read a [`Clock`] instead of the system time, so tests can apply an offset or
+//! follow tokio's virtual time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,15 +9,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::api::time;
 
-/// A source of wall-clock time. Clones show the same time.
+/// A source of wall-clock time. Clones share their offset.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
 
 #[derive(Clone, Debug)]
 enum Source {
-    /// The system's time plus a number of seconds.
+    /// System time plus an offset in seconds.
     System(Arc<AtomicI64>),
-    /// A fixed start plus what has passed on tokio's clock.
+    /// A fixed base plus the time elapsed on tokio's clock.
     Tokio {
         base: SystemTime,
         started: tokio::time::Instant,
@@ -33,17 +31,17 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// The system's time.
+    /// Returns the system clock.
     pub fn system() -> Clock {
         Clock::with_offset(0)
     }
 
-    /// The system's time plus `offset_secs` seconds.
+    /// Returns the system clock shifted by `offset_secs`.
     pub fn with_offset(offset_secs: i64) -> Clock {
         Clock(Source::System(Arc::new(AtomicI64::new(offset_secs))))
     }
 
-    /// A clock that reads `base` now and follows tokio's clock, paused or not.
+    /// Returns a clock that starts at `base` and advances with tokio's clock.
     pub fn following_tokio(base: SystemTime) -> Clock {
         Clock(Source::Tokio {
             base,
@@ -51,14 +49,14 @@ impl Clock {
         })
     }
 
-    /// Changes the offset of a system clock in place, for all its clones; no effect on others.
+    /// Changes the offset of a system clock and its clones. Has no effect on a tokio clock.
     pub fn set_offset(&self, offset_secs: i64) {
         if let Source::System(offset) = &self.0 {
             offset.store(offset_secs, Ordering::Relaxed);
         }
     }
 
-    /// The current time. Saturates at 1970 if the offset leads before it.
+    /// Returns the current time, or the Unix epoch if the offset overflows.
     pub fn now(&self) -> SystemTime {
         match &self.0 {
             Source::System(offset) => {
@@ -76,7 +74,7 @@ impl Clock {
         }
     }
 
-    /// Whole seconds since 1970.
+    /// Returns the current Unix time in seconds.
     pub fn unix_secs(&self) -> i64 {
         unix_secs(self.now())
     }
@@ -91,7 +89,7 @@ impl rustls::time_provider::TimeProvider for Clock {
     }
 }
 
-/// Whole seconds since 1970 of a time; 0 for earlier ones.
+/// Converts `time` to Unix seconds, saturating at 0.
 pub fn unix_secs(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| {
         i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
@@ -103,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offset_moves_all_clones() {
+    fn offset_applies_to_all_clones() {
         let clock = Clock::system();
         let clone = clock.clone();
         let before = clone.unix_secs();
@@ -115,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn virtual_time_moves_the_clock() {
+    async fn clock_follows_virtual_time() {
         let clock = Clock::following_tokio(UNIX_EPOCH + Duration::from_secs(1_000));
         tokio::time::advance(Duration::from_secs(500)).await;
         assert_eq!(clock.unix_secs(), 1_500);

@@ -1,7 +1,6 @@
-//! Files of the state directory that this room writes: atomically, with their modes, durably.
+//! Atomic, durable file operations for keys and certificates.
 //!
-//! A reader sees the old or the new content, never a mix, and after a power loss the file is one of
-//! the two.
+//! Readers see either the old or the new content, including after a power loss.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -12,7 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::storage::files;
 
-/// Mode of the state directory and of everything that only this program reads.
+/// Mode of the state directory and other private directories.
 pub const PRIVATE_DIR: u32 = 0o700;
 /// Mode of `certificates/`.
 pub const PUBLIC_DIR: u32 = 0o755;
@@ -21,10 +20,10 @@ pub const PRIVATE_FILE: u32 = 0o600;
 /// Mode of certificates.
 pub const PUBLIC_FILE: u32 = 0o644;
 
-/// Longest file of a passphrase or an unlock key.
+/// Maximum size of a passphrase or unlock key file.
 const SECRET_BYTES_MAX: u64 = 4096;
 
-/// An operation on a file that failed.
+/// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}: {source}", path = path.display())]
 pub struct FileError {
@@ -34,7 +33,7 @@ pub struct FileError {
 }
 
 impl FileError {
-    /// Whether the file is not there.
+    /// Returns whether the file does not exist.
     pub fn is_missing(&self) -> bool {
         self.source.kind() == io::ErrorKind::NotFound
     }
@@ -49,18 +48,18 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileEr
     }
 }
 
-/// Replaces a file in one step and makes the change durable.
+/// Replaces a file atomically and durably.
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     files::replace(path, content, mode).map_err(failed("replace", path))
 }
 
-/// Moves a file over another in the same directory, durably.
+/// Renames a file within its directory and syncs the directory.
 pub fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
-    fs::rename(from, to).map_err(failed("put in place", to))?;
+    fs::rename(from, to).map_err(failed("rename to", to))?;
     sync_dir(to.parent().unwrap_or(Path::new(".")))
 }
 
-/// Removes a file; one that is not there is fine.
+/// Removes a file if it exists.
 pub fn remove(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
@@ -68,19 +67,18 @@ pub fn remove(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Reads a whole file.
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     fs::read(path).map_err(failed("read", path))
 }
 
-/// Reads a small secret, such as a passphrase, without the line end that a file usually has.
+/// Reads a small secret, such as a passphrase, and strips one trailing newline.
 pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     let mut secret = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX as usize + 1));
     fs::File::open(path)
         .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut secret))
         .map_err(failed("read", path))?;
     if secret.len() as u64 > SECRET_BYTES_MAX {
-        let error = io::Error::other(format!("it has more than {SECRET_BYTES_MAX} bytes"));
+        let error = io::Error::other(format!("file exceeds {SECRET_BYTES_MAX} bytes"));
         return Err(failed("use", path)(error));
     }
     for end in [b'\n', b'\r'] {
@@ -91,7 +89,7 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     Ok(secret)
 }
 
-/// Reads a file that need not be there.
+/// Reads a file, or returns `None` if it does not exist.
 pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match read(path) {
         Ok(content) => Ok(Some(content)),
@@ -100,12 +98,12 @@ pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     }
 }
 
-/// Creates a directory and its missing parents with this mode. An existing one is left as it is.
+/// Creates a directory and its missing parents with `mode`. Existing ones are unchanged.
 pub fn ensure_dir(path: &Path, mode: u32) -> Result<(), FileError> {
-    files::create_directory(path, mode).map_err(failed("create the directory", path))
+    files::create_directory(path, mode).map_err(failed("create directory", path))
 }
 
-/// Removes what interrupted writes have left in a directory.
+/// Removes temporary files left by interrupted writes.
 pub fn sweep_temporary(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else {
         return;
@@ -116,17 +114,17 @@ pub fn sweep_temporary(dir: &Path) {
             .to_string_lossy()
             .starts_with(files::TEMPORARY)
         {
-            // Only tidiness depends on it.
+            // Best effort: leftovers are harmless.
             let _ = fs::remove_file(entry.path());
         }
     }
 }
 
-/// Whether others than the owner may read a file.
+/// Returns whether the file has any group or world permissions.
 pub fn readable_by_others(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o077 != 0)
 }
 
 fn sync_dir(dir: &Path) -> Result<(), FileError> {
-    files::sync_directory(dir).map_err(failed("make durable the directory", dir))
+    files::sync_directory(dir).map_err(failed("sync directory", dir))
 }

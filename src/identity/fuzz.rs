@@ -1,9 +1,9 @@
-//! What this room reads from strangers, from files and from other managers, against bytes at random: no input
-//! makes it panic, or allocate out of proportion to its length.
+//! Fuzz tests for the parsers of untrusted input: none may panic or allocate out of proportion to
+//! the input size.
 //!
-//! Ten seconds for each parser, with full counts ten minutes; all at the same time, with what other tests leave of the
-//! processors. Half-right inputs get furthest, so most are made from right ones, of which pieces are overwritten, cut out
-//! or repeated. What has once failed is kept in `proptest-regressions` and tried first.
+//! The parsers run in parallel at low priority, for ten seconds (ten minutes in a soak run). Most
+//! inputs are mutations of valid seeds, which reach deeper than random bytes. Past failures in
+//! `proptest-regressions` are replayed first.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,9 +16,9 @@ use proptest::test_runner::{Config, TestRunner};
 use tokio_util::sync::CancellationToken;
 
 use super::auth::forwarded;
-use super::enroll::token::{JoinToken, sha256};
+use super::enroll::token::JoinToken;
 use super::keys::key_file::{Kek, KeyFile};
-use super::pki::cert::{Certificate, Subject};
+use super::pki::cert::{Certificate, Subject, sha256};
 use super::pki::issue::{public_key_of_request, signing_request};
 use super::pki::pem::{self, Block};
 use super::testutil::TestCluster;
@@ -26,11 +26,11 @@ use super::tls::connect::Connection;
 use super::{Dek, PrivateKey};
 use crate::api::roles::Role;
 
-/// Inputs between two looks at the clock.
+/// Inputs between deadline checks.
 const ROUND: u32 = 64;
-/// Bytes that may be allocated per byte of input, one after another, and besides.
+/// Cumulative allocation allowed per input byte, on top of [`ALLOCATED_BASE`].
 const ALLOCATED_PER_BYTE: u64 = 256;
-const ALLOCATED_BESIDES: u64 = 1 << 20;
+const ALLOCATED_BASE: u64 = 1 << 20;
 
 fn time_per_parser() -> Duration {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
@@ -39,7 +39,7 @@ fn time_per_parser() -> Duration {
 }
 
 #[test]
-fn no_input_is_too_bad() {
+fn parsers_survive_arbitrary_input() {
     let parsers: [fn(); 5] = [
         certificates_in_pem,
         certificate_requests,
@@ -50,7 +50,7 @@ fn no_input_is_too_bad() {
     std::thread::scope(|scope| {
         for parser in parsers {
             scope.spawn(move || {
-                // Of this thread only.
+                // On Linux this affects only the calling thread.
                 let _ = rustix::process::nice(19);
                 parser();
             });
@@ -58,7 +58,7 @@ fn no_input_is_too_bad() {
     });
 }
 
-/// What is done to a right input.
+/// A mutation of a seed.
 #[derive(Clone, Debug)]
 enum Edit {
     Overwrite(Vec<u8>),
@@ -90,13 +90,13 @@ impl Edit {
     }
 }
 
-fn inputs(right: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+fn inputs(seeds: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let edit = prop_oneof![
         vec(any::<u8>(), 0..8).prop_map(Edit::Overwrite),
         (1usize..300).prop_map(Edit::Cut),
         (1usize..300).prop_map(Edit::Repeat),
     ];
-    let edited = (select(right), vec((any::<Index>(), edit), 0..6));
+    let edited = (select(seeds), vec((any::<Index>(), edit), 0..6));
     let edited = edited.prop_map(|(mut bytes, edits)| {
         for (at, edit) in edits {
             edit.apply(at, &mut bytes);
@@ -106,26 +106,26 @@ fn inputs(right: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![1 => vec(any::<u8>(), 0..1000), 5 => edited]
 }
 
-/// Has `read` read inputs that resemble the right ones until the time is over.
-fn fuzz(name: &'static str, right: Vec<Vec<u8>>, read: impl Fn(&[u8])) {
+/// Feeds mutated `seeds` to `read` until the deadline.
+fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, read: impl Fn(&[u8])) {
     let config = Config {
         cases: ROUND,
         source_file: Some(file!()),
         test_name: Some(name),
         ..Config::default()
     };
-    for bytes in &right {
+    for bytes in &seeds {
         read(bytes);
     }
-    let inputs = inputs(right);
-    let begin = Instant::now();
-    while begin.elapsed() < time_per_parser() {
+    let inputs = inputs(seeds);
+    let start = Instant::now();
+    while start.elapsed() < time_per_parser() {
         let outcome = TestRunner::new(config.clone()).run(&inputs, |bytes| {
             let before = allocated();
             read(&bytes);
-            let taken = allocated().saturating_sub(before);
-            let limit = ALLOCATED_BESIDES + ALLOCATED_PER_BYTE * bytes.len() as u64;
-            prop_assert!(taken <= limit, "{taken} bytes for {}", bytes.len());
+            let used = allocated().saturating_sub(before);
+            let limit = ALLOCATED_BASE + ALLOCATED_PER_BYTE * bytes.len() as u64;
+            prop_assert!(used <= limit, "{used} bytes for {}", bytes.len());
             Ok(())
         });
         if let Err(error) = outcome {
@@ -134,7 +134,7 @@ fn fuzz(name: &'static str, right: Vec<Vec<u8>>, read: impl Fn(&[u8])) {
     }
 }
 
-/// Bytes that this thread has allocated in its life.
+/// Returns the total bytes allocated by this thread.
 #[cfg(feature = "jemalloc")]
 fn allocated() -> u64 {
     use std::ffi::{c_char, c_int, c_void};
@@ -159,11 +159,11 @@ fn allocated() -> u64 {
             0,
         )
     };
-    assert_eq!(failure, 0, "the allocator does not count");
+    assert_eq!(failure, 0, "allocator statistics are unavailable");
     bytes
 }
 
-/// Other allocators do not tell.
+/// Other allocators have no per-thread statistics.
 #[cfg(not(feature = "jemalloc"))]
 fn allocated() -> u64 {
     0
@@ -230,7 +230,7 @@ fn node_key_files() {
     });
 }
 
-/// Lines of metadata; each begins with the number of its key.
+/// Decodes one header per line. The first byte selects the key.
 fn metadata(bytes: &[u8]) -> HeaderMap {
     const KEYS: [&str; 7] = [
         "forwarded_cert",
@@ -265,18 +265,21 @@ fn metadata_of_forwarded_calls() {
         })),
         ..Connection::local(CancellationToken::new())
     };
-    let right =
+    let seeds =
         "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
-    let right = right.as_bytes().to_vec();
-    fuzz("metadata_of_forwarded_calls", vec![right], |bytes| {
+    let seeds = seeds.as_bytes().to_vec();
+    fuzz("metadata_of_forwarded_calls", vec![seeds], |bytes| {
         let mut headers = metadata(bytes);
         let _ = forwarded::read(&headers);
-        // Whatever a worker writes, the leader reads the truth.
+        // A worker cannot influence the identity that the leader sees.
         forwarded::prepare(&mut headers, &worker).unwrap();
-        let told = forwarded::read(&headers).unwrap();
-        assert_eq!((&*told.node_id, &*told.organization), ("worker", "cluster"));
-        assert_eq!(told.units, [Role::Worker.unit()]);
-        assert_eq!(told.remote_addr, worker.remote_addr);
+        let origin = forwarded::read(&headers).unwrap();
+        assert_eq!(
+            (&*origin.node_id, &*origin.organization),
+            ("worker", "cluster")
+        );
+        assert_eq!(origin.units, [Role::Worker.unit()]);
+        assert_eq!(origin.remote_addr, worker.remote_addr);
         forwarded::strip(&mut headers);
         assert_eq!(forwarded::read(&headers), None);
     });

@@ -1,24 +1,28 @@
-//! Who may do what: CA, certificates, join tokens, TLS, the node key file, caller authorization.
+//! Node identity: the CA, certificates, join tokens, mutual TLS, keys at rest and authorization.
 //!
-//! A node is its certificate: the common name is its ID, the organization is the cluster, the
-//! organizational unit is its role. From the bottom up:
+//! A node is identified by its X.509 certificate: CN is the node ID, O the cluster ID and OU the
+//! role. It obtains the first certificate with a join token and renews it before expiry. Promotion
+//! and demotion take effect through renewal. [`SecurityConfig`] holds the live credentials, and the
+//! authorization layer turns each peer certificate into a [`Caller`].
 //!
-//! - [`clock`], [`files`], [`pki::pem`]: time, atomic files, PEM with headers
-//! - [`pki::private_key`], [`keys::key_cipher`], [`keys::dek`], [`keys::dek`]: keys, and keys that encrypt keys
-//! - [`pki::cert`], [`pki::issue`], [`pki::root_ca`], [`enroll::token`]: certificates, their issue, the CA, join tokens
-//! - [`keys::ca_key`]: the passphrases over the CA's key
-//! - [`keys::unlock_key`], [`keys::key_file`], [`keys::key_file`], [`tls`], [`tls`]: the node's own pair on disk and in use
-//! - [`enroll::start`], [`enroll::join`], [`enroll::join`], [`enroll::renewal`]: how a node gets its identity and keeps it
-//! - [`tls::connect`]: dialling managers; [`pki::external_ca`]: asking a certificate authority outside of the cluster
-//! - [`tls::connect`], [`auth::forwarded`], [`auth::authorize`], [`auth::authorize`]: who is behind a request, and may it pass;
-//!   [`auth::audit`]: who was refused
+//! Each module depends only on those listed before it:
 //!
-//! Guarantees: key material is wiped when dropped and never printed or logged; files are replaced
-//! atomically; a value that exists has been checked. This room never looks into the store.
+//! - [`clock`], [`files`]: the validity clock and atomic file writes.
+//! - [`pki`]: PEM, private keys, certificate issuance and verification, cross-signing.
+//! - [`keys`]: the node key file, the raft DEK, the unlock key and the CA key passphrase.
+//! - [`tls`]: replaceable credentials, rustls configuration and dialing.
+//! - [`external_ca`]: the CFSSL client.
+//! - [`auth`]: per-RPC authorization, forwarded callers and the audit log.
+//! - [`enroll`]: creating or joining a cluster, and certificate renewal.
+//!
+//! Key material is zeroized on drop and never logged. Types validate on construction. This module
+//! never reads the store; the server side of the CA is [`crate::services::ca`]. The threat model is
+//! in `docs/design/security.md`.
 
 pub mod auth;
 pub mod clock;
 pub mod enroll;
+pub mod external_ca;
 pub mod files;
 #[cfg(test)]
 mod fuzz;

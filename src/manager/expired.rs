@@ -19,7 +19,7 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::private_key::KeyError;
 use crate::identity::pki::root_ca::RootCaError;
 use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, tls};
-use crate::services::ca::signing::signer_of;
+use crate::services::ca::signer::{LoadError, signer_of};
 use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
@@ -59,7 +59,7 @@ pub enum RecertifyError {
     #[error("the cluster uses an external CA, which must issue the certificate")]
     ExternalCa,
     #[error("cannot use the stored root CA: {0}")]
-    Root(RootCaError),
+    Root(LoadError),
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
@@ -118,7 +118,7 @@ pub fn recertify(
     let issued = signer.issue_for_key(&key.public_key_info()?, names, clock.now());
     let issued = issued.map_err(|error| match error {
         RootCaError::NoSigner => RecertifyError::ExternalCa,
-        error => RecertifyError::Root(error),
+        error => RecertifyError::Root(error.into()),
     })?;
     let verified = signer.verify(&issued, clock.now(), false)?;
     let leaf = verified.leaf().ok_or(CertError::NoCertificates)?;

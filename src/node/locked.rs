@@ -35,9 +35,9 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
     Clock, Kek, KeyFile, KeyText, NodePair, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
-use crate::services::admin::disk_usage;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
+use crate::services::server::metrics::disk_usage;
 use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::{self, Listener, ServeError};
 use crate::storage::quarantine::{self, Kind};

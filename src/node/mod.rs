@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::agent::connect::Broker;
-use crate::agent::dependencies::Dependencies;
 use crate::agent::exec::Executor;
+use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::key::{KeyError, WorkerKey};
 use crate::agent::remotes::{Remote, SharedRemotes, load};
 use crate::agent::worker::Left;

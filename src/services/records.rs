@@ -1,7 +1,7 @@
-//! Records of ours that the swarm API has no table for: resources of kinds that are reserved for them.
+//! Storage of internal records that have no table in the Swarm API.
 //!
-//! Docker Engines among the managers replicate them like any other resource. Each record has an ID, and is
-//! the payload of the resource with that ID.
+//! A record is the payload of a resource with a reserved kind, so Docker Engine managers replicate
+//! it like any other resource.
 
 use prost::Message;
 use prost_types::Any;
@@ -10,32 +10,33 @@ use crate::api::ids;
 use crate::api::types::{Annotations, Extension, Resource};
 use crate::storage::{By, StoreError, Tx};
 
-/// What the names of our kinds begin with.
+/// Prefix of the reserved resource kinds.
 const PREFIX: &str = "swarmmanager.";
 
-/// Whether resources of a kind are ours.
+/// Returns whether a resource kind is reserved for internal records.
+//@ is_reserved
 pub fn is_ours(kind: &str) -> bool {
     kind.starts_with(PREFIX)
 }
 
-/// A message that is kept in this way.
+/// A protobuf message that is stored as a resource.
 pub trait Record: Message + Default {
-    /// Name of the extension that all of them belong to.
+    /// Name of the extension, used as the resource kind.
     const KIND: &'static str;
-    /// Marks the payload as what it is.
+    /// Type URL of the payload.
     const TYPE_URL: &'static str;
-    /// What people read who look at the extension.
+    /// Description of the extension.
     const DESCRIPTION: &'static str;
 }
 
-/// The record in a resource, if there is one of this kind in it.
+/// Decodes the record in `resource`, if it is of this kind and valid.
 pub fn read<R: Record>(resource: &Resource) -> Option<R> {
     let payload = resource.payload.as_ref();
     let payload = payload.filter(|_| resource.kind == R::KIND)?;
     R::decode(payload.value.as_slice()).ok()
 }
 
-/// What a resource holds of a record.
+/// Encodes a record as a resource payload.
 pub fn payload<R: Record>(record: &R) -> Option<Any> {
     Some(Any {
         type_url: R::TYPE_URL.to_owned(),
@@ -43,7 +44,7 @@ pub fn payload<R: Record>(record: &R) -> Option<Any> {
     })
 }
 
-/// A resource for a new record.
+/// Builds the resource for a new record.
 pub fn resource<R: Record>(id: &str, record: &R) -> Resource {
     Resource {
         annotations: Some(Annotations {
@@ -57,7 +58,7 @@ pub fn resource<R: Record>(id: &str, record: &R) -> Resource {
     }
 }
 
-/// Makes sure that there may be resources of this kind.
+/// Creates the extension for this kind if it does not exist.
 pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     if tx.count::<Extension>(By::Name(R::KIND.to_owned()))? == 0 {
         tx.create(Extension {
@@ -73,7 +74,8 @@ pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes the record with this ID, if there is one of this kind.
+/// Deletes the record with this ID, if one of this kind exists.
+//@ delete
 pub fn forget<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Resource>(id)? {
         Some(resource) if resource.kind == R::KIND => tx.delete::<Resource>(id),

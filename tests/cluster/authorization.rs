@@ -143,7 +143,7 @@ async fn every_method_is_closed_to_those_who_may_not_call_it() {
     }
     assert!(closed.len() > 50, "only {} methods", closed.len());
     // It is on record who called what, from where, and why that was refused.
-    manager.node.wait_line("a call was refused");
+    manager.node.wait_line("RPC denied");
     let line = manager.node.seen.last().expect("a line");
     for part in [closed[0].path, "127.0.0.1", NO_CERTIFICATE] {
         assert!(line.contains(part), "{part}: {line}");

@@ -89,8 +89,7 @@ struct Needles(Vec<(String, Vec<u8>)>);
 
 impl Needles {
     fn add(&mut self, name: &str, secret: &[u8]) {
-        use base64::Engine as _;
-        let base64 = base64::engine::general_purpose::STANDARD_NO_PAD.encode(secret);
+        let base64 = data_encoding::BASE64_NOPAD.encode(secret);
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         // As a list of numbers, and as text with escapes.
         let list = format!("{:?}", &secret[..secret.len().min(12)]);

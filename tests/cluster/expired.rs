@@ -50,7 +50,7 @@ async fn a_manager_gets_another_certificate_by_itself() {
     assert!(error_of(&renew_certs(&node, &[])).contains("--unlock-key-file"));
     node.variables.pop();
     let why = error_of(&renew_certs(&node, &flags));
-    assert!(why.contains("passphrases do not open it"), "{why}");
+    assert!(why.contains("cannot decrypt the root CA key"), "{why}");
     node.variables.push(passphrase);
     let done = renew_certs(&node, &flags);
     assert!(done.status.success(), "{done:?}");
@@ -140,7 +140,7 @@ async fn a_cluster_wakes_up_after_a_year() {
         node.set_clock(OFF);
     }
 
-    assert!(refused(&mut workers[0]).contains("A worker joins anew"));
+    assert!(refused(&mut workers[0]).contains("A worker must rejoin"));
     assert!(error_of(&renew_certs(&workers[0], &[])).contains("is a worker"));
     assert!(refused(&mut group.nodes[0]).contains("swarm-db renew-certs"));
     for node in &group.nodes {

@@ -124,7 +124,7 @@ async fn an_exchange_that_the_key_file_delays_is_tried_again() {
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
     std::fs::create_dir(&obstacle).expect("a directory");
     node.spawn();
-    let wanted = ["trying again", "node is ready"];
+    let wanted = ["will retry", "node is ready"];
     wait_for("a failed exchange of a ready node", SOON, || {
         let log = node.drain().join("\n");
         match wanted.iter().all(|text| log.contains(text)) {

@@ -1,12 +1,13 @@
-//! What the agent needs from a driver that runs tasks, and what drivers may say when they fail.
+//! The interface between the agent and a task runtime.
 //!
-//! An [`Executor`] describes the node and makes one [`Controller`] per task. A controller knows how to
-//! carry out single steps (prepare, start, wait, ...); *when* each step is due is decided by the task's
-//! state machine ([`super::task::machine`]), never here.
+//! An [`Executor`] describes the node and creates one [`Controller`] per task. The controller
+//! performs individual steps (prepare, start, wait, ...), and [`super::task::machine`] decides
+//! when.
 //!
-//! Every future of a controller is **cancelled by dropping it**, at any await point, and every step may
-//! be asked for again afterwards, also by another agent process after a restart: steps are idempotent.
+//! Controller futures are cancelled by dropping them at any await point. Steps must be idempotent,
+//! because they may be repeated after a cancellation or an agent restart.
 
+pub mod dependencies;
 pub mod none;
 pub mod process;
 pub mod sim;
@@ -20,65 +21,62 @@ use crate::api::types::{
     ContainerStatus, EncryptionKey, LogStream, Node, NodeDescription, PortStatus, Task,
 };
 
-/// How a step of a task ended if not simply well.
+/// An error from a controller step.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TaskError {
-    /// May succeed later: the step is tried again with growing delay.
+    /// A transient failure. The step is retried with backoff.
     #[error("{0}")]
     Temporary(String),
-    /// The task's process ended with a code other than 0. Ends killed by signal `n` have code `128 + n`.
+    /// The process exited with a non-zero code. Death by signal `n` is reported as `128 + n`.
     #[error("task: non-zero exit ({code}){}", cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
     Exit { code: i32, cause: Option<String> },
-    /// The step was interrupted from outside; it is tried again.
+    /// The step was interrupted and will be retried.
     #[error("cancelled")]
     Cancelled,
     /// Nothing to prepare; counts as success.
     #[error("already prepared")]
     AlreadyPrepared,
-    /// Runs or has run; counts as success.
+    /// The task has already been started; counts as success.
     #[error("already started")]
     AlreadyStarted,
-    /// The controller was closed before.
-    #[error("the controller of this task is closed")]
+    #[error("task controller is closed")]
     Closed,
-    /// The task cannot go on. The text ends up in the task's status.
+    /// A permanent failure. The text is reported in the task status.
     #[error("{0}")]
     Fatal(String),
 }
 
 impl TaskError {
-    /// A fatal error with this text.
     pub fn fatal(text: impl Into<String>) -> TaskError {
         TaskError::Fatal(text.into())
     }
 
-    /// An error worth another try.
     pub fn temporary(text: impl Into<String>) -> TaskError {
         TaskError::Temporary(text.into())
     }
 }
 
-/// The node cannot be described or configured.
+/// An error describing or configuring the node.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("executor {executor}: cannot {attempt}: {reason}")]
 pub struct ExecutorError {
-    /// Name of the driver, such as `process`.
+    /// Name of the executor, such as `process`.
     pub executor: &'static str,
     pub attempt: String,
     pub reason: String,
 }
 
-/// A driver that runs tasks.
+/// A task runtime.
 pub trait Executor: Send + Sync + 'static {
-    /// What this node offers: platform, resources, plugins. The agent adds host name and TLS part.
+    /// Returns the node's platform, resources and plugins. The agent adds hostname and TLS info.
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>>;
 
-    /// The node object changed (anything but status and bookkeeping). Nothing to do by default.
+    /// Handles a change to the node object, other than to its status or metadata.
     fn configure(&self, _node: Arc<Node>) -> BoxFuture<'_, Result<(), ExecutorError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// New keys for overlay networks. Drivers without overlays ignore them, as by default.
+    /// Installs new overlay network keys. The default ignores them.
     fn set_network_keys(
         &self,
         _keys: Arc<Vec<EncryptionKey>>,
@@ -86,7 +84,7 @@ pub trait Executor: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// The controller of one task. An error means the task can never run here.
+    /// Creates the controller for a task. An error means that the task can never run here.
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>>;
 
     /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
@@ -94,50 +92,51 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
-    /// Frees whatever belongs to tasks other than these. Called after a complete list of assignments was
-    /// taken, with every task that is assigned or being removed. Nothing to do by default.
+    /// Frees the resources of all other tasks. Called after each complete assignment set with the
+    /// tasks that are assigned or being removed.
     fn retain(&self, _task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Carries out the steps of one task.
+/// The lifecycle operations of one task.
 pub trait Controller: Send + Sync + 'static {
-    /// The task object changed; the next step acts on the new one.
+    /// Replaces the task object for subsequent steps.
     fn update(&self, task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Gets everything ready to start.
+    /// Prepares the task to start.
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Returns when the task runs and, if it has a health check, is healthy.
+    /// Starts the task and waits until it is running and, if it has a health check, healthy.
     fn start(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Returns when the task has ended: with `Ok` for exit code 0.
+    /// Waits for the task to exit. Returns `Ok` for exit code 0.
     fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Stops the task politely, then, after its grace period, by force. Returns when it has ended.
+    /// Stops the task gracefully, kills it after its grace period, and waits for it to exit.
     fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Kills the task now. Returns when it has ended.
+    /// Kills the task and waits for it to exit.
     fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Ends the task if need be and frees everything it has on this node.
+    /// Stops the task if necessary and frees its resources.
     fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Drops handles; the task itself goes on. Further calls fail with [`TaskError::Closed`].
+    /// Releases the controller without stopping the task. Later calls fail with
+    /// [`TaskError::Closed`].
     fn close(&self) -> BoxFuture<'_, ()>;
 
-    /// What runs, if anything does or did.
+    /// Returns the runtime status, once the task has been started.
     fn container_status(&self) -> BoxFuture<'_, Option<ContainerStatus>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Ports bound on the node itself.
+    /// Returns the ports bound on the host.
     fn port_status(&self) -> BoxFuture<'_, Option<PortStatus>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Something the user should know although the task runs, such as a limit that is not enforced.
+    /// Returns a non-fatal warning for the task status, such as an unenforced limit.
     fn warning(&self) -> Option<String> {
         None
     }

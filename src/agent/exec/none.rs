@@ -1,7 +1,6 @@
-//! The driver `none`: a node that takes no tasks, such as a manager that only manages.
+//! The `none` executor, for nodes that run no tasks, such as dedicated managers.
 //!
-//! It announces itself as an executor, so that the scheduler never places anything here; a task that
-//! arrives all the same is rejected with the reason.
+//! It advertises itself as an executor plugin so that the scheduler avoids the node.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
 };
 
-/// See the module's comment.
+/// An executor that rejects every task.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoneExecutor;
 
@@ -44,7 +43,7 @@ impl Executor for NoneExecutor {
         &self,
         _task: Arc<Task>,
     ) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        let refusal = TaskError::fatal("this node runs no tasks (--executor none)");
-        Box::pin(std::future::ready(Err(refusal)))
+        let error = TaskError::fatal("this node runs no tasks (--executor none)");
+        Box::pin(std::future::ready(Err(error)))
     }
 }

@@ -1,9 +1,8 @@
-//! Drives one task: asks the state machine what is due, lets the controller do it, reports the status.
+//! The per-task loop that runs state machine steps on a controller and publishes the status.
 //!
-//! One tokio task per assigned task. It owns the controller. A newer version of the task interrupts the
-//! running step (by dropping it) and is shown to the controller before the next one; so does the request
-//! to end. Ending is either *closing* (the workload goes on without us, as when the agent stops) or
-//! *removing* (nothing of the task is left on this node afterwards).
+//! Each assigned task has one tokio task, which owns its controller. A task update or a stop
+//! request cancels the running step, and an update reaches the controller before the next step. A
+//! driver ends by closing, which leaves the workload running, or by removing it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,35 +17,33 @@ use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{ContainerStatus, Task, TaskState, TaskStatus};
 
-/// First delay before a failed step is tried again; doubles each time.
+/// Initial retry delay of a failed step. It doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-/// Longest delay before a failed step is tried again.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Where new statuses go. Must not block.
+/// A receiver of task statuses. It must not block.
 pub trait StatusSink: Send + Sync + 'static {
     fn put(&self, task_id: &str, status: TaskStatus);
 }
 
-/// How a task's driver is asked to end.
+/// A request to stop a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    /// Leave the workload alone.
+enum StopMode {
+    /// Leave the workload running.
     Close,
-    /// Remove everything.
+    /// Stop the workload and free its resources.
     Remove,
 }
 
 /// A running driver. Dropping the handle closes it.
 pub struct TaskHandle {
     task: watch::Sender<Arc<Task>>,
-    end: watch::Sender<Option<End>>,
+    end: watch::Sender<Option<StopMode>>,
     status: watch::Receiver<TaskStatus>,
 }
 
 impl TaskHandle {
-    /// Starts to drive a task from the status it carries. The join handle completes when the driver has
-    /// ended.
+    /// Spawns a driver that resumes from the task's status.
     pub fn spawn(
         task: Arc<Task>,
         executor: Arc<dyn Executor>,
@@ -70,50 +67,50 @@ impl TaskHandle {
         (handle, tokio::spawn(driver.run()))
     }
 
-    /// The newest version of the task that was handed over; its status is that of the beginning.
+    /// Returns the latest version of the task. Its status is stale; see [`Self::status`].
     pub fn task(&self) -> Arc<Task> {
         self.task.borrow().clone()
     }
 
-    /// The current status.
+    /// Returns the current status.
     pub fn status(&self) -> TaskStatus {
         self.status.borrow().clone()
     }
 
-    /// Hands over a newer version. Returns whether it changes anything.
+    /// Submits a new version of the task. Returns whether it is an effective change.
     pub fn update(&self, update: Arc<Task>) -> bool {
         self.task.send_if_modified(|current| {
-            let counts = machine::is_update(current, &update);
-            if counts {
+            let is_change = machine::is_update(current, &update);
+            if is_change {
                 *current = update;
             }
-            counts
+            is_change
         })
     }
 
-    /// Ends the driver and leaves the workload alone.
+    /// Stops the driver and leaves the workload running.
     pub fn close(&self) {
         self.end.send_if_modified(|end| {
             let first = end.is_none();
-            end.get_or_insert(End::Close);
+            end.get_or_insert(StopMode::Close);
             first
         });
     }
 
-    /// Ends the workload whatever its state, frees what it has, and ends the driver.
+    /// Stops the workload, frees its resources and then stops the driver.
     pub fn remove(&self) {
-        self.end.send_replace(Some(End::Remove));
+        self.end.send_replace(Some(StopMode::Remove));
     }
 }
 
 struct Driver {
     current: Arc<Task>,
     updates: watch::Receiver<Arc<Task>>,
-    end: watch::Receiver<Option<End>>,
+    end: watch::Receiver<Option<StopMode>>,
     status: watch::Sender<TaskStatus>,
     executor: Arc<dyn Executor>,
     sink: Arc<dyn StatusSink>,
-    /// Temporary failures in a row.
+    /// Consecutive temporary failures.
     attempts: u32,
 }
 
@@ -122,26 +119,26 @@ impl Driver {
         let mut end = self.end.clone();
         let controller = tokio::select! {
             biased;
-            () = ended(&mut end) => None,
+            () = stop_requested(&mut end) => None,
             controller = self.resolve() => controller,
         };
         match controller {
             Some(controller) => {
                 tokio::select! {
                     biased;
-                    () = ended(&mut end) => {}
+                    () = stop_requested(&mut end) => {}
                     () = self.progress(&*controller) => {}
                 }
                 self.finish(Some(controller)).await;
             }
             None => {
-                ended(&mut end).await;
+                stop_requested(&mut end).await;
                 self.finish(None).await;
             }
         }
     }
 
-    /// The task's controller, or `None` if there can be none; then the status says why.
+    /// Creates the controller. On a permanent failure, publishes the reason and returns `None`.
     async fn resolve(&mut self) -> Option<Arc<dyn Controller>> {
         loop {
             match self.executor.controller(self.current.clone()).await {
@@ -170,10 +167,10 @@ impl Driver {
         }
     }
 
-    /// One step after another, for as long as the driver lives.
+    /// Runs steps until the future is dropped.
     async fn progress(&mut self, controller: &dyn Controller) {
         loop {
-            self.take_update(controller).await;
+            self.apply_update(controller).await;
             let step = machine::next(self.current.desired_state, self.status.borrow().state);
             let mut updates = self.updates.clone();
             if step == Step::Pause {
@@ -183,7 +180,7 @@ impl Driver {
             let retry = tokio::select! {
                 biased;
                 () = changed(&mut updates) => None,
-                result = perform(step, controller) => self.settle(step, result, controller).await,
+                result = perform(step, controller) => self.record_result(step, result, controller).await,
             };
             let Some(delay) = retry else { continue };
             tokio::select! {
@@ -194,8 +191,8 @@ impl Driver {
         }
     }
 
-    /// Shows a newer version of the task to the controller.
-    async fn take_update(&mut self, controller: &dyn Controller) {
+    /// Passes a pending task update to the controller.
+    async fn apply_update(&mut self, controller: &dyn Controller) {
         let newest = self.updates.borrow_and_update().clone();
         if Arc::ptr_eq(&newest, &self.current) {
             return;
@@ -203,12 +200,12 @@ impl Driver {
         self.current = newest;
         self.attempts = 0;
         if let Err(error) = controller.update(self.current.clone()).await {
-            tracing::warn!(task = %self.current.id, %error, "the controller refused a newer version of its task");
+            tracing::warn!(task = %self.current.id, %error, "controller rejected task update");
         }
     }
 
-    /// Turns the end of a step into the new status. Returns how long to wait before it is tried again.
-    async fn settle(
+    /// Publishes the status after a step. Returns the delay if the step must be retried.
+    async fn record_result(
         &mut self,
         step: Step,
         result: Result<(), TaskError>,
@@ -253,11 +250,11 @@ impl Driver {
         }
     }
 
-    /// Carries out the request to end.
+    /// Closes or removes the task, as requested.
     async fn finish(self, controller: Option<Arc<dyn Controller>>) {
-        let remove = *self.end.borrow() == Some(End::Remove);
+        let remove = *self.end.borrow() == Some(StopMode::Remove);
         let controller = match controller {
-            // A task without a controller may still have left something behind in an earlier life.
+            // A previous agent process may have left resources behind.
             None if remove => self.executor.controller(self.current.clone()).await.ok(),
             known => known,
         };
@@ -268,14 +265,14 @@ impl Driver {
         controller.close().await;
     }
 
-    /// Removes until it works: a task that cannot be removed is still there.
+    /// Retries the removal until it succeeds.
     async fn remove(&self, controller: &dyn Controller) {
         let mut attempt = 0;
         while let Err(error) = controller.remove().await {
             if error == TaskError::Closed {
                 return;
             }
-            tracing::warn!(task = %self.current.id, %error, "cannot remove the task from this node; trying again");
+            tracing::warn!(task = %self.current.id, %error, "failed to remove task; will retry");
             tokio::time::sleep(retry_delay(attempt)).await;
             attempt = attempt.saturating_add(1);
         }
@@ -292,7 +289,7 @@ async fn perform(step: Step, controller: &dyn Controller) -> Result<(), TaskErro
     }
 }
 
-/// Adds what the driver knows about the running or ended workload.
+/// Adds the container and port status.
 async fn add_details(status: &mut TaskStatus, controller: &dyn Controller, exit_code: Option<i32>) {
     let mut container = controller.container_status().await;
     if let Some(code) = exit_code {
@@ -306,20 +303,19 @@ async fn add_details(status: &mut TaskStatus, controller: &dyn Controller, exit_
     status.port_status = controller.port_status().await;
 }
 
-/// Resolves once an end was asked for, or the handle is gone.
-async fn ended(end: &mut watch::Receiver<Option<End>>) {
-    // An error means that the handle was dropped.
+/// Waits until a stop is requested or the handle is dropped.
+async fn stop_requested(end: &mut watch::Receiver<Option<StopMode>>) {
     let _ = end.wait_for(Option::is_some).await;
 }
 
-/// Resolves with the next version of the task; never, if the handle is gone.
+/// Waits for the next task update, or forever if the handle is dropped.
 async fn changed(updates: &mut watch::Receiver<Arc<Task>>) {
     if updates.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Delay before the try after `attempt` failed ones (counted from 0): doubling, a quarter either way.
+/// Returns the delay for the zero-based `attempt`: exponential, with 25% jitter.
 fn retry_delay(attempt: u32) -> Duration {
     let exact = RETRY_DELAY_MIN
         .saturating_mul(1u32.checked_shl(attempt).unwrap_or(u32::MAX))
@@ -339,11 +335,10 @@ mod tests {
     use crate::agent::exec::ExecutorError;
     use crate::api::types::NodeDescription;
 
-    /// What a scripted step does.
+    /// The behavior of a scripted step.
     #[derive(Clone)]
     enum Act {
         Return(Result<(), TaskError>),
-        /// Never ends by itself.
         Hang,
     }
 
@@ -448,7 +443,7 @@ mod tests {
     }
 
     /// A task under test.
-    struct Bench {
+    struct Fixture {
         script: Arc<Script>,
         handle: TaskHandle,
         join: JoinHandle<()>,
@@ -468,8 +463,8 @@ mod tests {
         }
     }
 
-    impl Bench {
-        fn new(script: Script, task: Task) -> Bench {
+    impl Fixture {
+        fn new(script: Script, task: Task) -> Fixture {
             let script = Arc::new(script);
             let (sender, statuses) = mpsc::unbounded_channel();
             let (handle, join) = TaskHandle::spawn(
@@ -477,7 +472,7 @@ mod tests {
                 Arc::new(ScriptedExecutor(script.clone())),
                 Arc::new(Sent(sender)),
             );
-            Bench {
+            Fixture {
                 script,
                 handle,
                 join,
@@ -485,7 +480,7 @@ mod tests {
             }
         }
 
-        /// The next status as state and message.
+        /// Returns the state and message of the next status.
         async fn next(&mut self) -> (TaskState, String) {
             let status = self.statuses.recv().await.unwrap();
             (
@@ -500,8 +495,8 @@ mod tests {
             }
         }
 
-        /// No status, step or other activity is left; virtual time may pass.
-        async fn expect_rest(&mut self) {
+        /// Asserts that nothing happens for an hour of virtual time.
+        async fn expect_idle(&mut self) {
             let before = self.script.calls();
             tokio::time::sleep(Duration::from_secs(3600)).await;
             assert!(self.statuses.try_recv().is_err());
@@ -519,65 +514,68 @@ mod tests {
     ];
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_runs_to_its_end() {
-        let mut bench = Bench::new(
+    async fn task_runs_to_completion() {
+        let mut fixture = Fixture::new(
             Script::default(),
             task(TaskState::Running, TaskState::Assigned),
         );
-        bench.expect(&TO_RUNNING).await;
-        bench.expect_rest().await;
-        assert_eq!(bench.script.calls(), ["prepare", "start", "wait"]);
-        bench.handle.close();
-        bench.join.await.unwrap();
-        assert_eq!(bench.script.calls().last(), Some(&"close"));
+        fixture.expect(&TO_RUNNING).await;
+        fixture.expect_idle().await;
+        assert_eq!(fixture.script.calls(), ["prepare", "start", "wait"]);
+        fixture.handle.close();
+        fixture.join.await.unwrap();
+        assert_eq!(fixture.script.calls().last(), Some(&"close"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_pauses_when_ready_until_it_shall_run() {
+    async fn ready_task_waits_for_desired_running() {
         let script = Script::new(&[("wait", Act::Hang)]);
-        let mut bench = Bench::new(script, task(TaskState::Ready, TaskState::Assigned));
-        bench.expect(&TO_RUNNING[..3]).await;
-        bench.expect_rest().await;
+        let mut fixture = Fixture::new(script, task(TaskState::Ready, TaskState::Assigned));
+        fixture.expect(&TO_RUNNING[..3]).await;
+        fixture.expect_idle().await;
         assert!(
-            bench
+            fixture
                 .handle
                 .update(Arc::new(task(TaskState::Running, TaskState::Assigned)))
         );
-        bench.expect(&TO_RUNNING[3..5]).await;
-        bench.expect_rest().await;
-        assert_eq!(bench.script.calls(), ["prepare", "update", "start", "wait"]);
+        fixture.expect(&TO_RUNNING[3..5]).await;
+        fixture.expect_idle().await;
+        assert_eq!(
+            fixture.script.calls(),
+            ["prepare", "update", "start", "wait"]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn failures_end_the_task() {
         let fatal = Act::Return(Err(TaskError::fatal("no such user")));
-        let mut bench = Bench::new(
+        let mut fixture = Fixture::new(
             Script::new(&[("prepare", fatal)]),
             task(TaskState::Running, TaskState::Assigned),
         );
-        bench.expect(&TO_RUNNING[..2]).await;
-        let status = bench.statuses.recv().await.unwrap();
+        fixture.expect(&TO_RUNNING[..2]).await;
+        let status = fixture.statuses.recv().await.unwrap();
         assert_eq!(status.state, TaskState::Rejected as i32);
         assert_eq!(status.message, "preparing");
         assert_eq!(status.err, "no such user");
-        bench.expect_rest().await;
-        assert_eq!(bench.script.calls(), ["prepare"]);
+        fixture.expect_idle().await;
+        assert_eq!(fixture.script.calls(), ["prepare"]);
 
         let exit = Act::Return(Err(TaskError::Exit {
             code: 1,
             cause: None,
         }));
-        let mut bench = Bench::new(
+        let mut fixture = Fixture::new(
             Script::new(&[("wait", exit)]),
             task(TaskState::Running, TaskState::Assigned),
         );
-        bench.expect(&TO_RUNNING[..5]).await;
-        let status = bench.statuses.recv().await.unwrap();
+        fixture.expect(&TO_RUNNING[..5]).await;
+        let status = fixture.statuses.recv().await.unwrap();
         assert_eq!(status.state, TaskState::Failed as i32);
         assert_eq!(status.message, "started");
         assert_eq!(status.err, "task: non-zero exit (1)");
         let Some(RuntimeStatus::Container(container)) = status.runtime_status else {
-            panic!("a failed task says what ran");
+            panic!("a failed task must have a container status");
         };
         assert_eq!(
             (
@@ -587,53 +585,53 @@ mod tests {
             ),
             ("c", 7, 1)
         );
-        bench.expect_rest().await;
+        fixture.expect_idle().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interrupted_and_temporary_failures_are_tried_again() {
+    async fn cancelled_and_temporary_failures_are_retried() {
         let script = Script::new(&[
             ("prepare", Act::Return(Err(TaskError::temporary("away")))),
             ("prepare", Act::Return(Err(TaskError::temporary("away")))),
             ("wait", Act::Return(Err(TaskError::Cancelled))),
         ]);
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Assigned));
-        bench.expect(&TO_RUNNING[..2]).await;
-        let begin = tokio::time::Instant::now();
-        bench
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
+        fixture.expect(&TO_RUNNING[..2]).await;
+        let started_at = tokio::time::Instant::now();
+        fixture
             .expect(&[
                 (TaskState::Preparing, "preparing (attempt 1)"),
                 (TaskState::Preparing, "preparing (attempt 2)"),
                 (TaskState::Ready, "prepared"),
             ])
             .await;
-        let waited = begin.elapsed().as_secs_f64();
+        let waited = started_at.elapsed().as_secs_f64();
         assert!((2.25..3.75).contains(&waited), "1 s, then 2 s: {waited}");
-        bench.expect(&TO_RUNNING[3..]).await;
+        fixture.expect(&TO_RUNNING[3..]).await;
         assert_eq!(
-            bench.script.calls(),
+            fixture.script.calls(),
             ["prepare", "prepare", "prepare", "start", "wait", "wait"]
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wanted_removed_means_one_shutdown() {
+    async fn desired_remove_shuts_down_once() {
         let script = Script::new(&[("wait", Act::Hang)]);
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Assigned));
-        bench.expect(&TO_RUNNING[..5]).await;
-        bench
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
+        fixture.expect(&TO_RUNNING[..5]).await;
+        fixture
             .handle
             .update(Arc::new(task(TaskState::Remove, TaskState::Running)));
-        bench.expect(&[(TaskState::Shutdown, "shutdown")]).await;
-        bench.expect_rest().await;
+        fixture.expect(&[(TaskState::Shutdown, "shutdown")]).await;
+        fixture.expect_idle().await;
         assert_eq!(
-            bench.script.calls(),
+            fixture.script.calls(),
             ["prepare", "start", "wait", "update", "shutdown"]
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ended_tasks_are_left_alone() {
+    async fn terminal_tasks_are_untouched() {
         for state in [
             TaskState::Complete,
             TaskState::Shutdown,
@@ -642,61 +640,61 @@ mod tests {
             TaskState::Orphaned,
         ] {
             for desired in [TaskState::Running, TaskState::Shutdown, TaskState::Remove] {
-                let mut bench = Bench::new(Script::default(), task(desired, state));
-                bench.expect_rest().await;
-                assert!(bench.script.calls().is_empty(), "{state:?} {desired:?}");
+                let mut fixture = Fixture::new(Script::default(), task(desired, state));
+                fixture.expect_idle().await;
+                assert!(fixture.script.calls().is_empty(), "{state:?} {desired:?}");
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_restarted_agent_goes_on_where_the_task_is() {
+    async fn driver_resumes_from_stored_state() {
         let script = Script::new(&[("start", Act::Return(Err(TaskError::AlreadyStarted)))]);
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Starting));
-        bench.expect(&TO_RUNNING[4..]).await;
-        assert_eq!(bench.script.calls(), ["start", "wait"]);
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Starting));
+        fixture.expect(&TO_RUNNING[4..]).await;
+        assert_eq!(fixture.script.calls(), ["start", "wait"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_without_controller_is_rejected_and_still_removable() {
+    async fn task_without_controller_is_rejected_and_removable() {
         let script = Script {
             unresolvable: Some(TaskError::fatal("not on this node")),
             ..Default::default()
         };
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Assigned));
-        let status = bench.statuses.recv().await.unwrap();
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
+        let status = fixture.statuses.recv().await.unwrap();
         assert_eq!(status.state, TaskState::Rejected as i32);
         assert_eq!(status.message, "resolving controller failed");
         assert_eq!(status.err, "not on this node");
-        bench.expect_rest().await;
-        bench.handle.remove();
-        bench.join.await.unwrap();
+        fixture.expect_idle().await;
+        fixture.handle.remove();
+        fixture.join.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn removal_interrupts_any_step_and_is_tried_until_it_works() {
+    async fn removal_interrupts_step_and_is_retried() {
         let script = Script::new(&[
             ("start", Act::Hang),
             ("remove", Act::Return(Err(TaskError::fatal("busy")))),
         ]);
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Assigned));
-        bench.expect(&TO_RUNNING[..4]).await;
-        bench.handle.remove();
-        bench.join.await.unwrap();
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
+        fixture.expect(&TO_RUNNING[..4]).await;
+        fixture.handle.remove();
+        fixture.join.await.unwrap();
         assert_eq!(
-            bench.script.calls(),
+            fixture.script.calls(),
             ["prepare", "start", "remove", "remove", "close"]
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn warnings_follow_the_message() {
+    async fn warning_is_appended_to_message() {
         let script = Script {
             warning: Some("memory limit not enforced".to_owned()),
             ..Script::new(&[("wait", Act::Hang)])
         };
-        let mut bench = Bench::new(script, task(TaskState::Running, TaskState::Starting));
-        bench
+        let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Starting));
+        fixture
             .expect(&[(
                 TaskState::Running,
                 "started (warning: memory limit not enforced)",

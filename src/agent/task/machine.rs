@@ -1,20 +1,19 @@
-//! The life of a task on its node, as a pure function.
+//! The task state machine, as pure functions.
 //!
-//! Two questions are answered here and nowhere else: given where the managers want a task to be and where
-//! it is, which step is due ([`next`]); and given how a step ended, what is the task's new status
-//! ([`after`]). The state only ever moves forward.
+//! [`next`] chooses a step from the desired and the observed state, and [`after`] computes the
+//! status from its result. The state never moves backwards.
 
 use prost_types::Timestamp;
 
 use crate::agent::exec::TaskError;
 use crate::api::types::{Task, TaskState, TaskStatus};
 
-/// What to do next with a task.
+/// The next action for a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing until the managers want something else.
+    /// Wait for a new desired state.
     Pause,
-    /// Only the state moves on.
+    /// Move to this state and message without calling the controller.
     Advance(TaskState, &'static str),
     Prepare,
     Start,
@@ -22,7 +21,7 @@ pub enum Step {
     Shutdown,
 }
 
-/// The step that is due. States are wire numbers, so that unknown ones sort where they belong.
+/// Returns the next step. States are raw enum values, so that unknown ones are ordered correctly.
 pub fn next(desired: i32, state: i32) -> Step {
     if desired >= TaskState::Shutdown as i32 {
         return if state < TaskState::Complete as i32 {
@@ -34,7 +33,7 @@ pub fn next(desired: i32, state: i32) -> Step {
     if desired < state {
         return Step::Pause;
     }
-    // These three go on even if the managers want no more than the state itself.
+    // These states have work in progress, even if they equal the desired state.
     match TaskState::try_from(state) {
         Ok(TaskState::Preparing) => return Step::Prepare,
         Ok(TaskState::Starting) => return Step::Start,
@@ -54,42 +53,40 @@ pub fn next(desired: i32, state: i32) -> Step {
     }
 }
 
-/// How a step ended.
+/// The outcome of a step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// The task's status after the step, timestamp not set.
+    /// The new status, without an updated timestamp.
     pub status: TaskStatus,
-    /// The step is to be tried again, after a while.
+    /// Set if the step must be retried.
     pub retry: Option<Retry>,
 }
 
-/// Why a step is tried again.
+/// The reason for retrying a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// It was interrupted.
     Cancelled,
-    /// It failed in a way that may pass.
     Temporary,
 }
 
-/// The status after a step. `attempt` is how often in a row the step has failed temporarily before.
+/// Returns the outcome of a step. `attempt` counts its preceding temporary failures.
 pub fn after(
     step: Step,
     before: &TaskStatus,
     result: Result<(), TaskError>,
     attempt: u32,
 ) -> Outcome {
-    let settled = |status| Outcome {
+    let done = |status| Outcome {
         status,
         retry: None,
     };
     let error = match result {
-        Ok(()) => return settled(succeeded(step, before)),
+        Ok(()) => return done(succeeded(step, before)),
         Err(TaskError::AlreadyPrepared) if step == Step::Prepare => {
-            return settled(succeeded(step, before));
+            return done(succeeded(step, before));
         }
         Err(TaskError::AlreadyStarted) if step == Step::Start => {
-            return settled(succeeded(step, before));
+            return done(succeeded(step, before));
         }
         Err(error) => error,
     };
@@ -117,15 +114,15 @@ pub fn after(
             } as i32;
             status.message = base_message(&before.message).to_owned();
             status.err = error.to_string();
-            settled(status)
+            done(status)
         }
     }
 }
 
-/// Follows a status message while a step is tried again.
+/// Start of the suffix that a status message has during retries.
 const ATTEMPT_PREFIX: &str = " (attempt ";
 
-/// A status message without its count of attempts.
+/// Strips the attempt count from a status message.
 fn base_message(message: &str) -> &str {
     message
         .rfind(ATTEMPT_PREFIX)
@@ -148,13 +145,13 @@ fn succeeded(step: Step, before: &TaskStatus) -> TaskStatus {
     status
 }
 
-/// The status of a task that this node has just taken, or (`None`) no change.
+/// Returns the `ACCEPTED` status, or `None` if the task has already reached it.
 pub fn accepted(before: &TaskStatus) -> Option<TaskStatus> {
     (before.state < TaskState::Accepted as i32)
         .then(|| succeeded(Step::Advance(TaskState::Accepted, "accepted"), before))
 }
 
-/// The status of a task for which no controller can be made, or (`None`) no change.
+/// Returns the status after failing to create a controller, or `None` if the task is terminal.
 pub fn unresolvable(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
     let state = if before.state < TaskState::Starting as i32 {
         TaskState::Rejected
@@ -171,8 +168,7 @@ pub fn unresolvable(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
     })
 }
 
-/// The new status if it says anything new, stamped with `now`; the timestamp changes if and only if
-/// anything else does. A status that would move the state back is dropped.
+/// Timestamps a changed status. Returns `None` if it is unchanged or would move backwards.
 pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Option<TaskStatus> {
     after.timestamp = before.timestamp;
     if after == *before || after.state < before.state {
@@ -182,7 +178,7 @@ pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Opti
     Some(after)
 }
 
-/// The same task, bookkeeping and status aside.
+/// Compares two tasks, ignoring metadata and status.
 pub fn same(one: &Task, other: &Task) -> bool {
     let bare = |task: &Task| Task {
         meta: None,
@@ -192,7 +188,7 @@ pub fn same(one: &Task, other: &Task) -> bool {
     bare(one) == bare(other)
 }
 
-/// Whether a newer version of a task changes what the agent does.
+/// Returns whether `update` is a relevant change that does not lower the desired state.
 pub fn is_update(current: &Task, update: &Task) -> bool {
     current.id == update.id
         && update.desired_state >= current.desired_state
@@ -213,7 +209,7 @@ mod tests {
         }
     }
 
-    /// The table of spec 08 section 15.6 in full: rows are states, columns desired states.
+    /// Rows are observed states and columns desired states.
     #[test]
     fn step_table() {
         const DESIRED: [TaskState; 5] = [Ready, Running, Complete, Shutdown, Remove];
@@ -248,16 +244,16 @@ mod tests {
                 );
             }
         }
-        // Equal to the state: only the three working states go on.
+        // When desired equals observed, only in-progress states continue.
         assert_eq!(next(Accepted as i32, Accepted as i32), pause);
         assert_eq!(next(Assigned as i32, Assigned as i32), pause);
         assert_eq!(next(Preparing as i32, Preparing as i32), Step::Prepare);
-        // A state of a future release.
+        // An unknown state from a future release.
         assert_eq!(next(Running as i32, 300), pause);
     }
 
     #[test]
-    fn success_moves_on_and_clears_the_error() {
+    fn success_advances_and_clears_error() {
         let mut before = status(Preparing, "preparing (attempt 3)");
         before.err = "registry is away".to_owned();
         for result in [Ok(()), Err(TaskError::AlreadyPrepared)] {
@@ -301,7 +297,7 @@ mod tests {
         assert_eq!(outcome.status.message, "started");
         assert_eq!(outcome.status.err, "task: non-zero exit (1)");
 
-        // "Already" is only a success where it answers the step.
+        // An "already" error counts as success only for its own step.
         let outcome = after(
             Step::Wait,
             &status(Running, "started"),
@@ -364,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timestamp_changes_exactly_with_the_rest() {
+    fn timestamp_changes_only_with_status() {
         let now = |seconds| Timestamp { seconds, nanos: 0 };
         let mut before = status(Running, "started");
         before.timestamp = Some(now(1));
@@ -376,12 +372,12 @@ mod tests {
         assert_eq!(
             stamp(&before, status(Starting, "starting"), now(2)),
             None,
-            "never back"
+            "the state must not move backwards"
         );
     }
 
     #[test]
-    fn updates_that_count() {
+    fn is_update_ignores_status_and_lower_desired_state() {
         let task = |desired: TaskState, slot| Task {
             id: "t".to_owned(),
             desired_state: desired as i32,

@@ -1,7 +1,7 @@
-//! Refused calls in the log: who called what, from where, and why it was refused.
+//! Rate-limited audit log of denied RPCs.
 //!
-//! The first refusal of a caller at a method is told at once, further ones once a minute with their number. All
-//! lines together are bounded too: a flood of strangers must not fill the disk.
+//! The first denial per caller and method is logged immediately, later ones once a minute with a
+//! count. The total rate is also capped, so unauthenticated clients cannot fill the disk.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -16,61 +16,64 @@ use tokio::time::Instant;
 use super::forwarded;
 use crate::identity::tls::connect::Connection;
 
-/// Between two lines about the same caller and method, and the length of the time for [`LINES_MAX`].
-const PAUSE: Duration = Duration::from_secs(60);
-/// Lines in that time, whoever calls.
+/// Minimum interval between lines for one caller and method, and the window of [`LINES_MAX`].
+const WINDOW: Duration = Duration::from_secs(60);
+/// Maximum lines per window across all callers.
 const LINES_MAX: u32 = 200;
-/// Pairs of caller and method that are remembered.
+/// Maximum number of tracked (caller, method) pairs.
 const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Writes the lines.
+/// The audit logger.
 pub struct Audit {
     hasher: RandomState,
-    book: Mutex<AuditState>,
+    state: Mutex<AuditState>,
 }
 
 impl Default for Audit {
     fn default() -> Audit {
         Audit {
             hasher: RandomState::new(),
-            book: Mutex::new(AuditState::new(Instant::now())),
+            state: Mutex::new(AuditState::new(Instant::now())),
         }
     }
 }
 
 impl Audit {
-    /// Tells of a call that was refused.
+    /// Logs a denied call, subject to the rate limits.
+    //@ log_denied
     pub fn refused(&self, path: &str, connection: &Connection, headers: &HeaderMap, reason: &str) {
         let address = connection.remote_addr.map(|address| address.ip());
         let subject = connection.subject.as_deref();
-        let who = subject.map_or("", |subject| &subject.node_id);
+        let node_id = subject.map_or("", |subject| &subject.node_id);
         let origin = forwarded::read(headers);
-        let for_whom = origin.as_ref().map_or("", |origin| &origin.node_id);
-        let key = self.hasher.hash_one((path, address, who, for_whom));
-        let Some(left_out) = self.book.lock().line(key, Instant::now()) else {
+        let forwarded_for = origin.as_ref().map_or("", |origin| &origin.node_id);
+        let key = self
+            .hasher
+            .hash_one((path, address, node_id, forwarded_for));
+        let Some(suppressed) = self.state.lock().admit(key, Instant::now()) else {
             return;
         };
         let from = address.map_or("unknown".to_owned(), |address: IpAddr| address.to_string());
         tracing::warn!(
             rpc = path,
-            node = who,
+            node = node_id,
             from,
-            for_whom,
-            left_out,
-            "a call was refused: {reason}"
+            forwarded_for,
+            suppressed,
+            "RPC denied: {reason}"
         );
     }
 }
 
-struct Seen {
-    silent_until: Instant,
-    left_out: u64,
+struct CallerState {
+    suppress_until: Instant,
+    suppressed: u64,
 }
 
-/// Decides which refusals are written.
+/// Rate limiter state.
 struct AuditState {
-    callers: LruCache<u64, Seen>,
-    began: Instant,
+    callers: LruCache<u64, CallerState>,
+    window_start: Instant,
     lines: u32,
 }
 
@@ -78,27 +81,27 @@ impl AuditState {
     fn new(now: Instant) -> AuditState {
         AuditState {
             callers: LruCache::new(CALLERS_MAX),
-            began: now,
+            window_start: now,
             lines: 0,
         }
     }
 
-    /// If there is to be a line: how many like it were left out before.
-    fn line(&mut self, key: u64, now: Instant) -> Option<u64> {
-        if now.duration_since(self.began) >= PAUSE {
-            (self.began, self.lines) = (now, 0);
+    /// Returns the number of lines suppressed since the last one, or `None` to suppress this one.
+    fn admit(&mut self, key: u64, now: Instant) -> Option<u64> {
+        if now.duration_since(self.window_start) >= WINDOW {
+            (self.window_start, self.lines) = (now, 0);
         }
-        let seen = self.callers.get_or_insert_mut(key, || Seen {
-            silent_until: now,
-            left_out: 0,
+        let caller = self.callers.get_or_insert_mut(key, || CallerState {
+            suppress_until: now,
+            suppressed: 0,
         });
-        if now < seen.silent_until || self.lines >= LINES_MAX {
-            seen.left_out += 1;
+        if now < caller.suppress_until || self.lines >= LINES_MAX {
+            caller.suppressed += 1;
             return None;
         }
         self.lines += 1;
-        seen.silent_until = now + PAUSE;
-        Some(std::mem::take(&mut seen.left_out))
+        caller.suppress_until = now + WINDOW;
+        Some(std::mem::take(&mut caller.suppressed))
     }
 }
 
@@ -107,25 +110,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_minute_with_the_number_of_the_others() {
-        let begin = Instant::now();
-        let mut book = AuditState::new(begin);
-        assert_eq!(book.line(1, begin), Some(0));
+    fn logs_once_per_window_with_suppressed_count() {
+        let start = Instant::now();
+        let mut state = AuditState::new(start);
+        assert_eq!(state.admit(1, start), Some(0));
         for second in 1..60 {
-            assert_eq!(book.line(1, begin + Duration::from_secs(second)), None);
+            assert_eq!(state.admit(1, start + Duration::from_secs(second)), None);
         }
-        assert_eq!(book.line(2, begin), Some(0), "another caller");
-        assert_eq!(book.line(1, begin + PAUSE), Some(59));
-        assert_eq!(book.line(1, begin + PAUSE * 2), Some(0));
+        assert_eq!(state.admit(2, start), Some(0), "another caller");
+        assert_eq!(state.admit(1, start + WINDOW), Some(59));
+        assert_eq!(state.admit(1, start + WINDOW * 2), Some(0));
     }
 
     #[test]
-    fn a_flood_of_callers_is_bounded() {
-        let begin = Instant::now();
-        let mut book = AuditState::new(begin);
-        let lines = (0..100_000).filter(|key| book.line(*key, begin).is_some());
+    fn total_rate_and_memory_are_bounded() {
+        let start = Instant::now();
+        let mut state = AuditState::new(start);
+        let lines = (0..100_000).filter(|key| state.admit(*key, start).is_some());
         assert_eq!(lines.count(), LINES_MAX as usize);
-        assert_eq!(book.callers.len(), CALLERS_MAX.get());
-        assert_eq!(book.line(99_999, begin + PAUSE), Some(1));
+        assert_eq!(state.callers.len(), CALLERS_MAX.get());
+        assert_eq!(state.admit(99_999, start + WINDOW), Some(1));
     }
 }

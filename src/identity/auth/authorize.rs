@@ -1,14 +1,13 @@
-//! The authorization layer: decides on every request who is asking and whether they may.
+//! The tower layer that authenticates and authorizes every request.
 //!
-//! The rules come from the generated table [`crate::api::roles`]; texts and order of checks are those
-//! of spec 02 section 10.1, because clients and tests match them. A request that passes carries a
-//! [`Caller`]. Requests on the control socket are this node's own and always pass. A method that is
-//! not in the table does not reach any handler from the network.
+//! Per-method rules come from the generated table in [`crate::api::roles`]. Error texts and the
+//! order of checks match SwarmKit, because clients depend on them. An authorized request carries a
+//! [`Caller`] extension. Control socket requests act as the local node and are always allowed.
+//! Methods missing from the table are unreachable over the network.
 //!
-//! A manager may pass on a request of somebody else; it says so in metadata. Only a manager's word is
-//! taken, and the removed nodes are refused whether they call directly or through another manager.
-//!
-//! Who is calling: established once per request by the authorization layer, read by every handler.
+//! A manager may forward another node's request and describe the original caller in metadata. Only
+//! managers are trusted to do so. Removed nodes are denied whether they call directly or through a
+//! manager.
 
 use std::future::{Ready, ready};
 use std::net::SocketAddr;
@@ -27,11 +26,11 @@ use crate::api::types::NodeRole;
 use crate::identity::tls::SecurityConfig;
 use crate::identity::tls::connect::Connection;
 
-/// Tells whether a node has been removed from the cluster. Reads the cluster object's list; with no
-/// cluster object nobody is removed.
+/// A predicate that checks a node ID against the cluster object's blacklist. It returns false while
+/// there is no cluster object.
 pub type RemovedNodes = dyn Fn(&str) -> bool + Send + Sync;
 
-/// Decides who may do what.
+/// The authorization policy of a manager.
 pub struct Authorizer {
     security: Arc<SecurityConfig>,
     removed: Box<RemovedNodes>,
@@ -41,7 +40,7 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Rules for the node with these credentials.
+    /// Creates an authorizer for the cluster that `security` belongs to.
     pub fn new(
         security: Arc<SecurityConfig>,
         removed: impl Fn(&str) -> bool + Send + Sync + 'static,
@@ -60,31 +59,31 @@ impl Authorizer {
         Authorizer { epoch, ..self }
     }
 
-    /// Judges one request, and puts a refusal on record.
-    fn judge(
+    fn authorize_and_audit(
         &self,
         path: &str,
         connection: &Connection,
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
-        let mut verdict = self.authorize(path, connection, headers);
-        if let Err(status) = &mut verdict
+        let mut result = self.authorize(path, connection, headers);
+        if let Err(status) = &mut result
             && is_removal(status)
         {
             status
                 .metadata_mut()
                 .insert(METADATA_EPOCH, self.epoch.into());
         }
-        if let Err(status) = &verdict
+        if let Err(status) = &result
             && status.code() == Code::PermissionDenied
         {
             let reason = status.message();
             self.audit.refused(path, connection, headers, reason);
         }
-        verdict
+        result
     }
 
-    /// Judges one request: its path, its connection and its metadata.
+    /// Identifies the caller of the gRPC method `path`. Fails with `PERMISSION_DENIED` if it lacks
+    /// the required role, or `UNIMPLEMENTED` if the method is unknown.
     pub fn authorize(
         &self,
         path: &str,
@@ -97,13 +96,13 @@ impl Authorizer {
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         let caller = self.identify(method, connection, headers);
         if method.insecure {
-            // Whoever is not recognised is a stranger, and welcome as such.
-            return Ok(caller.unwrap_or_else(|_| self.stranger(connection, headers)));
+            // Open methods treat any caller that fails authentication as anonymous.
+            return Ok(caller.unwrap_or_else(|_| self.anonymous(connection, headers)));
         }
         caller
     }
 
-    /// The caller of a method with the roles it asks for; open methods ask for any role.
+    /// Authenticates the caller against the method's roles. Open methods accept any role.
     fn identify(
         &self,
         method: &MethodAuth,
@@ -193,9 +192,9 @@ impl Authorizer {
         })
     }
 
-    /// A caller of an open method who is nobody we know. The address that a request names is believed
-    /// only from a manager; it serves to limit guessing, not to grant anything.
-    fn stranger(&self, connection: &Connection, headers: &HeaderMap) -> Caller {
+    /// Returns the identity of an anonymous caller. A forwarded address is trusted only from a
+    /// manager, and is used only to rate-limit token guessing.
+    fn anonymous(&self, connection: &Connection, headers: &HeaderMap) -> Caller {
         let forwarder = self.check_direct(&[Role::Manager], connection).ok();
         let origin = forwarded::read(headers).filter(|_| forwarder.is_some());
         Caller {
@@ -211,7 +210,7 @@ impl Authorizer {
         }
     }
 
-    /// The caller behind the control socket.
+    /// Returns the identity of control socket callers.
     fn this_node(&self) -> Caller {
         let credentials = self.security.current();
         Caller {
@@ -225,7 +224,7 @@ impl Authorizer {
     }
 }
 
-/// The strongest accepted role among some organizational units.
+/// Returns the most privileged role in `accepted` that one of `units` names.
 fn role_among(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
     let has = |role: Role| accepted.contains(&role) && units.iter().any(|unit| unit == role.unit());
     if has(Role::Manager) {
@@ -263,7 +262,7 @@ pub fn removal_epoch(status: &Status) -> Option<u64> {
     is_removal(status).then_some(epoch.unwrap_or_default())
 }
 
-/// A status inside the text of another, as Go clients know it.
+/// Formats a nested status as grpc-go does.
 fn wrapped(inner: &Status) -> String {
     let code = match inner.code() {
         Code::PermissionDenied => "PermissionDenied",
@@ -272,13 +271,13 @@ fn wrapped(inner: &Status) -> String {
     format!("rpc error: code = {code} desc = {}", inner.message())
 }
 
-/// Roles as a list in brackets, separated by blanks.
+/// Formats roles like a Go slice: `[a b]`.
 fn role_list(roles: &[Role]) -> String {
     let units: Vec<&str> = roles.iter().map(|role| role.unit()).collect();
     format!("[{}]", units.join(" "))
 }
 
-/// Puts an [`Authorizer`] in front of all services of a server.
+/// A layer that applies an [`Authorizer`] to every service of a server.
 #[derive(Clone)]
 pub struct AuthorizeLayer(Arc<Authorizer>);
 
@@ -320,11 +319,14 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let verdict = match request.extensions().get::<Connection>() {
-            Some(connection) => self.authorizer.judge(path, connection, request.headers()),
+        let result = match request.extensions().get::<Connection>() {
+            Some(connection) => {
+                self.authorizer
+                    .authorize_and_audit(path, connection, request.headers())
+            }
             None => Err(Status::permission_denied("request is not using TLS")),
         };
-        match verdict {
+        match result {
             Ok(caller) => {
                 request.extensions_mut().insert(caller);
                 futures::future::Either::Left(self.inner.call(request))
@@ -355,19 +357,18 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The caller of a request that passed the authorization layer.
+    /// Returns the caller that the authorization layer attached to `request`.
     pub fn of<T>(request: &tonic::Request<T>) -> Result<Caller, tonic::Status> {
         request
             .extensions()
             .get::<Caller>()
             .cloned()
-            .ok_or_else(|| tonic::Status::internal("the caller of this request was not identified"))
+            .ok_or_else(|| tonic::Status::internal("request has no caller identity"))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    //! The rules for direct and forwarded requests, with their exact texts.
 
     use http::HeaderValue;
     use tokio_util::sync::CancellationToken;
@@ -381,19 +382,19 @@ mod tests {
     const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
     const ADDRESS: &str = "192.0.2.9:4000";
 
-    struct Gate {
+    struct Fixture {
         cluster: TestCluster,
         _node: TestNode,
         authorizer: Authorizer,
     }
 
-    impl Gate {
-        fn new() -> Gate {
+    impl Fixture {
+        fn new() -> Fixture {
             let cluster = TestCluster::new();
             let node = cluster.node("this", Role::Manager);
             let removed = |node_id: &str| node_id == "removed";
             let authorizer = Authorizer::new(node.security.clone(), removed);
-            Gate {
+            Fixture {
                 cluster,
                 _node: node,
                 authorizer,
@@ -424,7 +425,7 @@ mod tests {
             self.connection("manager", "swarm-manager", &self.cluster.id)
         }
 
-        fn nobody(&self) -> Connection {
+        fn unauthenticated(&self) -> Connection {
             Connection {
                 local: false,
                 remote_addr: Some(ADDRESS.parse().unwrap()),
@@ -459,20 +460,21 @@ mod tests {
 
     #[test]
     fn direct_callers() {
-        let gate = Gate::new();
+        let fixture = Fixture::new();
         let none = HeaderMap::new();
-        let caller = gate
+        let caller = fixture
             .authorizer
-            .authorize(SESSION, &gate.worker(), &none)
+            .authorize(SESSION, &fixture.worker(), &none)
             .unwrap();
         assert_eq!(caller.node_id, "worker");
         assert_eq!(caller.role, Some(NodeRole::Worker));
-        assert_eq!(caller.organization, gate.cluster.id);
+        assert_eq!(caller.organization, fixture.cluster.id);
         assert_eq!(caller.remote_addr, ADDRESS.parse().ok());
         assert_eq!((caller.forwarded_by, caller.local), (None, false));
         assert!(
-            gate.authorizer
-                .authorize(LIST_NODES, &gate.manager(), &none)
+            fixture
+                .authorizer
+                .authorize(LIST_NODES, &fixture.manager(), &none)
                 .is_ok()
         );
 
@@ -480,35 +482,35 @@ mod tests {
             "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = ";
         for (connection, inner) in [
         (
-            gate.nobody(),
+            fixture.unauthenticated(),
             "no client certificates in request".to_owned(),
         ),
         (
             Connection {
                 subject: None,
-                ..gate.worker()
+                ..fixture.worker()
             },
             "no verified chains for remote certificate".to_owned(),
         ),
         (
-            gate.connection("other", "swarm-ca", &gate.cluster.id),
+            fixture.connection("other", "swarm-ca", &fixture.cluster.id),
             "Permission denied: remote certificate not part of OUs: [swarm-worker swarm-manager]"
                 .to_owned(),
         ),
         (
-            gate.connection("removed", "swarm-worker", &gate.cluster.id),
+            fixture.connection("removed", "swarm-worker", &fixture.cluster.id),
             "Permission denied: node removed was removed from swarm".to_owned(),
         ),
         (
-            gate.connection("worker", "swarm-worker", "another"),
+            fixture.connection("worker", "swarm-worker", "another"),
             format!(
                 "Permission denied: remote certificate not part of organization: {}",
-                gate.cluster.id
+                fixture.cluster.id
             ),
         ),
     ] {
         assert_eq!(
-            gate.text(SESSION, &connection, &none),
+            fixture.text(SESSION, &connection, &none),
             format!("{prefix}{inner}")
         );
     }
@@ -516,110 +518,118 @@ mod tests {
 
     #[test]
     fn forwarded_callers() {
-        let gate = Gate::new();
-        let headers = gate.forwarded("worker", "swarm-worker");
-        let caller = gate
+        let fixture = Fixture::new();
+        let headers = fixture.forwarded("worker", "swarm-worker");
+        let caller = fixture
             .authorizer
-            .authorize(SESSION, &gate.manager(), &headers)
+            .authorize(SESSION, &fixture.manager(), &headers)
             .unwrap();
         assert_eq!(caller.node_id, "worker");
         assert_eq!(caller.role, Some(NodeRole::Worker));
         assert_eq!(caller.remote_addr, "198.51.100.1:7".parse().ok());
         assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
 
-        let manager = gate.manager();
+        let manager = fixture.manager();
         assert_eq!(
-            gate.text(SESSION, &gate.worker(), &headers),
+            fixture.text(SESSION, &fixture.worker(), &headers),
             "Permission denied: unauthorized forwarder role: rpc error: code = PermissionDenied desc = \
          Permission denied: remote certificate not part of OUs: [swarm-manager]"
         );
         assert_eq!(
-            gate.text(LIST_NODES, &manager, &headers),
+            fixture.text(LIST_NODES, &manager, &headers),
             "Permission denied: unauthorized forwarded role, expecting: [swarm-manager]"
         );
         for blank in [
-            gate.forwarded("", "swarm-worker"),
-            gate.forwarded("worker", ""),
+            fixture.forwarded("", "swarm-worker"),
+            fixture.forwarded("worker", ""),
             forwarded("worker", "", "swarm-worker"),
         ] {
             assert_eq!(
-                gate.text(SESSION, &manager, &blank),
+                fixture.text(SESSION, &manager, &blank),
                 "Permission denied: missing information in forwarded request"
             );
         }
         assert_eq!(
-            gate.text(
+            fixture.text(
                 SESSION,
                 &manager,
                 &forwarded("worker", "another", "swarm-worker")
             ),
             format!(
                 "Permission denied: organization mismatch, expecting: {}",
-                gate.cluster.id
+                fixture.cluster.id
             )
         );
         assert_eq!(
-            gate.text(
+            fixture.text(
                 SESSION,
                 &manager,
-                &gate.forwarded("removed", "swarm-worker")
+                &fixture.forwarded("removed", "swarm-worker")
             ),
             "Permission denied: node removed was removed from swarm"
         );
     }
 
     #[test]
-    fn open_methods_know_members_and_take_strangers() {
-        let gate = Gate::new();
+    fn open_methods_identify_members_and_accept_anonymous_callers() {
+        let fixture = Fixture::new();
         let none = HeaderMap::new();
         let call = |connection: &Connection, headers: &HeaderMap| {
-            gate.authorizer
+            fixture
+                .authorizer
                 .authorize(ISSUE, connection, headers)
                 .unwrap()
         };
-        assert_eq!(call(&gate.worker(), &none).node_id, "worker");
-        let headers = gate.forwarded("worker", "swarm-worker");
-        assert_eq!(call(&gate.manager(), &headers).node_id, "worker");
+        assert_eq!(call(&fixture.worker(), &none).node_id, "worker");
+        let headers = fixture.forwarded("worker", "swarm-worker");
+        assert_eq!(call(&fixture.manager(), &headers).node_id, "worker");
 
-        let stranger = |caller: Caller| caller.role.is_none() && caller.node_id.is_empty();
-        // An anonymous call that a manager passes on is not the manager's own.
+        let anonymous = |caller: Caller| caller.role.is_none() && caller.node_id.is_empty();
+        // A forwarded anonymous call must not inherit the manager's identity.
         let blank = forwarded("", "", "");
-        let caller = call(&gate.manager(), &blank);
+        let caller = call(&fixture.manager(), &blank);
         assert_eq!(caller.remote_addr, "198.51.100.1:7".parse().ok());
         assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
-        assert!(stranger(caller));
+        assert!(anonymous(caller));
         for (connection, headers) in [
-            (gate.nobody(), &none),
+            (fixture.unauthenticated(), &none),
             (
-                gate.connection("removed", "swarm-worker", &gate.cluster.id),
+                fixture.connection("removed", "swarm-worker", &fixture.cluster.id),
                 &none,
             ),
-            (gate.connection("worker", "swarm-worker", "another"), &none),
-            // Only a manager's word is taken, about names as about addresses.
-            (gate.worker(), &headers),
-            (gate.nobody(), &headers),
+            (
+                fixture.connection("worker", "swarm-worker", "another"),
+                &none,
+            ),
+            // Forwarded names and addresses are trusted only from managers.
+            (fixture.worker(), &headers),
+            (fixture.unauthenticated(), &headers),
         ] {
             let caller = call(&connection, headers);
             assert_eq!(caller.remote_addr, ADDRESS.parse().ok());
             assert_eq!(caller.forwarded_by, None);
-            assert!(stranger(caller));
+            assert!(anonymous(caller));
         }
     }
 
     #[test]
-    fn the_control_socket_is_this_node() {
-        let gate = Gate::new();
+    fn control_socket_acts_as_local_node() {
+        let fixture = Fixture::new();
         let local = Connection::local(CancellationToken::new());
         for path in [SESSION, LIST_NODES, ISSUE, "/anything"] {
-            let headers = gate.forwarded("worker", "swarm-worker");
-            let caller = gate.authorizer.authorize(path, &local, &headers).unwrap();
+            let headers = fixture.forwarded("worker", "swarm-worker");
+            let caller = fixture
+                .authorizer
+                .authorize(path, &local, &headers)
+                .unwrap();
             assert_eq!(caller.node_id, "this");
             assert_eq!(caller.role, Some(NodeRole::Manager));
             assert!(caller.local);
         }
-        let unknown = gate
-            .authorizer
-            .authorize("/anything", &gate.manager(), &HeaderMap::new());
+        let unknown =
+            fixture
+                .authorizer
+                .authorize("/anything", &fixture.manager(), &HeaderMap::new());
         assert_eq!(unknown.unwrap_err().code(), Code::Unimplemented);
     }
 }

@@ -1,9 +1,9 @@
-//! Metadata by which one manager passes on a request of somebody else to the leader.
+//! SwarmKit's metadata for requests that a manager forwards to the leader.
 //!
-//! Keys and values are those of spec 02 section 10.3. The receiving side reads them with [`read`] and
-//! must check that the direct caller is a manager. The sending side calls [`prepare`], which replaces
-//! whatever the caller wrote under these keys with the truth, even for an anonymous caller: blank
-//! values are what keeps such a call from looking like the forwarding manager's own.
+//! The receiver parses it with [`read`] and must check that the direct caller is a manager. The
+//! sender calls [`prepare`], which overwrites client-supplied values with the verified identity. It
+//! does so for anonymous callers too: without the blank values, their calls would appear to come
+//! from the forwarding manager.
 
 use std::net::SocketAddr;
 
@@ -22,7 +22,8 @@ const REDIRECT: HeaderName = HeaderName::from_static("redirect");
 
 const KEYS: [HeaderName; 6] = [CERT, CERT_CN, CERT_ORG, CERT_OU, REMOTE_ADDR, REDIRECT];
 
-/// How the refusal to pass a request on a second time begins.
+/// Prefix of the error for a request that would be forwarded twice.
+//@ REDIRECT_ERROR_PREFIX
 pub const REDIRECT_REFUSAL: &str = "more than one redirect to leader from:";
 
 /// The original caller, as a forwarding manager describes it. Blank for an anonymous caller.
@@ -34,7 +35,7 @@ pub struct Forwarded {
     pub remote_addr: Option<SocketAddr>,
 }
 
-/// The description in a request's metadata, or `None` if the request does not say it is forwarded.
+/// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded.
 pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
     let mut marks = headers.get_all(CERT).iter();
     if marks.next()?.as_bytes() != b"true" || marks.next().is_some() {
@@ -57,17 +58,17 @@ pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
     })
 }
 
-/// Takes all marks of forwarding out of the metadata of a request that this manager makes itself.
+/// Removes all forwarding metadata, so that the request runs under this manager's identity.
 pub fn strip(headers: &mut HeaderMap) {
     for key in KEYS {
         headers.remove(key);
     }
 }
 
-/// Makes the metadata of a request fit for the leader.
+/// Sets the forwarding metadata from `connection`.
 ///
-/// A request that a manager has already passed on once is refused; from anyone else, marks of having
-/// been passed on are lies and are overwritten.
+/// Fails if another manager has already forwarded the request. Forwarding metadata from any other
+/// client is forged and is overwritten.
 pub fn prepare(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
     let subject = connection.subject.as_deref();
     let from_manager = subject.is_some_and(|subject| subject.role == Some(Role::Manager));
@@ -90,7 +91,7 @@ pub fn prepare(headers: &mut HeaderMap, connection: &Connection) -> Result<(), S
     strip(headers);
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|_| {
-            Status::invalid_argument("the names in the client certificate are not plain text")
+            Status::invalid_argument("client certificate subject contains invalid characters")
         })
     };
     headers.insert(CERT, HeaderValue::from_static("true"));
@@ -130,10 +131,10 @@ mod tests {
         }
     }
 
-    fn lies() -> HeaderMap {
+    fn forged_headers() -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(CERT, HeaderValue::from_static("true"));
-        headers.insert(CERT_CN, HeaderValue::from_static("somebody"));
+        headers.insert(CERT_CN, HeaderValue::from_static("victim"));
         headers.insert(CERT_ORG, HeaderValue::from_static("cluster"));
         headers.append(CERT_OU, HeaderValue::from_static("swarm-manager"));
         headers.append(CERT_OU, HeaderValue::from_static("swarm-worker"));
@@ -143,8 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn lies_are_overwritten_with_the_truth() {
-        let mut headers = lies();
+    fn forged_metadata_is_overwritten() {
+        let mut headers = forged_headers();
         prepare(&mut headers, &connection(Some(Role::Worker))).unwrap();
         let read_back = read(&headers).unwrap();
         assert_eq!(read_back.node_id, "node");
@@ -152,29 +153,29 @@ mod tests {
         assert_eq!(read_back.remote_addr, "192.0.2.7:1234".parse().ok());
         assert_eq!(headers.get(REDIRECT).unwrap(), "192.0.2.7:1234");
 
-        let mut headers = lies();
+        let mut headers = forged_headers();
         prepare(&mut headers, &connection(None)).unwrap();
         let blank = read(&headers).unwrap();
         assert_eq!((blank.node_id.as_str(), blank.units.len()), ("", 0));
     }
 
     #[test]
-    fn a_second_forward_is_refused() {
-        let refused = prepare(&mut lies(), &connection(Some(Role::Manager))).unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+    fn second_forward_is_rejected() {
+        let error = prepare(&mut forged_headers(), &connection(Some(Role::Manager))).unwrap_err();
+        assert_eq!(error.code(), tonic::Code::ResourceExhausted);
         assert_eq!(
-            refused.message(),
+            error.message(),
             "more than one redirect to leader from: 192.0.2.1:1"
         );
         let local = Connection::local(CancellationToken::new());
-        let refused = prepare(&mut HeaderMap::new(), &local).unwrap_err();
-        assert_eq!(refused.message(), "remote addr is not found in context");
+        let error = prepare(&mut HeaderMap::new(), &local).unwrap_err();
+        assert_eq!(error.message(), "remote addr is not found in context");
     }
 
     #[test]
-    fn only_one_true_counts() {
+    fn marker_must_be_exactly_one_true() {
         assert_eq!(read(&HeaderMap::new()), None);
-        let mut headers = lies();
+        let mut headers = forged_headers();
         headers.append(CERT, HeaderValue::from_static("true"));
         assert_eq!(read(&headers), None);
         headers.insert(CERT, HeaderValue::from_static("TRUE"));

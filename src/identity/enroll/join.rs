@@ -1,19 +1,18 @@
-//! The joining side of the certificate authority: downloading the root, obtaining a certificate.
+//! The client side of the CA: downloading the root and requesting a node certificate.
 //!
-//! A node that has nothing but a token downloads the root certificates over an unverified connection
-//! and compares them with the digest in the token; then it asks for a certificate with the token, over
-//! a verified connection, and waits until it is issued. A node with a certificate renews it the same
-//! way, showing the old one instead of a token.
+//! A new node downloads the root certificates over an unverified connection and checks them against
+//! the digest in its join token. It then sends the token and a CSR over a verified connection and
+//! polls until the certificate is issued. Renewal works the same way, with the current certificate
+//! in place of the token.
 //!
-//! Every wait here is bounded; the whole ends when the caller drops it. A request that the manager
-//! declares failed ends with the manager's reason.
-//!
-//! The stages in which a node gets into a cluster as a manager. Whoever waits or fails says in which one.
+//! Every RPC has a timeout. Polling continues until the CA issues or fails the request, or the
+//! future is dropped.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use data_encoding::HEXLOWER;
 use rand::Rng;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +20,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use zeroize::Zeroizing;
 
-use super::token::{Digest, sha256};
 use crate::api::roles::Role;
 use crate::api::types::ca_client::CaClient;
 use crate::api::types::issuance_status::State;
@@ -33,60 +31,65 @@ use crate::api::types::{
 use crate::identity::clock::Clock;
 use crate::identity::keys::key_file::{Kek, KeyFileError, NodePair};
 use crate::identity::pki::cert::{CertError, Certificate};
+use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::pki::issue::{self, IssueError};
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
 use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, Protection};
 use crate::identity::tls::{self, SecurityConfig, TlsError};
 
-/// Longest wait for the answer to one call.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts at a download or a certificate.
+/// Attempts for each step of a join or renewal.
 const ATTEMPTS: u32 = 5;
-/// Pause between attempts of a node that joins.
+/// Delay between the attempts of a joining node.
+//@ JOIN_RETRY_DELAY
 pub const JOIN_PAUSE: Duration = Duration::from_secs(2);
-/// Polling the status: base, step and limit of the random wait.
+const RETRY: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(JOIN_PAUSE)
+    .with_max_times(ATTEMPTS as usize - 1);
+/// Backoff between certificate status polls.
 const POLL: Backoff = Backoff {
     base: Duration::from_secs(1),
     factor: Duration::from_secs(1),
     max: Duration::from_secs(30),
 };
 
-/// Why a node did not get its root or certificate.
+/// An error obtaining the root CA or a node certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("no manager is known that could be asked for a certificate")]
+    #[error("cannot request a certificate: no known managers")]
     NoManager,
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("{address} refused the call {call}: {status}", status = .status.message())]
+    #[error("{call} on {address} failed: {status}", status = .status.message())]
     Call {
         address: Address,
         call: &'static str,
         status: Box<Status>,
     },
     #[error(
-        "remote CA does not match fingerprint. Expected: {}, the manager has {}; the token is of another \
-         cluster, or was replaced", HEXLOWER.encode(.expected), HEXLOWER.encode(.found)
+        "remote CA does not match fingerprint. Expected: {}, got: {}; the token belongs to \
+         another cluster or is outdated", HEXLOWER.encode(.expected), HEXLOWER.encode(.found)
     )]
     Fingerprint { expected: Digest, found: Digest },
-    #[error("the root certificates that were downloaded cannot be used: {0}")]
+    #[error("invalid downloaded root CA: {0}")]
     Root(#[from] RootCaError),
     #[error("no certificate in CertificateStatus response")]
     NoCertificate,
-    #[error("the manager did not issue a certificate: {0}")]
+    #[error("certificate issuance failed: {0}")]
     Failed(String),
-    #[error("the certificate that was issued cannot be used: {0}")]
+    #[error("invalid issued certificate: {0}")]
     Certificate(CertError),
-    /// The managers sign with a root that this node has not heard of.
+    /// The certificate chains to a root that this node does not trust yet.
     #[error(
-        "the certificate that was issued cannot be used: {error}", error = CertError::UnknownAuthority
+        "invalid issued certificate: {error}", error = CertError::UnknownAuthority
     )]
     UnknownAuthority {
-        /// Of the certificate.
+        /// Role in the issued certificate.
         role: Role,
     },
-    #[error("the certificate that was issued is not for the key of this node")]
+    #[error("issued certificate does not match the node key")]
+    //@ KeyMismatch
     ForeignKey,
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -99,13 +102,12 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// Whether a joining node would fare the same at every further attempt: one side does not trust the other, or
-    /// a clock is wrong.
-    fn is_final(&self) -> bool {
+    /// Returns whether retrying a join is pointless, as after a trust failure or clock skew.
+    fn is_permanent(&self) -> bool {
         match self {
             JoinError::Fingerprint { .. } | JoinError::Root(_) | JoinError::Failed(_) => true,
             JoinError::Connect(error) => error.is_untrusted(),
-            // The token is wrong or has ended, or the node was removed before it had a certificate.
+            // The token is invalid or expired, or the node was removed before issuance.
             JoinError::Call { status, .. } => {
                 matches!(status.code(), Code::InvalidArgument | Code::NotFound)
             }
@@ -114,12 +116,12 @@ impl JoinError {
     }
 }
 
-/// Where managers can be found. Implemented by what keeps the node's list of managers.
+/// A source of manager addresses.
 pub trait Managers: Send + Sync {
-    /// A manager to ask next; with `remote_only` never this node's own. `None` if none is known.
+    /// Picks the next manager to try, if any is known. `remote_only` excludes the local manager.
     fn pick(&self, remote_only: bool) -> Option<Address>;
-    /// Tells how it went, so that bad managers are picked less often.
-    fn observe(&self, address: &Address, good: bool);
+    /// Records the outcome of a call, so that failing managers are picked less often.
+    fn observe(&self, address: &Address, success: bool);
 }
 
 /// A single manager, as named on the command line.
@@ -128,10 +130,11 @@ impl Managers for Address {
         Some(self.clone())
     }
 
-    fn observe(&self, _address: &Address, _good: bool) {}
+    fn observe(&self, _address: &Address, _success: bool) {}
 }
 
-/// A growing random wait: with n failures, anything below min(max, base + factor * 2^(n-1)).
+/// Exponential backoff with full jitter, as in SwarmKit. After `n` failures the delay is uniform
+/// below `min(max, base + factor * 2^(n-1))`.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     pub base: Duration,
@@ -140,33 +143,34 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The wait after this many consecutive failures; none after none.
-    pub fn wait(&self, failures: u32) -> Duration {
+    /// Returns the upper bound of the delay after `failures` consecutive failures.
+    pub fn ceiling(&self, failures: u32) -> Duration {
         if failures == 0 {
             return Duration::ZERO;
         }
         let doubled = self.factor.saturating_mul(1 << (failures - 1).min(20));
-        let limit = self.base.saturating_add(doubled).min(self.max);
-        limit.mul_f64(rand::rng().random_range(0.0..1.0))
+        self.base.saturating_add(doubled).min(self.max)
+    }
+
+    /// Returns a random delay below [`Self::ceiling`].
+    //@ delay
+    pub fn wait(&self, failures: u32) -> Duration {
+        self.ceiling(failures)
+            .mul_f64(rand::rng().random_range(0.0..1.0))
     }
 }
 
-/// Downloads the trusted roots from a manager. Without a digest the first answer is trusted.
+/// Downloads the root certificates from a manager. Without a digest, trusts the first response.
 pub async fn download_root(
     managers: &dyn Managers,
     digest: Option<&Digest>,
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
-    let mut attempt = 1;
-    loop {
-        match download_root_once(managers, digest, clock).await {
-            Ok(root) => return Ok(root),
-            Err(error) if attempt >= ATTEMPTS || error.is_final() => return Err(error),
-            Err(error) => tracing::warn!(%error, attempt, "downloading the root CA failed"),
-        }
-        attempt += 1;
-        tokio::time::sleep(JOIN_PAUSE).await;
-    }
+    (|| download_root_once(managers, digest, clock))
+        .retry(RETRY)
+        .when(|error| !error.is_permanent())
+        .notify(|error, _| tracing::warn!(%error, "failed to download root CA"))
+        .await
 }
 
 async fn download_root_once(
@@ -178,7 +182,7 @@ async fn download_root_once(
     let protection = Protection::unverified(clock)?;
     let channel = connect::connect(&address, protection).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    let roots = ask_for_root(&address, channel).await?;
+    let roots = request_root(&address, channel).await?;
     let found = sha256(&roots);
     if let Some(expected) = digest.copied()
         && found != expected
@@ -188,21 +192,22 @@ async fn download_root_once(
     Ok(RootCa::trusting(&roots, clock.now())?)
 }
 
-/// By what a node proves that it may have a certificate.
+/// The credential that authorizes a certificate request.
 #[derive(Clone)]
 pub enum JoinCredential {
     /// A new node.
     Token {
         token: String,
-        /// Availability that the new node asks for, as the API's enum value.
+        /// Requested availability, as the protobuf enum value.
         availability: i32,
     },
-    /// A member, with its present certificate.
+    /// An existing member, authenticated by its current certificate.
     Member(Arc<SecurityConfig>),
 }
 
-/// A certificate that was issued, and the key-encryption key that goes with its role.
+/// A newly issued certificate with its key, and the KEK for its role.
 #[derive(Debug)]
+//@ IssuedCertificate
 pub struct Obtained {
     pub pair: NodePair,
     /// The role in the certificate.
@@ -210,19 +215,19 @@ pub struct Obtained {
     pub kek: Kek,
 }
 
-/// Obtains a certificate from the managers. Nothing is written.
+/// Generates a key and obtains a certificate for it. Writes nothing to disk.
 pub async fn obtain_certificate(
     managers: &dyn Managers,
     root: &RootCa,
-    applicant: &JoinCredential,
+    credential: &JoinCredential,
     clock: &Clock,
 ) -> Result<Obtained, JoinError> {
     let key = PrivateKey::generate()?;
     let csr = issue::signing_request(&key)?;
-    let certificate_pem = request_certificate(managers, root, applicant, &csr, clock).await?;
+    let certificate_pem = request_certificate(managers, root, credential, &csr, clock).await?;
     let verified = root
         .verify(&certificate_pem, clock.now(), false)
-        .map_err(|error| refusal(error, &certificate_pem))?;
+        .map_err(|error| certificate_error(error, &certificate_pem))?;
     let leaf = verified.leaf().ok_or(JoinError::NoCertificate)?;
     if !leaf.matches_key(&key.public_key_info()?) {
         return Err(JoinError::ForeignKey);
@@ -243,8 +248,7 @@ pub async fn obtain_certificate(
     })
 }
 
-/// Why a certificate cannot be used.
-fn refusal(error: CertError, certificate_pem: &[u8]) -> JoinError {
+fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
     let bundle = Certificate::parse_bundle(certificate_pem).unwrap_or_default();
     let subject = bundle.first().and_then(|leaf| leaf.node_subject().ok());
     match (error, subject.and_then(|subject| subject.role)) {
@@ -253,8 +257,8 @@ fn refusal(error: CertError, certificate_pem: &[u8]) -> JoinError {
     }
 }
 
-/// The root certificates that the managers have now, over a connection that is verified with those that are
-/// known here.
+/// Fetches the cluster's current roots over a connection verified with the known ones.
+//@ fetch_current_root
 pub async fn present_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
@@ -262,45 +266,51 @@ pub async fn present_root(
     let address = managers.pick(true).ok_or(JoinError::NoManager)?;
     let channel = connect::connect(&address, Protection::node(security)).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    let roots = ask_for_root(&address, channel).await?;
+    let roots = request_root(&address, channel).await?;
     Ok(RootCa::trusting(&roots, security.clock().now())?)
 }
 
-async fn ask_for_root(address: &Address, channel: Channel) -> Result<Vec<u8>, JoinError> {
-    let answer = CaClient::new(channel)
-        .get_root_ca_certificate(bounded(GetRootCaCertificateRequest {}))
+async fn request_root(address: &Address, channel: Channel) -> Result<Vec<u8>, JoinError> {
+    let response = CaClient::new(channel)
+        .get_root_ca_certificate(with_timeout(GetRootCaCertificateRequest {}))
         .await;
-    let answer = answer.map_err(|status| refused(address, "GetRootCACertificate", status))?;
-    Ok(answer.into_inner().certificate)
+    let response =
+        response.map_err(|status| call_error(address, "GetRootCACertificate", status))?;
+    Ok(response.into_inner().certificate)
 }
 
 async fn request_certificate(
     managers: &dyn Managers,
     root: &RootCa,
-    applicant: &JoinCredential,
+    credential: &JoinCredential,
     csr: &[u8],
     clock: &Clock,
 ) -> Result<Vec<u8>, JoinError> {
-    let is_new = matches!(applicant, JoinCredential::Token { .. });
-    // A token makes another node each time it is shown, and may be good for one only.
+    let is_new = matches!(credential, JoinCredential::Token { .. });
+    // Each use of a token creates a node, and the token may be single-use, so keep the node ID.
     let mut admitted = None;
     let mut attempt = 1;
     loop {
-        // The own manager is asked first; if it cannot help, others are.
+        // Only the first attempt may go to the local manager.
         let remote_only = attempt > 1;
-        let asked = Asked {
+        let request = CertificateRequest {
             managers,
-            protection: protection_for(root, applicant, clock)?,
+            protection: protection_for(root, credential, clock)?,
             csr,
         };
-        match asked.once(applicant, remote_only, &mut admitted).await {
+        match request
+            .attempt(credential, remote_only, &mut admitted)
+            .await
+        {
             Ok(certificate) => return Ok(certificate),
             Err(error @ JoinError::Failed(_)) => return Err(error),
-            Err(error) if attempt >= ATTEMPTS || (is_new && error.is_final()) => return Err(error),
-            Err(error) => tracing::warn!(%error, attempt, "obtaining a certificate failed"),
+            Err(error) if attempt >= ATTEMPTS || (is_new && error.is_permanent()) => {
+                return Err(error);
+            }
+            Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
         }
         attempt += 1;
-        if let JoinCredential::Token { .. } = applicant {
+        if let JoinCredential::Token { .. } = credential {
             tokio::time::sleep(JOIN_PAUSE).await;
         }
     }
@@ -308,10 +318,10 @@ async fn request_certificate(
 
 fn protection_for(
     root: &RootCa,
-    applicant: &JoinCredential,
+    credential: &JoinCredential,
     clock: &Clock,
 ) -> Result<Protection, JoinError> {
-    Ok(match applicant {
+    Ok(match credential {
         JoinCredential::Member(security) => Protection::node(security),
         JoinCredential::Token { .. } => {
             let config = tls::anonymous_client_config(root, clock)?;
@@ -320,21 +330,21 @@ fn protection_for(
     })
 }
 
-/// One request on its way: who can be asked, how, and for what.
-struct Asked<'a> {
+/// An in-flight certificate request.
+struct CertificateRequest<'a> {
     managers: &'a dyn Managers,
     protection: Protection,
     csr: &'a [u8],
 }
 
-impl Asked<'_> {
+impl CertificateRequest<'_> {
     async fn connect(&self, remote_only: bool) -> Result<(Address, Channel), JoinError> {
         let address = self
             .managers
             .pick(remote_only)
             .ok_or(JoinError::NoManager)?;
         let protection = match &address {
-            // The own control socket knows who is asking.
+            // The control socket authenticates the local node without TLS.
             Address::Unix(_) => Protection::Plain,
             Address::Tcp(_) => self.protection.clone(),
         };
@@ -347,10 +357,10 @@ impl Asked<'_> {
         }
     }
 
-    /// `admitted` has the ID of a new node as soon as it has one; nothing is asked for a second time then.
-    async fn once(
+    /// Makes one attempt. Stores a new node's ID in `admitted`, so later attempts only poll.
+    async fn attempt(
         &self,
-        applicant: &JoinCredential,
+        credential: &JoinCredential,
         remote_only: bool,
         admitted: &mut Option<String>,
     ) -> Result<Vec<u8>, JoinError> {
@@ -358,7 +368,7 @@ impl Asked<'_> {
         if let Some(node_id) = admitted {
             return self.wait_until_issued(node_id, address, channel).await;
         }
-        let (token, availability) = match applicant {
+        let (token, availability) = match credential {
             JoinCredential::Token {
                 token,
                 availability,
@@ -372,16 +382,16 @@ impl Asked<'_> {
             ..Default::default()
         };
         let node_id = NodeCaClient::new(channel.clone())
-            .issue_node_certificate(bounded(request))
+            .issue_node_certificate(with_timeout(request))
             .await
             .map_err(|status| {
                 self.managers.observe(&address, false);
-                refused(&address, "IssueNodeCertificate", status)
+                call_error(&address, "IssueNodeCertificate", status)
             })?
             .into_inner()
             .node_id;
         self.managers.observe(&address, true);
-        if let JoinCredential::Token { .. } = applicant {
+        if let JoinCredential::Token { .. } = credential {
             *admitted = Some(node_id.clone());
         }
         self.wait_until_issued(&node_id, address, channel).await
@@ -397,36 +407,39 @@ impl Asked<'_> {
         loop {
             tokio::time::sleep(POLL.wait(polls)).await;
             polls += 1;
-            let request = bounded(NodeCertificateStatusRequest {
+            let request = with_timeout(NodeCertificateStatusRequest {
                 node_id: node_id.to_owned(),
             });
-            let answer = NodeCaClient::new(channel.clone())
+            let response = NodeCaClient::new(channel.clone())
                 .node_certificate_status(request)
                 .await;
-            match answer {
-                Ok(answer) => {
-                    if let Some(issued) = self.judge(answer.into_inner())? {
+            match response {
+                Ok(response) => {
+                    if let Some(issued) = self.issued_certificate(response.into_inner())? {
                         return Ok(issued);
                     }
                 }
-                // Our own limit on a call that waits for the state to change.
+                // The long poll reached its deadline.
                 Err(status) if is_timeout(&status) => {}
-                // It was removed, and will not come back.
+                // The node was removed.
                 Err(status) if status.code() == Code::NotFound => {
-                    return Err(refused(&address, "NodeCertificateStatus", status));
+                    return Err(call_error(&address, "NodeCertificateStatus", status));
                 }
                 Err(status) => {
-                    tracing::debug!(node_id, error = status.message(), "asking another manager");
+                    tracing::debug!(node_id, error = status.message(), "trying another manager");
                     (address, channel) = self.connect(true).await?;
                 }
             }
         }
     }
 
-    /// The certificate, if the answer is about our request and has one; an error if it failed.
-    fn judge(&self, answer: NodeCertificateStatusResponse) -> Result<Option<Vec<u8>>, JoinError> {
-        let status = answer.status.unwrap_or_default();
-        let certificate = answer.certificate.ok_or(JoinError::NoCertificate)?;
+    /// Returns the certificate if it was issued for this CSR, or `None` if it is still pending.
+    fn issued_certificate(
+        &self,
+        response: NodeCertificateStatusResponse,
+    ) -> Result<Option<Vec<u8>>, JoinError> {
+        let status = response.status.unwrap_or_default();
+        let certificate = response.certificate.ok_or(JoinError::NoCertificate)?;
         if certificate.csr != self.csr {
             return Ok(None);
         }
@@ -441,24 +454,18 @@ impl Asked<'_> {
     }
 }
 
-/// Asks for the key-encryption key of managers with the new certificate, so that the key file of a
-/// manager of a locked cluster is never written in clear.
+/// Fetches the manager KEK using the new certificate, so that an autolocked manager never writes
+/// its key file unencrypted.
 async fn fetch_kek(
     managers: &dyn Managers,
     root: &RootCa,
     pair: &NodePair,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
-    let mut attempt = 1;
-    loop {
-        match fetch_kek_once(managers, root, pair, clock).await {
-            Ok(kek) => return Ok(kek),
-            Err(error) if attempt >= ATTEMPTS => return Err(error),
-            Err(error) => tracing::warn!(%error, attempt, "asking for the unlock key failed"),
-        }
-        attempt += 1;
-        tokio::time::sleep(JOIN_PAUSE).await;
-    }
+    (|| fetch_kek_once(managers, root, pair, clock))
+        .retry(RETRY)
+        .notify(|error, _| tracing::warn!(%error, "failed to fetch unlock key"))
+        .await
 }
 
 async fn fetch_kek_once(
@@ -483,35 +490,35 @@ async fn fetch_kek_once(
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     match ask_kek(channel, RPC_TIMEOUT).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
-        answer => answer.map_err(|status| refused(&address, "GetUnlockKey", status)),
+        response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
     }
 }
 
-/// The key over the key files of managers, from the manager at the other end. Waits for the answer as long as
-/// given.
-pub async fn ask_kek(channel: Channel, patience: Duration) -> Result<Kek, Status> {
+/// Requests the manager KEK over `channel`.
+//@ request_kek
+pub async fn ask_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {
     let mut request = Request::new(GetUnlockKeyRequest {});
-    request.set_timeout(patience);
-    let answer = CaClient::new(channel).get_unlock_key(request).await?;
-    let answer = answer.into_inner();
-    let key = Zeroizing::new(answer.unlock_key);
-    let version = answer.version.map_or(0, |version| version.index);
+    request.set_timeout(timeout);
+    let response = CaClient::new(channel).get_unlock_key(request).await?;
+    let response = response.into_inner();
+    let key = Zeroizing::new(response.unlock_key);
+    let version = response.version.map_or(0, |version| version.index);
     Ok(Kek::new(&key, version))
 }
 
-fn bounded<T>(message: T) -> Request<T> {
+fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(RPC_TIMEOUT);
     request
 }
 
-/// Whether a call ended because of its deadline: ours (reported as cancelled) or the server's.
+/// Returns whether a deadline expired. tonic reports the client-side one as `CANCELLED`.
 fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded)
         || (status.code() == Code::Cancelled && status.message().contains("Timeout expired"))
 }
 
-fn refused(address: &Address, call: &'static str, status: Status) -> JoinError {
+fn call_error(address: &Address, call: &'static str, status: Status) -> JoinError {
     JoinError::Call {
         address: address.clone(),
         call,
@@ -519,18 +526,18 @@ fn refused(address: &Address, call: &'static str, status: Status) -> JoinError {
     }
 }
 
-/// One stage; they come in this order.
+/// The stages of joining as a manager, in order. They appear in progress logs and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinStage {
-    /// The root certificates of the cluster are downloaded.
+    /// Downloading the root certificates.
     Ca,
-    /// A certificate is asked for with the join token.
+    /// Requesting a certificate with the join token.
     Certificate,
-    /// The leader is asked to let the node into the raft group.
+    /// Asking the leader to add the node to the raft group.
     RaftJoin,
-    /// The state of the group comes in.
+    /// Receiving the replicated state.
     Snapshot,
-    /// The leader counts the node as a manager that is ready.
+    /// Waiting for the leader to register the node as a ready manager.
     Promotion,
 }
 
@@ -545,13 +552,13 @@ impl JoinStage {
         }
     }
 
-    /// Says that this stage begins.
+    /// Logs the start of this stage.
     pub fn begin(self) {
         let waits_for = match self {
-            JoinStage::Ca => "the root certificates of the cluster",
+            JoinStage::Ca => "the cluster's root certificates",
             JoinStage::Certificate => "a certificate",
-            JoinStage::RaftJoin => "the leader to let this manager into the raft group",
-            JoinStage::Snapshot => "the state of the group",
+            JoinStage::RaftJoin => "the leader to add this manager to the raft group",
+            JoinStage::Snapshot => "the replicated state",
             JoinStage::Promotion => "the leader to register this manager",
         };
         tracing::info!("joining, stage {self}: waiting for {waits_for}");

@@ -1,12 +1,11 @@
-//! Keeping the own certificate young: when it is renewed, and how failures are retried.
+//! Automatic renewal of the node certificate.
 //!
-//! A certificate is renewed at a random minute between half and four fifths of its life, so that the
-//! nodes of a cluster do not all come at once. An expired one is renewed at once, and so is one
-//! that is not valid yet: it was made when a clock was wrong. The decision is the pure function [`renewal_time`]; the
-//! loop around it only sleeps and asks.
+//! A certificate is renewed at a random point between 50% and 80% of its lifetime
+//! ([`renewal_time`]), which spreads the load on the CA. One that is expired, or not yet valid
+//! because it was issued under a wrong clock, is renewed immediately.
 //!
-//! When a node is to change its role, the renewal is repeated until the managers issue a certificate of
-//! that role; one of a third role is not put to use.
+//! During a role change, renewal repeats until the CA issues a certificate for the expected role. A
+//! certificate for neither the current nor the expected role is discarded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,59 +20,61 @@ use crate::api::roles::Role;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::{SecurityConfig, SecurityError};
 
-/// Pause before a renewal that was asked for, so that requests which come together are one.
-const FORCED_PAUSE: Duration = Duration::from_millis(500);
-/// The wall clock is looked at this often while waiting: it may be set, and the machine may sleep.
+/// Delay that coalesces simultaneous renewal requests.
+const COALESCE_DELAY: Duration = Duration::from_millis(500);
+/// Interval for rereading the wall clock, which jumps when it is set or the host resumes.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Retries after failures.
 const RETRY: Backoff = Backoff {
     base: Duration::from_secs(5),
     factor: Duration::from_secs(5),
     max: Duration::from_secs(3600),
 };
 
-/// Retries while another role is awaited. The managers grant it as soon as the raft group has let the node
-/// go, usually within seconds.
+/// Backoff while waiting for a role change. The CA grants a demotion once the node has left the
+/// raft group, usually within seconds.
 const ROLE_RETRY: Backoff = Backoff {
     base: Duration::from_secs(1),
     factor: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
 
-/// Why a certificate was not renewed.
+/// A certificate renewal error.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
     #[error(transparent)]
     Obtain(#[from] JoinError),
-    #[error("the new certificate could not be saved: {0}")]
+    #[error("cannot save the new certificate: {0}")]
     Save(#[from] KeyFileError),
-    #[error("the new certificate could not be put to use: {0}")]
+    #[error("cannot use the new certificate: {0}")]
     Use(#[from] SecurityError),
-    #[error("the managers do not yet issue a certificate of a {}", .0.unit())]
+    #[error("the CA has not issued a {} certificate yet", .0.unit())]
+    //@ RolePending
     OtherRole(Role),
 }
 
-/// What the last renewal came to.
+/// The status of a [`Renewer`].
 #[derive(Debug, Clone, Default)]
+//@ RenewalStatus
 pub struct Renewal {
     /// Successful renewals since the start.
     pub renewed: u64,
-    /// Failures in a row.
+    /// Consecutive failures.
     pub failures: u32,
-    /// Why the last one failed, if it did.
+    /// The error of the last attempt, if it failed.
     pub error: Option<Arc<RenewalError>>,
 }
 
-/// Renews the certificate of a node for as long as it runs.
+/// The background task that renews the node certificate.
 pub struct Renewer {
     security: Arc<SecurityConfig>,
     managers: Arc<dyn Managers>,
-    wishes: RenewNow,
+    trigger: RenewNow,
     outcome: watch::Sender<Renewal>,
 }
 
-/// Asks a [`Renewer`] to renew soon. At most one such request is remembered.
+/// A handle that requests early renewal. Pending requests are coalesced.
 #[derive(Clone, Debug, Default)]
+//@ RenewalTrigger
 pub struct RenewNow {
     forced: Arc<Notify>,
     expected: Arc<Mutex<Option<Role>>>,
@@ -84,49 +85,50 @@ impl RenewNow {
         self.forced.notify_one();
     }
 
-    /// Asks for renewals until the certificate has this role. The same wish again changes nothing.
+    /// Requests renewals until the certificate has `role`. Idempotent.
+    //@ expect_role
     pub fn expect(&self, role: Role) {
         if self.expected.lock().replace(role) != Some(role) {
             self.request();
         }
     }
 
-    /// The certificate may stay as it is.
+    /// Cancels [`Self::expect`].
+    //@ clear_expected_role
     pub fn expect_nothing(&self) {
         *self.expected.lock() = None;
     }
 
-    /// A certificate of this role is in use.
-    fn met(&self, role: Role) {
+    /// Clears the expected role if it is `role`.
+    fn role_obtained(&self, role: Role) {
         let mut expected = self.expected.lock();
         if *expected == Some(role) {
             *expected = None;
         }
     }
 
-    /// The role that is awaited.
+    /// Returns the role being waited for.
     pub fn expected(&self) -> Option<Role> {
         *self.expected.lock()
     }
 }
 
 impl Renewer {
-    /// A renewer that asks these managers.
     pub fn new(security: Arc<SecurityConfig>, managers: Arc<dyn Managers>) -> Renewer {
         Renewer {
             security,
             managers,
-            wishes: RenewNow::default(),
+            trigger: RenewNow::default(),
             outcome: watch::Sender::new(Renewal::default()),
         }
     }
 
-    /// Asks for a renewal before its time.
+    /// Returns a handle that requests early renewal.
     pub fn trigger(&self) -> RenewNow {
-        self.wishes.clone()
+        self.trigger.clone()
     }
 
-    /// Shows what became of each renewal.
+    /// Subscribes to the result of each renewal.
     pub fn outcome(&self) -> watch::Receiver<Renewal> {
         self.outcome.subscribe()
     }
@@ -139,7 +141,7 @@ impl Renewer {
             let wait = Duration::from_secs(u64::try_from(due - now).unwrap_or(0));
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = self.wishes.forced.notified() => tokio::time::sleep(FORCED_PAUSE).await,
+                () = self.trigger.forced.notified() => tokio::time::sleep(COALESCE_DELAY).await,
                 () = tokio::time::sleep(wait.min(RECHECK_INTERVAL)) => {
                     if wait > RECHECK_INTERVAL {
                         if self.is_outdated(wait) {
@@ -153,12 +155,12 @@ impl Renewer {
                 () = cancel.cancelled() => return,
                 result = self.renew() => result,
             };
-            self.note(result);
+            self.record(result);
             due = self.due();
         }
     }
 
-    /// Whether the clock was set, so that what was decided by it makes no sense any more.
+    /// Returns whether a clock jump has invalidated the schedule.
     fn is_outdated(&self, wait: Duration) -> bool {
         match self.outcome.borrow().failures {
             0 => !self.is_valid(),
@@ -166,13 +168,12 @@ impl Renewer {
         }
     }
 
-    /// Whether the certificate is valid by the present clock.
     fn is_valid(&self) -> bool {
         let (not_before, not_after) = self.security.current().validity();
         (not_before..=not_after).contains(&self.security.clock().unix_secs())
     }
 
-    /// When to renew, in seconds since 1970.
+    /// Returns the Unix time of the next attempt.
     fn due(&self) -> i64 {
         let (not_before, not_after) = self.security.current().validity();
         let now = self.security.clock().unix_secs();
@@ -185,11 +186,11 @@ impl Renewer {
             };
             return now + retry.wait(failures).as_secs() as i64;
         }
-        let draw = rand::rng().random_range(0.0..1.0);
-        renewal_time(not_before, not_after, draw)
+        let jitter = rand::rng().random_range(0.0..1.0);
+        renewal_time(not_before, not_after, jitter)
     }
 
-    fn note(&self, result: Result<(), RenewalError>) {
+    fn record(&self, result: Result<(), RenewalError>) {
         self.outcome.send_modify(|outcome| match result {
             Ok(()) => {
                 outcome.renewed += 1;
@@ -199,9 +200,9 @@ impl Renewer {
             Err(error) => {
                 match &error {
                     RenewalError::OtherRole(_) => {
-                        tracing::info!(%error, "waiting for another role")
+                        tracing::info!(%error, "waiting for role change")
                     }
-                    error => tracing::error!(%error, "renewing the node certificate failed"),
+                    error => tracing::error!(%error, "failed to renew node certificate"),
                 }
                 outcome.failures = outcome.failures.saturating_add(1);
                 outcome.error = Some(Arc::new(error));
@@ -212,16 +213,16 @@ impl Renewer {
     /// Obtains, saves and uses a new certificate.
     async fn renew(&self) -> Result<(), RenewalError> {
         let obtained = match self.obtain().await {
-            // The root was replaced, and this node was away. A manager hears of it from its group.
+            // The root was rotated while this worker was offline. Managers learn it through raft.
             Err(JoinError::UnknownAuthority { role: Role::Worker }) => {
                 let root = join::present_root(&*self.managers, &self.security).await?;
                 self.security.replace_root(root)?;
-                tracing::info!("the cluster has other root certificates; they are trusted now");
+                tracing::info!("updated trusted root certificates");
                 self.obtain().await?
             }
             obtained => obtained?,
         };
-        let expected = self.wishes.expected();
+        let expected = self.trigger.expected();
         let unexpected = expected.filter(|role| *role != obtained.role);
         if let Some(role) = unexpected
             && obtained.role != self.security.current().role()
@@ -246,7 +247,7 @@ impl Renewer {
         match unexpected {
             Some(role) => Err(RenewalError::OtherRole(role)),
             None => {
-                self.wishes.met(obtained.role);
+                self.trigger.role_obtained(obtained.role);
                 Ok(())
             }
         }
@@ -254,27 +255,25 @@ impl Renewer {
 
     async fn obtain(&self) -> Result<Obtained, JoinError> {
         let root = self.security.current().root().clone();
-        let applicant = JoinCredential::Member(self.security.clone());
+        let credential = JoinCredential::Member(self.security.clone());
         let clock = self.security.clock();
-        join::obtain_certificate(&*self.managers, &root, &applicant, clock).await
+        join::obtain_certificate(&*self.managers, &root, &credential, clock).await
     }
 }
 
-/// When a certificate with this validity is renewed; all times in seconds since 1970. `draw` is a random
-/// number in 0..1 that chooses the minute.
-pub fn renewal_time(not_before: i64, not_after: i64, draw: f64) -> i64 {
+/// Returns the renewal time for a validity period, all in Unix seconds. `jitter` in `0..1` selects
+/// the minute within the renewal window.
+pub fn renewal_time(not_before: i64, not_after: i64, jitter: f64) -> i64 {
     let minutes = not_after.saturating_sub(not_before) / 60;
     let earliest = minutes / 2;
-    // Four fifths.
     let latest = minutes.saturating_mul(4) / 5;
     let window = (latest - earliest).max(1);
-    let chosen = earliest + ((window as f64 * draw) as i64).clamp(0, window - 1);
+    let chosen = earliest + ((window as f64 * jitter) as i64).clamp(0, window - 1);
     not_before.saturating_add(chosen.saturating_mul(60))
 }
 
 #[cfg(test)]
 mod tests {
-    //! When a certificate is renewed, in virtual time.
 
     use std::time::SystemTime;
 
@@ -289,44 +288,44 @@ mod tests {
     const HOUR: i64 = 3600;
 
     #[test]
-    fn between_half_and_four_fifths_of_the_span() {
+    fn renews_between_50_and_80_percent_of_lifetime() {
         let not_before = 1_700_000_000;
-        for span_hours in [2, 24, 2161] {
-            let span = span_hours * HOUR;
-            for draw in [0.0, 0.1, 0.5, 0.9, 0.999_999] {
-                let at = renewal_time(not_before, not_before + span, draw);
-                let part = (at - not_before) as f64 / span as f64;
+        for lifetime_hours in [2, 24, 2161] {
+            let lifetime = lifetime_hours * HOUR;
+            for jitter in [0.0, 0.1, 0.5, 0.9, 0.999_999] {
+                let at = renewal_time(not_before, not_before + lifetime, jitter);
+                let part = (at - not_before) as f64 / lifetime as f64;
                 assert!((0.5..0.8).contains(&part), "{part}");
                 assert_eq!((at - not_before) % 60, 0);
             }
-            let early = renewal_time(not_before, not_before + span, 0.0);
-            let late = renewal_time(not_before, not_before + span, 0.999_999);
-            assert_eq!(early - not_before, span / 2 / 60 * 60);
-            assert_eq!(late - not_before, (span / 60 * 4 / 5 - 1) * 60);
+            let early = renewal_time(not_before, not_before + lifetime, 0.0);
+            let late = renewal_time(not_before, not_before + lifetime, 0.999_999);
+            assert_eq!(early - not_before, lifetime / 2 / 60 * 60);
+            assert_eq!(late - not_before, (lifetime / 60 * 4 / 5 - 1) * 60);
         }
-        // A window of less than a minute is its lower end.
+        // A window shorter than a minute collapses to its start.
         assert_eq!(renewal_time(0, 120, 0.9), 60);
         assert_eq!(renewal_time(0, 0, 0.5), 0);
         let extreme = renewal_time(i64::MIN, i64::MAX, 0.5);
         assert!(extreme < i64::MAX);
     }
 
-    /// Knows no manager; notes when it was asked.
-    struct Nobody {
-        asked: Mutex<Vec<i64>>,
+    /// An empty manager list that records the time of each attempt.
+    struct NoManagers {
+        attempts: Mutex<Vec<i64>>,
         clock: Clock,
     }
 
-    impl Managers for Nobody {
+    impl Managers for NoManagers {
         fn pick(&self, _remote_only: bool) -> Option<Address> {
-            self.asked.lock().push(self.clock.unix_secs());
+            self.attempts.lock().push(self.clock.unix_secs());
             None
         }
 
-        fn observe(&self, _address: &Address, _good: bool) {}
+        fn observe(&self, _address: &Address, _success: bool) {}
     }
 
-    /// A node whose certificate lives for an hour and was issued `age` ago, on a virtual clock.
+    /// Creates a node, on a virtual clock, whose one-hour certificate was issued `age` ago.
     fn node(age: Duration) -> (TestNode, Clock) {
         let mut cluster = TestCluster::new();
         let now = SystemTime::now();
@@ -343,110 +342,110 @@ mod tests {
         (cluster.node_with(&pair, clock.clone()), clock)
     }
 
-    struct Watched {
+    struct Fixture {
         clock: Clock,
-        nobody: Arc<Nobody>,
+        managers: Arc<NoManagers>,
         outcome: watch::Receiver<Renewal>,
         cancel: CancellationToken,
         issued: i64,
         _node: TestNode,
     }
 
-    fn watched(age: Duration) -> Watched {
+    fn fixture(age: Duration) -> Fixture {
         let (node, clock) = node(age);
-        let nobody = Arc::new(Nobody {
-            asked: Mutex::default(),
+        let managers = Arc::new(NoManagers {
+            attempts: Mutex::default(),
             clock: clock.clone(),
         });
-        let renewer = Renewer::new(node.security.clone(), nobody.clone());
+        let renewer = Renewer::new(node.security.clone(), managers.clone());
         let cancel = CancellationToken::new();
-        let watched = Watched {
+        let fixture = Fixture {
             clock,
-            nobody,
+            managers,
             outcome: renewer.outcome(),
             cancel: cancel.clone(),
             issued: node.security.current().validity().0 + HOUR,
             _node: node,
         };
         tokio::spawn(renewer.run(cancel));
-        watched
+        fixture
     }
 
-    impl Watched {
+    impl Fixture {
         /// Waits for failures; returns the time of the first attempt.
         async fn failures(&mut self, count: u32) -> i64 {
             self.outcome
                 .wait_for(|outcome| outcome.failures >= count)
                 .await
                 .unwrap();
-            self.nobody.asked.lock()[0]
+            self.managers.attempts.lock()[0]
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_attempt_is_in_its_window() {
-        let mut watched = watched(Duration::ZERO);
-        let first = watched.failures(1).await;
-        // The span of two hours counts from an hour before the issue; half of it is over at once.
-        let minutes = (first - watched.issued) / 60;
+    async fn first_attempt_is_within_renewal_window() {
+        let mut fixture = fixture(Duration::ZERO);
+        let first = fixture.failures(1).await;
+        // The certificate is backdated by an hour, so half its validity has already passed.
+        let minutes = (first - fixture.issued) / 60;
         assert!((0..=36).contains(&minutes), "{minutes}");
-        let error = watched.outcome.borrow().error.clone().unwrap();
-        assert!(error.to_string().contains("no manager is known"), "{error}");
-        watched.cancel.cancel();
+        let error = fixture.outcome.borrow().error.clone().unwrap();
+        assert!(error.to_string().contains("no known managers"), "{error}");
+        fixture.cancel.cancel();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_expired_certificate_is_renewed_at_once_and_again() {
-        let mut watched = watched(Duration::from_secs(5 * 3600));
-        let started = watched.clock.unix_secs();
-        assert!(watched.failures(1).await - started <= 1);
-        // Retries spread out, but never further apart than an hour.
-        watched.failures(12).await;
-        assert!(watched.clock.unix_secs() - started < 12 * HOUR);
-        watched.cancel.cancel();
+    async fn expired_certificate_is_renewed_immediately_with_retries() {
+        let mut fixture = fixture(Duration::from_secs(5 * 3600));
+        let started = fixture.clock.unix_secs();
+        assert!(fixture.failures(1).await - started <= 1);
+        // The backoff is capped at an hour.
+        fixture.failures(12).await;
+        assert!(fixture.clock.unix_secs() - started < 12 * HOUR);
+        fixture.cancel.cancel();
     }
 
-    // A clock that was wrong when the certificate was made, and is set right while the node runs.
+    // The clock was wrong at issuance and is corrected while the node runs.
     #[tokio::test(start_paused = true)]
-    async fn a_certificate_from_the_future_is_renewed_at_once() {
+    async fn not_yet_valid_certificate_is_renewed_immediately() {
         const DAY: i64 = 24 * HOUR;
         let cluster = TestCluster::new();
         let clock = Clock::system();
         let node = cluster.node_with(&cluster.pair("node", Role::Worker), clock.clone());
-        let nobody = Arc::new(Nobody {
-            asked: Mutex::default(),
+        let managers = Arc::new(NoManagers {
+            attempts: Mutex::default(),
             clock: clock.clone(),
         });
-        let renewer = Renewer::new(node.security.clone(), nobody.clone());
+        let renewer = Renewer::new(node.security.clone(), managers.clone());
         let cancel = CancellationToken::new();
         tokio::spawn(renewer.run(cancel.clone()));
         tokio::time::sleep(Duration::from_secs(3600)).await;
-        assert!(nobody.asked.lock().is_empty());
+        assert!(managers.attempts.lock().is_empty());
         clock.set_offset(-DAY);
         tokio::time::sleep(RECHECK_INTERVAL + Duration::from_secs(1)).await;
-        assert!(!nobody.asked.lock().is_empty());
+        assert!(!managers.attempts.lock().is_empty());
         cancel.cancel();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wish_is_granted_after_a_moment() {
+    async fn requested_renewal_runs_after_short_delay() {
         let (node, clock) = node(Duration::ZERO);
-        // A long-lived certificate: no renewal of its own accord.
+        // A long-lived certificate, so no scheduled renewal interferes.
         let cluster = TestCluster::new();
         drop(node);
         let pair = cluster.pair("node", Role::Worker);
         let node = cluster.node_with(&pair, clock.clone());
-        let nobody = Arc::new(Nobody {
-            asked: Mutex::default(),
+        let managers = Arc::new(NoManagers {
+            attempts: Mutex::default(),
             clock,
         });
-        let renewer = Renewer::new(node.security.clone(), nobody.clone());
+        let renewer = Renewer::new(node.security.clone(), managers.clone());
         let mut outcome = renewer.outcome();
         let trigger = renewer.trigger();
         let cancel = CancellationToken::new();
         let running = tokio::spawn(renewer.run(cancel.clone()));
         tokio::time::sleep(Duration::from_secs(3 * 24 * 3600)).await;
-        assert!(nobody.asked.lock().is_empty());
+        assert!(managers.attempts.lock().is_empty());
         let started = tokio::time::Instant::now();
         trigger.request();
         trigger.request();
@@ -454,14 +453,14 @@ mod tests {
             .wait_for(|outcome| outcome.failures >= 1)
             .await
             .unwrap();
-        assert!(started.elapsed() >= FORCED_PAUSE);
-        assert!(started.elapsed() < FORCED_PAUSE + Duration::from_secs(2));
+        assert!(started.elapsed() >= COALESCE_DELAY);
+        assert!(started.elapsed() < COALESCE_DELAY + Duration::from_secs(2));
         cancel.cancel();
         running.await.unwrap();
     }
 
     #[test]
-    fn retries_grow_to_an_hour() {
+    fn backoff_is_capped_at_one_hour() {
         assert_eq!(RETRY.wait(0), Duration::ZERO);
         for failures in 1..100 {
             let limit = Duration::from_secs(5 + 5 * (1 << (failures - 1).min(10)));

@@ -1,9 +1,8 @@
-//! What a node does about its identity when it starts: load it, create a cluster, or join one.
+//! Node identity at startup: load it from disk, create a cluster, or join one.
 //!
-//! The decisions are those of spec 02 section 7. Creating a cluster writes the CA key nowhere in
-//! clear; its home is the cluster object in the replicated store. Between the first files and the
-//! first commit a crash would lose it, and with it the ability to ever issue a certificate, so it
-//! waits in a file sealed with the node's data key until [`cluster_is_stored`] is called.
+//! The CA key of a new cluster belongs in the replicated cluster object and is never written in
+//! plaintext. A crash before the first commit would lose it for good, so it is kept in a file
+//! sealed with the node's DEK until [`cluster_is_stored`] is called.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,35 +26,35 @@ use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
 use crate::identity::tls::connect::Address;
 use crate::identity::tls::{self, SecurityConfig, SecurityError};
 
-/// Subdirectory of the state directory for everything public about the node, and its key.
+/// Subdirectory of the state directory that holds the certificates and the node key.
 const CERTIFICATES: &str = "certificates";
-/// A CA key left by very old versions, or put there by an operator.
+/// A CA key left by an early SwarmKit release or supplied by an operator.
 const ROOT_KEY_NAME: &str = "swarm-root-ca.key";
 /// The sealed CA key of a cluster whose object is not yet stored.
 const PENDING_ROOT_KEY_NAME: &str = ".swarm-root-ca.pending";
-/// Exists as soon as a manager has kept raft data.
+/// A file that exists once the manager has raft data.
 const RAFT_FORMAT: &str = "raft/FORMAT";
-/// Prefix of the IDs of clusters that only take nodes in FIPS mode.
+/// ID prefix of clusters that require FIPS mode.
 const FIPS_PREFIX: &str = "FIPS.";
 
-/// Why a node has no usable identity.
+/// An error loading or creating the node's identity.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("node is locked, and needs a valid unlock key")]
     Locked,
     #[error(
-        "error while loading TLS certificate in {path}: {source}{}", way_out(.source), path = path.display()
+        "error while loading TLS certificate in {path}: {source}{}", remedy(.source), path = path.display()
     )]
     Load {
         path: PathBuf,
         source: SecurityError,
     },
-    #[error("the root CA in {path} cannot be used: {source}", path = path.display())]
+    #[error("invalid root CA in {path}: {source}", path = path.display())]
     Root { path: PathBuf, source: RootCaError },
     #[error(
-        "{dir} holds raft data of a cluster, but the certificate of the node is missing; `swarm-db renew-certs` makes \
-         another one if the key is still there. Else restore a backup with `swarm-db restore` into an empty \
-         directory, or start with an empty one",
+        "{dir} holds raft data, but the node certificate is missing; if the node key still \
+         exists, run `swarm-db renew-certs`. Otherwise restore a backup into an empty \
+         directory with `swarm-db restore`, or start with an empty one",
         dir = .0.display()
     )]
     RaftWithoutIdentity(PathBuf),
@@ -65,9 +64,9 @@ pub enum StartError {
     Token(#[from] TokenError),
     #[error("joining failed at stage {stage}: {source}")]
     Join { stage: JoinStage, source: JoinError },
-    #[error("a new root CA could not be created: {0}")]
+    #[error("cannot create root CA: {0}")]
     Create(RootCaError),
-    #[error("a new key could not be created: {0}")]
+    #[error("cannot generate key: {0}")]
     Key(#[from] KeyError),
     #[error(transparent)]
     KeyFile(KeyFileError),
@@ -77,20 +76,20 @@ pub enum StartError {
     File(#[from] FileError),
 }
 
-/// What helps a node that was off for longer than its certificate lasts.
-fn way_out(error: &SecurityError) -> &'static str {
+/// Returns the advice to append to a certificate load error.
+fn remedy(error: &SecurityError) -> &'static str {
     match error {
         SecurityError::Certificate(error) if error.is_expired() => {
-            ". A stopped manager gets another one with `swarm-db renew-certs` and its state directory, and starts as \
-             usual then; the last manager that is left may be started with --force-new-cluster instead. A worker joins \
-             anew, with a token and an empty state directory"
+            ". On a manager, run `swarm-db renew-certs` on the state directory and restart, \
+             or start the last remaining manager with --force-new-cluster. A worker must \
+             rejoin with a token and an empty state directory"
         }
         SecurityError::Certificate(CertError::NotYetValid { .. }) => {
-            ". If the clock here is right, the certificate was issued when one was wrong: a stopped manager gets another \
-             one with `swarm-db renew-certs` and its state directory"
+            ". If the local clock is correct, the certificate was issued under a wrong \
+             clock: on a manager, run `swarm-db renew-certs` on the state directory"
         }
         SecurityError::KeyFile(KeyFileError::Mismatch(_)) => {
-            ". A stopped manager gets another one with `swarm-db renew-certs` and its state directory"
+            ". On a manager, run `swarm-db renew-certs` on the state directory"
         }
         _ => "",
     }
@@ -105,34 +104,33 @@ impl From<KeyFileError> for StartError {
     }
 }
 
-/// What decides about the identity of a node that starts.
+/// Options for [`load_or_create`].
 #[derive(Clone, Debug)]
 pub struct StartOptions {
     pub state_dir: PathBuf,
-    /// A manager of the cluster to join; without it, a node without identity creates a cluster.
+    /// Address of a manager to join. If unset, a node with no identity creates a cluster.
     pub join_addr: Option<String>,
     pub join_token: Option<String>,
-    /// Availability a joining node asks for, as the API's enum value.
+    /// Availability requested when joining, as the protobuf enum value.
     pub availability: i32,
-    /// Opens the key file of a locked manager.
+    /// Key that decrypts the key file of a locked manager.
     pub unlock_key: Option<UnlockKey>,
-    /// A new cluster is locked, with the unlock key if there is one.
+    /// Enables autolock on a new cluster, using `unlock_key` if set.
     pub autolock: bool,
-    /// Accepts certificates whose time is past.
+    /// Accepts an expired node certificate.
     pub force_new_cluster: bool,
-    /// Over the CA key in the cluster object.
+    /// Passphrases for the CA key in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,
     pub clock: Clock,
 }
 
 impl StartOptions {
-    /// The unlock key, if there is one.
     fn kek(&self) -> Kek {
         let key = self.unlock_key.as_ref();
         Kek::new(key.map_or(&[], |key| key.as_bytes()), 0)
     }
 
-    /// A node in this state directory that joins nobody.
+    /// Returns default options, which create a cluster in an empty `state_dir`.
     pub fn new(state_dir: &Path) -> StartOptions {
         StartOptions {
             state_dir: state_dir.to_owned(),
@@ -148,12 +146,12 @@ impl StartOptions {
     }
 }
 
-/// The `certificates` directory of a state directory.
+/// Returns the `certificates` directory of a state directory.
 pub fn certificates_dir(state_dir: &Path) -> PathBuf {
     state_dir.join(CERTIFICATES)
 }
 
-/// Whether the node has been given a certificate at some time.
+/// Returns whether a node certificate exists, valid or not.
 pub fn has_certificate(state_dir: &Path) -> bool {
     let dir = certificates_dir(state_dir);
     KeyFile::new(&dir, Kek::default())
@@ -199,8 +197,8 @@ async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartE
     }
 }
 
-/// To be called once the cluster object, and with it the CA key, is safely stored: removes the sealed
-/// copy of the key.
+/// Removes the sealed copy of the CA key. Call it once the cluster object is durable.
+//@ remove_pending_ca_key
 pub fn cluster_is_stored(state_dir: &Path) -> Result<(), FileError> {
     files::remove(&certificates_dir(state_dir).join(PENDING_ROOT_KEY_NAME))
 }
@@ -218,10 +216,10 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
         ..RootCaParts::default()
     };
     let root = match RootCa::new(parts, clock.now()) {
-        // The root may have been replaced since the key was put there. Only who founds a cluster needs it.
+        // The root may have been rotated since. The key is only needed for bootstrap.
         Err(RootCaError::KeyMismatch) => {
             let path = key_path.display();
-            tracing::warn!(%path, "ignoring the key of another root CA; no cluster can be founded with it");
+            tracing::warn!(%path, "ignoring CA key that does not match the root certificate");
             RootCa::trusting(&roots, clock.now())
         }
         root => root,
@@ -253,7 +251,7 @@ fn load(
     Ok(security)
 }
 
-/// Adds the CA key of a cluster whose object may not have been stored before the last stop.
+/// Adds the sealed CA key, in case the node stopped before storing the cluster object.
 fn with_pending_key(
     dir: &Path,
     root: RootCa,
@@ -279,7 +277,7 @@ fn with_pending_key(
     }))
 }
 
-/// Makes a root CA, a cluster ID and the first manager's certificate.
+/// Generates a root CA, a cluster ID and the first manager's certificate.
 fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, StartError> {
     let now = options.clock.now();
     let root = RootCa::generate(now).map_err(StartError::Create)?;
@@ -298,11 +296,12 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
         key,
     };
 
-    // A key that was given for another reason locks nothing. Without one, the manager locks itself as soon as the
-    // key it makes is stored.
-    let kek = match options.autolock {
-        true => options.kek(),
-        false => Kek::default(),
+    // An unlock key alone does not enable autolock. With autolock but no key, the manager locks
+    // itself once it has stored the key it generates.
+    let kek = if options.autolock {
+        options.kek()
+    } else {
+        Kek::default()
     };
     let key_file = Arc::new(KeyFile::new(dir, kek));
     let dek = Dek::generate().map_err(KeyFileError::Headers)?;
@@ -337,15 +336,15 @@ async fn join_cluster(
     let dir = certificates_dir(&options.state_dir);
     let managers = Address::tcp(address);
     let failed = |stage| move |source| StartError::Join { stage, source };
-    // What is no token at all is told before anybody is asked.
+    // Reject a malformed token before contacting a manager.
     let token = options.join_token.as_deref().map(JoinToken::parse);
     let token = token.transpose()?;
-    // An earlier attempt may have left the root of another cluster: the token says which one is meant.
-    let is_meant = |root: &RootCa| match &token {
+    // An earlier attempt may have left the root of another cluster.
+    let matches_token = |root: &RootCa| match &token {
         Some(token) => token.digest == *root.digest(),
         None => true,
     };
-    let root = match root.filter(is_meant) {
+    let root = match root.filter(matches_token) {
         Some(root) => root,
         None => {
             if token.as_ref().is_some_and(|token| token.fips) {
@@ -360,12 +359,12 @@ async fn join_cluster(
             root
         }
     };
-    let applicant = JoinCredential::Token {
+    let credential = JoinCredential::Token {
         token: options.join_token.clone().unwrap_or_default(),
         availability: options.availability,
     };
     JoinStage::Certificate.begin();
-    let obtained = join::obtain_certificate(&managers, &root, &applicant, &options.clock)
+    let obtained = join::obtain_certificate(&managers, &root, &credential, &options.clock)
         .await
         .map_err(failed(JoinStage::Certificate))?;
     let pair = obtained.pair;
@@ -383,7 +382,6 @@ async fn join_cluster(
 
 #[cfg(test)]
 mod tests {
-    //! Starting with nothing, with an identity, and with damaged ones.
 
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
@@ -407,7 +405,7 @@ mod tests {
         fs::metadata(path).unwrap().permissions().mode() & 0o7777
     }
 
-    /// Every file below a directory.
+    /// Lists the files under `dir` recursively.
     fn files(dir: &Path) -> Vec<PathBuf> {
         let mut found = Vec::new();
         for entry in fs::read_dir(dir).unwrap() {
@@ -422,7 +420,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_cluster() {
+    async fn new_cluster_keeps_ca_key_sealed() {
         let outer = tempfile::tempdir().unwrap();
         let dir = outer.path().join("deep/state");
         let security = load_or_create(&StartOptions::new(&dir)).await.unwrap();
@@ -469,7 +467,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restart_keeps_the_identity() {
+    async fn restart_keeps_identity() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(&dir).await.unwrap();
         let key = first
@@ -497,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crash_while_creating_starts_afresh() {
+    async fn interrupted_creation_starts_over() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(&dir).await.unwrap();
         for missing in ["swarm-node.crt", "swarm-node.key", "swarm-root-ca.crt"] {
@@ -510,7 +508,7 @@ mod tests {
             );
             assert!(next.current().root().can_sign());
         }
-        // A manager that has kept raft data does not forget who it was.
+        // A manager with raft data must never get a new identity.
         fs::create_dir(dir.path().join("raft")).unwrap();
         fs::write(dir.path().join(RAFT_FORMAT), "1").unwrap();
         start(&dir).await.unwrap();
@@ -524,7 +522,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_locked_node_needs_its_key() {
+    async fn locked_node_requires_unlock_key() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(&dir).await.unwrap();
         let pair = first.key_file().read().unwrap();
@@ -551,13 +549,13 @@ mod tests {
         let unlocked = load_or_create(&options).await.unwrap();
         assert_eq!(unlocked.current().node_id(), first.current().node_id());
         assert_eq!(unlocked.key_file().dek(), first.key_file().dek());
-        // The encrypted key also stops a start without root certificate from creating a cluster.
+        // A locked key also prevents creating a cluster when the root certificate is missing.
         fs::remove_file(path(&dir, "swarm-root-ca.crt")).unwrap();
         assert!(matches!(start(&dir).await, Err(StartError::Locked)));
     }
 
     #[tokio::test]
-    async fn certificates_that_cannot_be_used() {
+    async fn invalid_certificates_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let security = start(&dir).await.unwrap();
         let day = 24 * 3600;
@@ -590,9 +588,9 @@ mod tests {
         drop(security);
     }
 
-    // The key that an operator gave to the first manager stays where it is when the root CA is replaced.
+    // An operator-supplied CA key stays on disk after a root rotation.
     #[tokio::test]
-    async fn the_key_of_a_former_root_is_not_in_the_way() {
+    async fn key_of_previous_root_is_ignored() {
         let (cluster, former) = (TestCluster::new(), TestCluster::new());
         let node = cluster.node("manager", Role::Manager);
         for (key_of, can_sign) in [(&cluster, true), (&former, false)] {
@@ -605,7 +603,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clusters_that_demand_fips_mode() {
+    async fn fips_clusters_are_rejected() {
         let cluster = TestCluster::new();
         let pair = cluster.pair_of("node", Role::Worker, "FIPS.cluster");
         let node = cluster.node_with(&pair, Clock::system());
@@ -627,7 +625,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bad_token_stops_at_once() {
+    async fn malformed_token_fails_immediately() {
         let empty = tempfile::tempdir().unwrap();
         let options = StartOptions {
             join_addr: Some("127.0.0.1:1".into()),
@@ -639,7 +637,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_answers_a_joining_node() {
+    async fn join_fails_when_manager_is_unreachable() {
         let empty = tempfile::tempdir().unwrap();
         let token = JoinToken::generate(TestCluster::new().root.digest(), false).unwrap();
         let options = StartOptions {
@@ -652,7 +650,7 @@ mod tests {
         assert!(error.contains("127.0.0.1:1"), "{error}");
         assert!(
             started.elapsed() >= Duration::from_secs(8),
-            "four pauses of 2 s"
+            "four retries, 2 s apart"
         );
         assert!(!path(&empty, "swarm-root-ca.crt").exists());
     }

@@ -1,16 +1,15 @@
-//! Join tokens: what a node shows to become a member, and by which it recognises the right cluster.
+//! Join tokens, which authenticate a new node and the cluster to each other.
 //!
-//! A token carries the digest of the root certificates, so that the joiner can check what it
-//! downloads over an unverified connection, and a secret that the manager checks.
-//! Only joiners take tokens apart; a manager compares the whole text with the one it keeps.
+//! A token holds the digest of the root certificates, which the node checks after downloading them,
+//! and a secret, which the manager checks. The cluster's worker and manager tokens are compared as
+//! opaque strings.
 
 use std::fmt;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq;
 
-/// A SHA-256 digest.
-pub type Digest = [u8; 32];
+use crate::identity::pki::cert::{Digest, sha256};
 
 const PREFIX: &str = "SWMTKN";
 /// Digits of a 256-bit number in base 36.
@@ -19,29 +18,29 @@ const DIGEST_LEN: usize = 50;
 const SECRET_LEN: usize = 25;
 const SECRET_BYTES: usize = 16;
 
-/// Why a text is not a join token.
+/// An error parsing or generating a join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error("invalid join token")]
     Invalid,
-    #[error("invalid join token: the digest of the root certificate is out of range")]
+    #[error("invalid join token: root certificate digest is out of range")]
     Digest,
-    #[error("no random numbers from the operating system for a join token")]
+    #[error("cannot generate join token: system random number generator failed")]
     Random,
 }
 
-/// A join token, taken apart.
+/// A parsed join token: `SWMTKN-1-<digest>-<secret>` or `SWMTKN-2-<fips>-<digest>-<secret>`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// SHA-256 of the root certificate bundle.
     pub digest: Digest,
-    /// True if the cluster only takes nodes in FIPS mode.
+    /// Whether the cluster requires FIPS mode.
     pub fips: bool,
     text: String,
 }
 
 impl fmt::Debug for JoinToken {
-    /// Leaves out the secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinToken")
             .field("fips", &self.fips)
@@ -50,7 +49,7 @@ impl fmt::Debug for JoinToken {
 }
 
 impl JoinToken {
-    /// A new token for the cluster whose root certificates have this digest.
+    /// Generates a token for the root certificates with this digest.
     pub fn generate(digest: &Digest, fips: bool) -> Result<JoinToken, TokenError> {
         let mut secret = [0u8; SECRET_BYTES];
         SystemRandom::new()
@@ -70,7 +69,6 @@ impl JoinToken {
         }
     }
 
-    /// Takes a token apart.
     pub fn parse(text: &str) -> Result<JoinToken, TokenError> {
         let parts: Vec<&str> = text.split('-').collect();
         let (fips, digest, secret) = match parts.as_slice() {
@@ -89,43 +87,35 @@ impl JoinToken {
         })
     }
 
-    /// The text that a person passes on.
+    /// Returns the full token, including the secret.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// SHA-256 of the secret alone: what is kept of a token that need not be shown again.
+    /// Returns the SHA-256 of the secret, which is stored for tokens that are shown only once.
     pub fn secret_digest(&self) -> Digest {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         sha256(secret.as_bytes())
     }
 }
 
-/// An object ID that follows from a digest, so that the object is found without comparing all.
+/// Derives an object ID from a digest, so that a stored token is found without a scan.
 pub fn id_of(digest: &Digest) -> String {
     let (first, _) = digest.split_at(SECRET_BYTES);
     to_base36(first, SECRET_LEN)
 }
 
-/// Whether two digests are equal, in time that does not depend on where they differ.
+/// Compares two digests in constant time.
 pub fn same_digest(one: &Digest, other: &[u8]) -> bool {
     bool::from(one[..].ct_eq(other))
 }
 
-/// Whether two tokens are the same text, in time that does not depend on where they differ. An empty
-/// stored token matches nothing.
+/// Compares two tokens in constant time. An empty stored token matches nothing.
 pub fn same_token(given: &str, stored: &str) -> bool {
     !stored.is_empty() && bool::from(given.as_bytes().ct_eq(stored.as_bytes()))
 }
 
-/// SHA-256 of some bytes.
-pub fn sha256(bytes: &[u8]) -> Digest {
-    let mut out = [0u8; 32];
-    out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
-    out
-}
-
-/// A big-endian number in base 36, lower case, padded with zeros to `digits` digits.
+/// Encodes a big-endian number in lowercase base 36, zero-padded to `digits`.
 fn to_base36(number: &[u8], digits: usize) -> String {
     const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut number = number.to_vec();
@@ -143,8 +133,7 @@ fn to_base36(number: &[u8], digits: usize) -> String {
     text.into_iter().map(char::from).collect()
 }
 
-/// The number a base-36 text stands for, or `None` if it has other characters (upper case is read
-/// like lower case) or does not fit.
+/// Decodes base 36, ignoring case. Returns `None` on an invalid digit or overflow.
 fn from_base36(text: &str) -> Option<Digest> {
     let mut number = [0u8; 32];
     for digit in text.chars() {
@@ -165,19 +154,19 @@ fn from_base36(text: &str) -> Option<Digest> {
 mod tests {
     use super::*;
 
-    fn counting() -> [u8; SECRET_BYTES] {
+    fn sequential_secret() -> [u8; SECRET_BYTES] {
         std::array::from_fn(|at| at as u8)
     }
 
     #[test]
-    fn known_tokens() {
+    fn token_test_vectors() {
         let digest = sha256(b"abc");
-        let plain = JoinToken::from_secret(&digest, false, counting());
+        let plain = JoinToken::from_secret(&digest, false, sequential_secret());
         assert_eq!(
             plain.as_str(),
             "SWMTKN-1-4nb7oofka9ml8nasnokxxc1unhmtpr1wxsuwhpd9km3vt5as31-000avh9he7dy896m08s18udxr"
         );
-        let fips = JoinToken::from_secret(&digest, true, counting());
+        let fips = JoinToken::from_secret(&digest, true, sequential_secret());
         assert!(fips.as_str().starts_with("SWMTKN-2-1-4nb7oofka9"));
         for token in [plain, fips] {
             assert_eq!(JoinToken::parse(token.as_str()), Ok(token));
@@ -185,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn known_numbers() {
+    fn base36_test_vectors() {
         assert_eq!(
             to_base36(&[0xff; 32], 50),
             "6dp5qcb22im238nr3wvp0ic7q99w035jmy2iw7i6n43d37jtof"
@@ -205,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_tokens_are_rejected() {
         let digest = "4nb7oofka9ml8nasnokxxc1unhmtpr1wxsuwhpd9km3vt5as31";
         let secret = "000avh9he7dy896m08s18udxr";
         for text in [
@@ -228,15 +217,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_of_a_secret() {
+    fn secret_digest_identifies_token() {
         let digest = sha256(b"abc");
-        let tokens = [true, false].map(|fips| JoinToken::from_secret(&digest, fips, counting()));
-        let kept = sha256(b"000avh9he7dy896m08s18udxr");
-        assert!(tokens.iter().all(|token| token.secret_digest() == kept));
-        assert!(crate::api::ids::is_valid_id(&id_of(&kept)));
-        assert_ne!(id_of(&kept), id_of(&digest));
-        assert!(same_digest(&kept, &kept) && !same_digest(&kept, &digest));
-        assert!(!same_digest(&kept, &[]));
+        let tokens =
+            [true, false].map(|fips| JoinToken::from_secret(&digest, fips, sequential_secret()));
+        let stored = sha256(b"000avh9he7dy896m08s18udxr");
+        assert!(tokens.iter().all(|token| token.secret_digest() == stored));
+        assert!(crate::api::ids::is_valid_id(&id_of(&stored)));
+        assert_ne!(id_of(&stored), id_of(&digest));
+        assert!(same_digest(&stored, &stored) && !same_digest(&stored, &digest));
+        assert!(!same_digest(&stored, &[]));
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! The passphrases over the key of the root CA: the key that wraps the key which signs all certificates.
+//! Passphrase encryption of the root CA key (the root CA KEK).
 //!
-//! The CA key lives in the replicated cluster object, so every copy of the state holds it: each manager, each
-//! backup. With a passphrase it is encrypted in there, and only a manager that knows the passphrase can sign.
-//! The form is OpenSSL's traditional one, AES-256-CBC: `openssl ec` opens it. That form
-//! does not tell a wrong passphrase, so the one proof that a passphrase fits is that a private key comes out.
+//! The CA key is in the replicated cluster object, so every manager and backup has a copy. With a
+//! passphrase it is stored encrypted, and only managers that know the passphrase can sign. The
+//! format is OpenSSL's traditional AES-256-CBC PEM. It is unauthenticated, so a passphrase counts
+//! as correct only if the plaintext parses as a private key.
 //!
-//! There are two passphrases, the current and the previous one, so that they can be changed manager by manager
-//! without a moment in which nobody can sign. Each comes from an environment variable or from a file that a
-//! variable names; files are read again when nothing known opens a key, and before a new leader acts.
+//! A manager has a current and a previous passphrase, which allows a rolling change without
+//! interrupting signing. Each comes from an environment variable or a file. Files are reread when
+//! decryption fails and at the start of a leadership term.
 //!
-//! Guarantees: passphrases and keys are wiped from memory when dropped, and appear in no text. Whoever writes a
-//! CA key into the store passes it through [`CaPassphrases::protect`] first.
+//! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
+//! [`CaPassphrases::protect`] before it is stored.
 
 use std::fmt;
 use std::os::unix::ffi::OsStringExt as _;
@@ -25,49 +25,50 @@ use crate::identity::files::{self, FileError};
 use crate::identity::pki::pem::{self, Block};
 use crate::identity::pki::private_key::{EC_PARAMETERS_LABEL, KeyError, PrivateKey};
 
-/// Holds the passphrase that is to protect the CA key.
+/// Environment variable that holds the current passphrase.
 pub const CURRENT: &str = "SWARM_ROOT_CA_PASSPHRASE";
-/// Holds the passphrase that protected it before.
+/// Environment variable that holds the previous passphrase.
 pub const PREVIOUS: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
-/// With this at its end, a variable names the file that holds the passphrase.
+/// Suffix of the variables that name a passphrase file instead.
 const FILE_SUFFIX: &str = "_FILE";
 
-/// Why a stored CA key cannot be used or changed.
+/// An error decrypting or re-encrypting the CA key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CaKeyError {
     #[error("invalid PEM-encoded private key")]
     NotPem,
     #[error(
-        "the key of the root CA is encrypted, and this manager's passphrases do not open it; start it with the \
-         passphrase of the other managers in {CURRENT}"
+        "cannot decrypt the root CA key with this manager's passphrases; set {CURRENT} to \
+         the passphrase of the other managers"
     )]
     Locked,
-    #[error("the key of the root CA: {0}")]
+    #[error("invalid root CA key: {0}")]
     Key(#[from] KeyError),
 }
 
-/// Why no passphrases could be taken from the environment.
+/// An error reading the passphrases.
 #[derive(Debug, thiserror::Error)]
 pub enum PassphraseError {
     #[error("{0} and {0}{FILE_SUFFIX} are both set; use one of them")]
+    //@ BothSet
     Twice(&'static str),
-    #[error("the file that {variable}{FILE_SUFFIX} names: {error}")]
+    #[error("invalid {variable}{FILE_SUFFIX}: {error}")]
     File {
         variable: &'static str,
         error: FileError,
     },
 }
 
-/// How a stored CA key is protected, as far as one manager's passphrases tell.
+/// The encryption state of a stored CA key, relative to this manager's passphrases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
-    /// It is in clear.
+    /// Not encrypted.
     Plain,
-    /// The current passphrase opens it.
+    /// Encrypted with the current passphrase.
     Current,
-    /// Only the previous one does.
+    /// Encrypted with the previous passphrase.
     Previous,
-    /// Neither does.
+    /// Encrypted with neither.
     Unknown,
 }
 
@@ -84,16 +85,14 @@ impl Protection {
 
 type Secret = Option<Zeroizing<Vec<u8>>>;
 
-/// The two passphrases at one moment.
 #[derive(Default)]
 struct Pair {
     current: Secret,
     previous: Secret,
 }
 
-/// Where a passphrase comes from.
+/// The source of a passphrase.
 enum Source {
-    /// It never changes.
     Fixed(Secret),
     File {
         variable: &'static str,
@@ -129,32 +128,32 @@ impl Source {
     }
 }
 
-/// The passphrases of one manager; see the module's comment.
+/// The current and previous CA key passphrases of a manager.
 pub struct CaPassphrases {
     current: Source,
     previous: Source,
-    now: ArcSwap<Pair>,
+    loaded: ArcSwap<Pair>,
 }
 
 impl fmt::Debug for CaPassphrases {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let now = self.now.load();
+        let loaded = self.loaded.load();
         f.debug_struct("CaPassphrases")
-            .field("current", &now.current.is_some())
-            .field("previous", &now.previous.is_some())
+            .field("current", &loaded.current.is_some())
+            .field("previous", &loaded.previous.is_some())
             .finish()
     }
 }
 
 impl Default for CaPassphrases {
-    /// None: keys stay as they are.
+    /// Returns no passphrases, which leaves keys unchanged.
     fn default() -> CaPassphrases {
         CaPassphrases::new(b"", b"")
     }
 }
 
 impl CaPassphrases {
-    /// Passphrases with these bytes; empty bytes mean none.
+    /// Creates fixed passphrases. An empty slice means unset.
     pub fn new(current: &[u8], previous: &[u8]) -> CaPassphrases {
         let secret = |bytes: &[u8]| match bytes {
             [] => None,
@@ -167,84 +166,84 @@ impl CaPassphrases {
         CaPassphrases {
             current: Source::Fixed(pair.current.clone()),
             previous: Source::Fixed(pair.previous.clone()),
-            now: ArcSwap::from_pointee(pair),
+            loaded: ArcSwap::from_pointee(pair),
         }
     }
 
-    /// What [`CURRENT`] and [`PREVIOUS`] say, or the files that these with `_FILE` at their end name.
+    /// Reads [`CURRENT`] and [`PREVIOUS`], or the files named by their `_FILE` variants.
     pub fn from_env() -> Result<CaPassphrases, PassphraseError> {
         let passphrases = CaPassphrases {
             current: Source::from_env(CURRENT)?,
             previous: Source::from_env(PREVIOUS)?,
-            now: ArcSwap::default(),
+            loaded: ArcSwap::default(),
         };
         passphrases.reload()?;
         Ok(passphrases)
     }
 
-    /// Reads passphrases that come from files again. What is known stays if that fails.
+    /// Rereads the passphrase files. On error, keeps the old values.
     pub fn reload(&self) -> Result<(), PassphraseError> {
         let pair = Pair {
             current: self.current.read()?,
             previous: self.previous.read()?,
         };
-        self.now.store(Arc::new(pair));
+        self.loaded.store(Arc::new(pair));
         Ok(())
     }
 
-    /// Whether there is a current passphrase.
+    /// Returns whether a current passphrase is set.
     pub fn is_set(&self) -> bool {
-        self.now.load().current.is_some()
+        self.loaded.load().current.is_some()
     }
 
-    /// Whether a previous one is still given.
+    /// Returns whether a previous passphrase is set.
     pub fn has_previous(&self) -> bool {
-        self.now.load().previous.is_some()
+        self.loaded.load().previous.is_some()
     }
 
-    /// How a stored key is protected.
+    /// Returns the encryption state of a stored key.
     pub fn protection(&self, stored: &[u8]) -> Result<Protection, CaKeyError> {
-        let found = self.now.load().find(&key_block(stored)?)?;
+        let found = self.loaded.load().find(&key_block(stored)?)?;
         Ok(found.map_or(Protection::Unknown, |(protection, _)| protection))
     }
 
-    /// A stored key in clear, as PEM. What is not an encrypted key comes back as it is.
+    /// Decrypts a stored key to PEM. Anything but an encrypted key is returned unchanged.
     pub fn open(&self, stored: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let block = key_block(stored).ok().filter(key_cipher::is_encrypted);
         let Some(block) = block else {
             return Ok(Zeroizing::new(stored.to_vec()));
         };
-        let mut found = self.now.load().find(&block)?;
+        let mut found = self.loaded.load().find(&block)?;
         if found.is_none() && self.reload().is_ok() {
-            found = self.now.load().find(&block)?;
+            found = self.loaded.load().find(&block)?;
         }
         let (_, key) = found.ok_or(CaKeyError::Locked)?;
         Ok(plain_pem(&key))
     }
 
-    /// The same for a key that is new: one in clear goes under the current passphrase if there is one, everything
-    /// else stays.
+    /// Encrypts a new plaintext key with the current passphrase, if set. Other input is returned
+    /// unchanged.
     pub fn protect_new(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
-        let in_clear = key_block(key).is_ok_and(|block| !key_cipher::is_encrypted(&block));
-        match in_clear && self.is_set() {
-            true => self.protect(key),
-            false => Ok(Zeroizing::new(key.to_vec())),
+        let is_plaintext = key_block(key).is_ok_and(|block| !key_cipher::is_encrypted(&block));
+        if is_plaintext && self.is_set() {
+            self.protect(key)
+        } else {
+            Ok(Zeroizing::new(key.to_vec()))
         }
     }
 
-    /// A key as it is to be stored: under the current passphrase if there is one. The table of spec 02 section
-    /// 16: a key that only the previous passphrase opens goes over to the current one, or into clear if
-    /// there is none; a key that nothing opens is an error.
+    /// Re-encrypts a key with the current passphrase, or decrypts it if only a previous one is set.
+    /// Fails if neither decrypts it. With no passphrases at all, returns the key unchanged.
     pub fn protect(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
-        let now = self.now.load();
-        let as_it_is = || Ok(Zeroizing::new(key.to_vec()));
-        if now.current.is_none() && now.previous.is_none() {
-            return as_it_is();
+        let loaded = self.loaded.load();
+        let unchanged = || Ok(Zeroizing::new(key.to_vec()));
+        if loaded.current.is_none() && loaded.previous.is_none() {
+            return unchanged();
         }
-        let found = now.find(&key_block(key)?)?;
+        let found = loaded.find(&key_block(key)?)?;
         let (protection, opened) = found.ok_or(CaKeyError::Locked)?;
-        match (protection, &now.current) {
-            (Protection::Current, _) | (Protection::Plain, None) => as_it_is(),
+        match (protection, &loaded.current) {
+            (Protection::Current, _) | (Protection::Plain, None) => unchanged(),
             (_, None) => Ok(plain_pem(&opened)),
             (_, Some(passphrase)) => {
                 let block = key_cipher::encrypt(&opened.to_traditional()?, passphrase)?;
@@ -255,7 +254,7 @@ impl CaPassphrases {
 }
 
 impl Pair {
-    /// What opens a key, and the key; nothing if no passphrase does.
+    /// Tries both passphrases. Returns `None` if neither decrypts the key.
     fn find(&self, block: &Block) -> Result<Option<(Protection, PrivateKey)>, CaKeyError> {
         if !key_cipher::is_encrypted(block) {
             let key = PrivateKey::from_der(&block.der)?;
@@ -291,7 +290,6 @@ fn plain_pem(key: &PrivateKey) -> Zeroizing<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    //! Every row of the table, and what OpenSSL thinks of the result.
 
     use std::fs;
 
@@ -306,7 +304,7 @@ mod tests {
         key.to_block().encode().as_bytes().to_vec()
     }
 
-    fn both(current: &str, previous: &str) -> CaPassphrases {
+    fn with_passphrases(current: &str, previous: &str) -> CaPassphrases {
         CaPassphrases::new(current.as_bytes(), previous.as_bytes())
     }
 
@@ -315,14 +313,18 @@ mod tests {
         key.public_key_info().unwrap()
     }
 
-    // 02-A36 03-A27: each row of the table.
     #[test]
-    fn the_table_of_passphrases() {
+    fn protect_handles_every_passphrase_combination() {
         let plain = pem_of(&key().to_traditional().unwrap());
-        let under = |passphrase: &str| both(passphrase, "").protect(&plain).unwrap().to_vec();
-        let (a, b) = (under("a"), under("b"));
-        // Current and previous passphrase, stored key, and what opens the result: nothing means that it is in
-        // clear, an error that it stays as it is.
+        let encrypted_with = |passphrase: &str| {
+            with_passphrases(passphrase, "")
+                .protect(&plain)
+                .unwrap()
+                .to_vec()
+        };
+        let (a, b) = (encrypted_with("a"), encrypted_with("b"));
+        // Current and previous passphrase, stored key, and the passphrase of the result (empty for
+        // plaintext).
         type Row<'a> = (&'a str, &'a str, &'a [u8], Result<&'a str, CaKeyError>);
         let rows: [Row; 13] = [
             ("", "", &plain, Ok("")),
@@ -340,7 +342,7 @@ mod tests {
             ("", "a", &b, Err(CaKeyError::Locked)),
         ];
         for (at, (current, previous, stored, expected)) in rows.into_iter().enumerate() {
-            let result = both(current, previous).protect(stored);
+            let result = with_passphrases(current, previous).protect(stored);
             let opener = match expected {
                 Ok(opener) => opener,
                 Err(error) => {
@@ -352,8 +354,8 @@ mod tests {
             let changes = match (current, previous) {
                 ("", "") => false,
                 _ => {
-                    both(opener, "").protection(stored).unwrap()
-                        != both(opener, "").protection(&result).unwrap()
+                    with_passphrases(opener, "").protection(stored).unwrap()
+                        != with_passphrases(opener, "").protection(&result).unwrap()
                 }
             };
             assert_eq!(changes, result.as_slice() != stored, "row {at}");
@@ -365,13 +367,13 @@ mod tests {
                 _ => Protection::Current,
             };
             assert_eq!(
-                both(opener, "").protection(&result),
+                with_passphrases(opener, "").protection(&result),
                 Ok(expected),
                 "row {at}"
             );
-            let opened = both(opener, "").open(&result).unwrap();
+            let opened = with_passphrases(opener, "").open(&result).unwrap();
             assert_eq!(public(&opened), public(&plain), "row {at}");
-            let nothing_else = both("x", "y").protection(&result).unwrap();
+            let nothing_else = with_passphrases("x", "y").protection(&result).unwrap();
             assert_eq!(
                 nothing_else == Protection::Plain,
                 opener.is_empty(),
@@ -381,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn openssl_reads_a_protected_key() {
+    fn protected_key_interoperates_with_openssl() {
         let dir = tempfile::tempdir().unwrap();
         let rsa = openssl_ok(dir.path(), &["genrsa", "-traditional", "2048"]);
         let rsa = &rsa[rsa.find("-----BEGIN").unwrap()..];
@@ -391,7 +393,9 @@ mod tests {
             (pem_of(&modern.to_traditional().unwrap()), "EC PRIVATE KEY"),
             (rsa.as_bytes().to_vec(), "RSA PRIVATE KEY"),
         ] {
-            let stored = both("over the key", "").protect(&plain).unwrap();
+            let stored = with_passphrases("over the key", "")
+                .protect(&plain)
+                .unwrap();
             let text = String::from_utf8(stored.to_vec()).unwrap();
             let begin =
                 format!("-----BEGIN {label}-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,");
@@ -407,7 +411,7 @@ mod tests {
             assert!(read("pass:over the key"));
             assert_eq!(fs::read(dir.path().join("public")).unwrap(), public(&plain));
             assert!(!read("pass:another"));
-            // And what OpenSSL has encrypted opens here.
+            // The reverse direction.
             fs::write(dir.path().join("plain"), &plain).unwrap();
             let arguments = [
                 "pkey",
@@ -423,39 +427,42 @@ mod tests {
             openssl_ok(dir.path(), &arguments);
             let theirs = fs::read(dir.path().join("theirs")).unwrap();
             assert_eq!(
-                public(&both("", "theirs").open(&theirs).unwrap()),
+                public(&with_passphrases("", "theirs").open(&theirs).unwrap()),
                 public(&plain)
             );
         }
     }
 
-    // A key whose padding also fits under a wrong passphrase. Only what parses counts, so the wrong
-    // passphrase in front does not hide the right one behind it.
+    // A wrong current passphrase that happens to yield valid padding must not hide the correct
+    // previous one.
     #[test]
-    fn padding_that_fits_by_chance_proves_nothing() {
+    fn accidentally_valid_padding_is_not_accepted() {
         let plain = pem_of(&key().to_traditional().unwrap());
         let mut seen = 0;
         while seen < 3 {
-            let stored = both("right", "").protect(&plain).unwrap();
+            let stored = with_passphrases("right", "").protect(&plain).unwrap();
             let block = pem::first(&stored).unwrap();
             if !key_cipher::known::legacy_unpads(&block, b"wrong") {
                 continue;
             }
             seen += 1;
-            let passphrases = both("wrong", "right");
+            let passphrases = with_passphrases("wrong", "right");
             assert_eq!(passphrases.protection(&stored), Ok(Protection::Previous));
             assert_eq!(public(&passphrases.open(&stored).unwrap()), public(&plain));
             let moved = passphrases.protect(&stored).unwrap();
             assert_eq!(
-                both("wrong", "").protection(&moved),
+                with_passphrases("wrong", "").protection(&moved),
                 Ok(Protection::Current)
             );
-            assert_eq!(both("wrong", "").protect(&stored), Err(CaKeyError::Locked));
+            assert_eq!(
+                with_passphrases("wrong", "").protect(&stored),
+                Err(CaKeyError::Locked)
+            );
         }
     }
 
     #[test]
-    fn passphrases_out_of_files_follow_them() {
+    fn passphrase_files_are_reloaded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("passphrase");
         let plain = pem_of(&key());
@@ -466,24 +473,27 @@ mod tests {
                 path: path.clone(),
             },
             previous: Source::Fixed(None),
-            now: ArcSwap::default(),
+            loaded: ArcSwap::default(),
         };
         passphrases.reload().unwrap();
         let stored = passphrases.protect(&plain).unwrap();
-        assert_eq!(both("one", "").protection(&stored), Ok(Protection::Current));
+        assert_eq!(
+            with_passphrases("one", "").protection(&stored),
+            Ok(Protection::Current)
+        );
 
         fs::write(&path, "two").unwrap();
-        let other = both("two", "").protect(&plain).unwrap();
+        let other = with_passphrases("two", "").protect(&plain).unwrap();
         assert_eq!(public(&passphrases.open(&other).unwrap()), public(&plain));
         fs::remove_file(&path).unwrap();
         let error = passphrases.reload().unwrap_err().to_string();
         assert!(error.contains("SWARM_ROOT_CA_PASSPHRASE_FILE"), "{error}");
-        assert!(passphrases.is_set(), "what was known stays");
+        assert!(passphrases.is_set(), "a failed reload keeps the old value");
     }
 
     #[test]
-    fn nothing_is_printed() {
-        let passphrases = both("needle", "noodle");
+    fn debug_output_hides_secrets() {
+        let passphrases = with_passphrases("needle", "noodle");
         let text = format!("{passphrases:?} {:?}", passphrases.open(b"needle"));
         assert!(
             !text.contains("needle") && !text.contains("noodle"),

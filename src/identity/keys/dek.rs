@@ -1,17 +1,12 @@
-//! The raft data keys (DEK) of a manager, as they travel in the headers of the node key file.
+//! Raft data encryption keys (DEKs), stored in the PEM headers of the node key file.
 //!
-//! The current key encrypts everything the manager keeps on disk. Each header value is a record that
-//! is sealed with the key-encryption key (KEK) of the node, or plain if there is none. The seal is
-//! authenticated, which makes these headers the final judge of a KEK.
+//! The current DEK encrypts all of a manager's raft data. Each header value is a SwarmKit
+//! `MaybeEncryptedRecord`, sealed with the node's key encryption key (KEK) if it has one. Unlike
+//! the encryption of the private key, the seal is authenticated, so these headers are the
+//! definitive check of a KEK.
 //!
-//! The data keys of the node key file as the stores use them, and their exchange.
-//!
-//! Encrypted records: the small envelopes in which the peer keeps data keys and raft data.
-//!
-//! A record names its algorithm and carries ciphertext and nonce. We write
-//! NaCl secretbox records and read those and Fernet ones. Whoever reads with a key refuses a record that is
-//! not encrypted. Without a key only such records are accepted: the headers of a node key file that no
-//! unlock key protects are written that way.
+//! Records are written as NaCl secretbox and read as secretbox or Fernet. With a key only encrypted
+//! records are accepted, and without one only plaintext records.
 
 use std::fmt;
 
@@ -25,11 +20,8 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-use super::key_file::{KeyFile, KeyFileError};
 use crate::api::types::MaybeEncryptedRecord;
 use crate::api::types::maybe_encrypted_record::Algorithm;
-use crate::storage::crypto::seal::{self, DekRing, SealError};
-use crate::storage::rotation::{KeyHolder, RotationError};
 
 /// Length of a new data key.
 pub const DEK_BYTES: usize = 32;
@@ -38,7 +30,7 @@ const CURRENT: &str = "raft-dek";
 const PENDING: &str = "raft-dek-pending";
 const NEEDS_ROTATION: &str = "raft-dek-needs-rotation";
 
-/// Why the headers do not give data keys.
+/// An error reading or writing the DEK headers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DekError {
     /// The KEK is wrong or missing.
@@ -48,16 +40,16 @@ pub enum DekError {
     PendingWithoutCurrent,
     #[error("header {0} is not base64")]
     NotBase64(&'static str),
-    #[error("no random numbers from the operating system for a data key")]
+    #[error("cannot generate data key: system random number generator failed")]
     Random,
 }
 
-/// A data key. Wiped from memory when dropped, never printed.
+/// A data encryption key. Zeroized on drop and never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Dek(Zeroizing<Vec<u8>>);
 
 impl Dek {
-    /// A new random key of [`DEK_BYTES`].
+    /// Generates a random key of [`DEK_BYTES`].
     pub fn generate() -> Result<Dek, DekError> {
         let mut key = Zeroizing::new(vec![0u8; DEK_BYTES]);
         SystemRandom::new()
@@ -66,12 +58,11 @@ impl Dek {
         Ok(Dek(key))
     }
 
-    /// A key with these bytes.
     pub fn from_bytes(bytes: &[u8]) -> Dek {
         Dek(Zeroizing::new(bytes.to_vec()))
     }
 
-    /// The key's bytes, normally [`DEK_BYTES`] of them.
+    /// Returns the raw key, normally [`DEK_BYTES`] long.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -88,9 +79,9 @@ impl fmt::Debug for Dek {
 pub struct DekHeaders {
     /// The key in use.
     pub current: Option<Dek>,
-    /// The key that is replacing it, while a rotation runs.
+    /// The next key, during a rotation.
     pub pending: Option<Dek>,
-    /// One more rotation is due.
+    /// Whether another rotation has been requested.
     pub needs_rotation: bool,
 }
 
@@ -115,7 +106,7 @@ impl DekHeaders {
         Ok(read)
     }
 
-    /// The headers that carry these keys, sealed with the KEK if there is one.
+    /// Encodes the keys as PEM headers, sealed with `kek` if given.
     pub fn to_headers(&self, kek: Option<&[u8]>) -> Result<Vec<(String, String)>, DekError> {
         let mut headers = Vec::new();
         for (name, key) in [(CURRENT, &self.current), (PENDING, &self.pending)] {
@@ -130,8 +121,8 @@ impl DekHeaders {
         Ok(headers)
     }
 
-    /// A rotation begins: makes a pending key, unless one is there. The mark of a due rotation goes with
-    /// the making; one that finds a pending key stands for yet another rotation.
+    /// Generates a pending key and clears `needs_rotation`. If a key is already pending, that
+    /// rotation resumes and the flag stays set for the next one.
     pub fn begin_rotation(&mut self) -> Result<(), DekError> {
         if self.pending.is_none() {
             self.pending = Some(Dek::generate()?);
@@ -140,14 +131,14 @@ impl DekHeaders {
         Ok(())
     }
 
-    /// The pending key becomes the current one.
+    /// Makes the pending key current.
     pub fn finish_rotation(&mut self) {
         if let Some(pending) = self.pending.take() {
             self.current = Some(pending);
         }
     }
 
-    /// Whether a rotation runs or is due.
+    /// Returns whether a rotation is in progress or requested.
     pub fn rotation_due(&self) -> bool {
         self.needs_rotation || self.pending.is_some()
     }
@@ -161,75 +152,11 @@ fn open_header(name: &'static str, value: &str, kek: Option<&[u8]>) -> Result<De
     Ok(Dek(key))
 }
 
-/// Why the key file gives no data keys to the stores.
-#[derive(Debug, thiserror::Error)]
-pub enum DataKeyError {
-    #[error(transparent)]
-    File(#[from] KeyFileError),
-    #[error("the data key in the node key file: {0}")]
-    Key(#[from] SealError),
-    #[error("the node key file holds no data key")]
-    Missing,
-}
-
-impl KeyFile {
-    /// The data keys to open the stores with; makes and writes one if there is none. While a rotation is
-    /// under way the pending key is the one to write with.
-    pub fn data_keys(&self) -> Result<DekRing, DataKeyError> {
-        self.ensure_dek()?;
-        self.deks().ring()
-    }
-
-    /// Notes, durably, that the data key is to be exchanged. Whoever runs the manager then does it.
-    pub fn request_rotation(&self) -> Result<(), KeyFileError> {
-        self.update_deks(|deks| {
-            deks.needs_rotation = true;
-            Ok(())
-        })
-    }
-}
-
-impl DekHeaders {
-    /// The keys as the stores use them. While a rotation is under way the pending key is the one to write
-    /// with.
-    pub fn ring(&self) -> Result<DekRing, DataKeyError> {
-        let current = key(self.current.as_ref().ok_or(DataKeyError::Missing)?)?;
-        Ok(match &self.pending {
-            Some(pending) => DekRing::new(key(pending)?, vec![current]),
-            None => DekRing::single(current),
-        })
-    }
-}
-
-fn key(dek: &Dek) -> Result<seal::Dek, SealError> {
-    seal::Dek::from_bytes(dek.as_bytes())
-}
-
-impl KeyHolder for KeyFile {
-    fn begin(&self) -> Result<DekRing, RotationError> {
-        self.update_deks(|deks| deks.begin_rotation().map_err(KeyFileError::Headers))
-            .map_err(failed)?;
-        self.data_keys().map_err(failed)
-    }
-
-    fn finish(&self) -> Result<(), RotationError> {
-        self.update_deks(|deks| {
-            deks.finish_rotation();
-            Ok(())
-        })
-        .map_err(failed)
-    }
-}
-
-fn failed(error: impl ToString) -> RotationError {
-    RotationError::KeyFile(error.to_string())
-}
-
-/// Bytes of a key after padding or cutting.
+/// Length to which keys are padded or truncated.
 const KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
 
-/// Why a record does not open. Callers treat all of them as "cannot decrypt".
+/// An error sealing or opening a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     #[error("cannot decrypt: not an encrypted record")]
@@ -242,13 +169,13 @@ pub enum RecordError {
     NoDecrypter(String),
     #[error("cannot decrypt: invalid nonce size {0}, expected {NONCE_BYTES}")]
     NonceSize(usize),
-    #[error("cannot decrypt: wrong key or damaged record")]
+    #[error("cannot decrypt: wrong key or corrupt record")]
     Open,
-    #[error("cannot encrypt: no random numbers from the operating system")]
+    #[error("cannot encrypt: system random number generator failed")]
     Random,
 }
 
-/// Wraps a plaintext in a record: secretbox under the key, or as it is without one.
+/// Encodes a record, encrypted with secretbox if `key` is given.
 pub fn seal(plain: &[u8], key: Option<&[u8]>) -> Result<Vec<u8>, RecordError> {
     let record = match key.filter(|key| !key.is_empty()) {
         None => MaybeEncryptedRecord {
@@ -340,7 +267,7 @@ fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {
     XSalsa20Poly1305::new(Key::from_slice(padded(key).as_slice()))
 }
 
-/// A key of exactly 32 bytes: shorter ones are padded with zeros at the end, longer ones cut.
+/// Zero-pads or truncates a key to 32 bytes.
 fn padded(key: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
     let mut out = Zeroizing::new([0u8; KEY_BYTES]);
     let used = key.len().min(KEY_BYTES);
@@ -377,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_kek_is_found_out() {
+    fn wrong_kek_is_detected() {
         let sealed = keys().to_headers(Some(b"right")).unwrap();
         let plain = keys().to_headers(None).unwrap();
         for (headers, kek) in [
@@ -391,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_ends_with_one_key() {
+    fn rotation_promotes_pending_key() {
         let mut deks = DekHeaders {
             pending: None,
             ..keys()
@@ -401,7 +328,7 @@ mod tests {
         assert!(!deks.needs_rotation);
         let pending = deks.pending.clone();
         assert!(pending.is_some() && deks.current == old);
-        // Asked for again while it runs: that is for later.
+        // A request during a rotation is deferred.
         deks.needs_rotation = true;
         deks.begin_rotation().unwrap();
         assert_eq!(deks.pending, pending);
@@ -430,9 +357,8 @@ mod tests {
         (0..32).collect()
     }
 
-    // 02-A25, without a FIPS reader: there is no FIPS mode
     #[test]
-    fn known_secretbox() {
+    fn secretbox_test_vector() {
         let nonce = std::array::from_fn(|at| at as u8);
         let record = seal_secretbox(b"swarm", &key(), nonce).unwrap();
         assert_eq!(
@@ -449,9 +375,8 @@ mod tests {
         assert_eq!(open(&encoded, None), Err(RecordError::Encrypted));
     }
 
-    // 02-A25, without a FIPS reader: there is no FIPS mode
     #[test]
-    fn known_fernet() {
+    fn fernet_test_vector() {
         let token = "gAAAAABlU_EAAAECAwQFBgcICQoLDA0ODzJY8giarVq3fGtfSm-jZ6DVsiqZrXoum-8SGlC34Aw3keScdvKYo4wA2NkFiDVOPw==";
         let record = |data: &str| {
             MaybeEncryptedRecord {
@@ -463,14 +388,13 @@ mod tests {
         };
         let opened = open(&record(token), Some(&key())).unwrap();
         assert_eq!(opened.as_slice(), b"swarm");
-        for damaged in ["", "!", "gAAAAA==", &token.replace("AAEC", "AAED")] {
-            assert_eq!(open(&record(damaged), Some(&key())), Err(RecordError::Open));
+        for corrupt in ["", "!", "gAAAAA==", &token.replace("AAEC", "AAED")] {
+            assert_eq!(open(&record(corrupt), Some(&key())), Err(RecordError::Open));
         }
     }
 
-    // 02-A25, without a FIPS reader: there is no FIPS mode. "Refused by both" speaks of the two that decrypt.
     #[test]
-    fn plain_records_need_the_absence_of_a_key() {
+    fn plaintext_record_is_rejected_when_key_is_set() {
         let plain = seal(&key(), None).unwrap();
         assert_eq!(
             BASE64.encode(&plain),
@@ -483,7 +407,6 @@ mod tests {
         assert!(BASE64.encode(&sealed).starts_with("CAESM"));
     }
 
-    // 02-A25, without a FIPS reader: there is no FIPS mode
     #[test]
     fn bad_records() {
         assert_eq!(open(&[0xff], None), Err(RecordError::NotARecord));

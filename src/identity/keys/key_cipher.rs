@@ -1,10 +1,9 @@
-//! Encrypting private keys under a password: PBES2 for PKCS#8, RFC 1423 for the older forms.
+//! Password encryption of private keys: PBES2 for PKCS#8, RFC 1423 for the legacy formats.
 //!
-//! Both shapes are the peer's, because it reads only these: PBKDF2 with
-//! HMAC-SHA-1 and 2048 rounds, and OpenSSL's MD5-based derivation. They are weak against guessing a
-//! human's password; here the password is a random 32-byte key. Neither is authenticated, so a
-//! decryption counts only if what comes out is a private key, and even then the data key in the same
-//! file has the last word.
+//! The parameters are the only ones SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds, and
+//! OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the unlock
+//! key is 32 random bytes. Neither format is authenticated, so decryption succeeds only if the
+//! result parses as a key. The node key file is also checked against its sealed DEK.
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
@@ -23,10 +22,10 @@ use crate::identity::pki::private_key::{KeyError, KeyForm, PrivateKey};
 /// PEM label of an encrypted PKCS#8 key.
 pub const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 
-/// Rounds the peer writes.
+/// SwarmKit's iteration count.
 const PBKDF2_ROUNDS: u32 = 2048;
 const PBKDF2_SALT_BYTES: usize = 8;
-/// Rounds beyond which a file is refused, so that a damaged one cannot stall a start.
+/// Maximum accepted iteration count, so that a corrupt file cannot stall startup.
 const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
 const IV_BYTES: usize = 16;
 /// RFC 1423 derivation takes this much of the IV as its salt.
@@ -36,18 +35,18 @@ const PROC_TYPE: &str = "Proc-Type";
 const PROC_TYPE_VALUE: &str = "4,ENCRYPTED";
 const DEK_INFO: &str = "DEK-Info";
 
-/// Whether a header belongs to the encryption of the key, in whatever case it is written.
+/// Returns whether `name` is an RFC 1423 encryption header, ignoring case.
 pub fn is_encryption_header(name: &str) -> bool {
     let name = name.trim();
     name.eq_ignore_ascii_case(PROC_TYPE) || name.eq_ignore_ascii_case(DEK_INFO)
 }
 
-/// Whether a block holds an encrypted key. The label does not count.
+/// Returns whether a block holds an encrypted key, regardless of its label.
 pub fn is_encrypted(block: &Block) -> bool {
     dek_info(block).is_some() || EncryptedPrivateKeyInfo::from_der(&block.der).is_ok()
 }
 
-/// Encrypts a key; the family (PKCS#8 or not) stays the same. The block has only encryption headers.
+/// Encrypts a key, preserving its format. The block has only the encryption headers.
 pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
     let mut iv = [0u8; IV_BYTES];
     let mut salt = [0u8; PBKDF2_SALT_BYTES];
@@ -62,7 +61,7 @@ pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
     }
 }
 
-/// Reads the key of a block, decrypting it if needed. A plain key is taken whatever the password.
+/// Parses a key, decrypting it if needed. The password is ignored for a plaintext key.
 pub fn decrypt(block: &Block, password: Option<&[u8]>) -> Result<PrivateKey, KeyError> {
     if !is_encrypted(block) {
         return PrivateKey::from_der(&block.der);
@@ -183,7 +182,7 @@ where
         .map_err(|_| KeyError::WrongPassword)
 }
 
-/// Key derivation of RFC 1423 files: chained MD5 over password and salt, one round.
+/// Derives an RFC 1423 key: one round of chained MD5 over password and salt.
 fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>> {
     let salt = &iv[..LEGACY_SALT_BYTES.min(iv.len())];
     let mut key = Zeroizing::new(Vec::with_capacity(48));
@@ -203,25 +202,25 @@ fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>
     key
 }
 
-/// Results for given random values, for comparison with known ones.
+/// Deterministic variants for test vectors.
 #[cfg(test)]
 pub(crate) mod known {
     use super::*;
     use crate::identity::pki::private_key::SEC1_LABEL;
 
-    /// Whether the padding of the older form fits under a password.
+    /// Returns whether legacy decryption with `password` yields valid padding.
     pub fn legacy_unpads(block: &Block, password: &[u8]) -> bool {
         let info = dek_info(block).unwrap();
         decrypt_legacy(&block.der, info, password).is_ok()
     }
 
-    /// Derived key and ciphertext of the older form.
+    /// Returns the RFC 1423 derived key and ciphertext.
     pub fn legacy(plain: &[u8], password: &[u8], iv: &[u8; IV_BYTES]) -> (Vec<u8>, Vec<u8>) {
         let block = encrypt_legacy(plain, SEC1_LABEL, password, iv).unwrap();
         (legacy_key(password, iv, 32).to_vec(), block.der.to_vec())
     }
 
-    /// Ciphertext of the newer form.
+    /// Returns the PBES2 ciphertext.
     pub fn pbes2(
         plain: &[u8],
         password: &[u8],

@@ -1,19 +1,14 @@
-//! The node key file and the certificate beside it.
+//! The node's private key and certificate on disk.
 //!
-//! One [`KeyFile`] owns the two files `swarm-node.key` and `swarm-node.crt`; all work on them goes
-//! through its lock. The key's PEM headers carry the version of the key-encryption key (KEK) and the
-//! raft data keys, so key, headers and KEK can never get out of step.
+//! A [`KeyFile`] serializes all access to `swarm-node.key` and `swarm-node.crt`. The KEK version
+//! and the raft DEKs are PEM headers of the key file, so they change atomically with the key.
 //!
-//! The pair is replaced so that a crash at any point leaves a pair: the new certificate is put beside
-//! the old one under another name, then the key is replaced, then the certificate is moved into
-//! place. A reader that finds a key without its certificate looks for the other name.
+//! Replacing the pair is crash-safe: write the new certificate under a temporary name, replace the
+//! key, then rename the certificate. A reader that finds a mismatched pair completes the rename.
 //!
-//! The KEK changes in one write of the key file. Which one counts is decided by the versions: an older one never
-//! replaces a newer one ([`KeyFile::follow_kek`]). Another file of the node may hang on the KEK as well
-//! ([`KekFollower`]); it opens with both while the KEK changes, so that a kill at any point locks nobody out.
-//!
-//! The content of a node key file, looked at without touching the file: is it locked, does a key fit, which data
-//! keys does it carry. For whoever looks at a node that does not run, or that cannot run yet.
+//! KEK rotation is a single write of the key file, and an older version never replaces a newer one
+//! ([`KeyFile::follow_kek`]). Another file that depends on the KEK ([`KekFollower`]) is wrapped for
+//! both keys during the change, so a crash cannot make it unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -28,52 +23,53 @@ use crate::identity::files::{self, FileError};
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::pem::{self, Block};
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
+use crate::storage::rotation::{KeyHolder, RotationError};
+use crate::storage::crypto::seal::{self, DekRing, SealError};
 
 const KEY_NAME: &str = "swarm-node.key";
 const CERT_NAME: &str = "swarm-node.crt";
 /// The new certificate while a pair is being replaced.
 const NEXT_CERT_NAME: &str = ".swarm-node.crt";
-/// A key that very old versions may have left.
+/// A temporary key that early SwarmKit releases may have left.
 const OLD_KEY_NAME: &str = ".swarm-node.key";
 
 pub(super) const KEK_VERSION: &str = "kek-version";
 
-/// What can go wrong with the node key file.
+/// An error reading or writing the node key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The key is encrypted, and the KEK is absent or wrong.
-    #[error("the node key {path} is locked: no or a wrong unlock key was given", path = .0.display())]
+    #[error("node key {path} is locked: missing or wrong unlock key", path = .0.display())]
     InvalidKek(PathBuf),
     #[error("unable to read TLS key headers: {0}")]
     Headers(DekError),
-    #[error("the node key {path} cannot be used: {error}", path = path.display())]
+    #[error("invalid node key {path}: {error}", path = path.display())]
     Key { path: PathBuf, error: KeyError },
-    #[error("the certificate {path} does not belong to the node key", path = .0.display())]
+    #[error("certificate {path} does not match the node key", path = .0.display())]
     Mismatch(PathBuf),
-    #[error("two different unlock keys have the same version {0}; the node key stays as it is")]
+    #[error("two different unlock keys have version {0} (node key unchanged)")]
     KekConflict(u64),
 }
 
 impl KeyFileError {
-    /// Whether the key or the certificate is simply not there.
+    /// Returns whether the key or the certificate does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, KeyFileError::File(error) if error.is_missing())
     }
 }
 
-/// A key-encryption key and its version. Without a key, the file is written in clear.
+/// A key encryption key and its version. An empty key means no encryption.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Kek {
-    /// Empty if there is none.
     key: Zeroizing<Vec<u8>>,
     /// Index of the cluster object the key came from; 0 if never locked.
     pub version: u64,
 }
 
 impl Kek {
-    /// A KEK with these bytes; empty bytes mean none.
+    /// Creates a KEK. An empty `key` means no encryption.
     pub fn new(key: &[u8], version: u64) -> Kek {
         Kek {
             key: Zeroizing::new(key.to_vec()),
@@ -81,7 +77,7 @@ impl Kek {
         }
     }
 
-    /// The bytes, if there are any.
+    /// Returns the key, unless it is empty.
     pub fn key(&self) -> Option<&[u8]> {
         Some(self.key.as_slice()).filter(|key| !key.is_empty())
     }
@@ -94,22 +90,23 @@ impl std::fmt::Debug for Kek {
     }
 }
 
-/// A file of this node whose own key is wrapped by the KEK, as the node key is.
+/// Another local file whose key is wrapped by the KEK.
 pub trait KekFollower: Send + Sync {
-    /// Makes sure, durably, that the file opens with each of these, and with nothing else.
+    /// Durably rewraps the file so that exactly these KEKs open it.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError>;
 }
 
-/// What became of a KEK that was offered.
+/// The result of [`KeyFile::follow_kek`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KekChange {
-    /// The file stays as it is, byte for byte.
+    /// The file was not written.
+    //@ Unchanged
     Kept,
-    /// The file was in clear, and is locked now. The data key is to be exchanged.
+    /// The file is now encrypted, and the DEK is marked for rotation.
     Locked,
-    /// The file is under another KEK.
+    /// The file was re-encrypted with the new KEK.
     Replaced,
-    /// The file was locked, and is in clear now.
+    /// The file is no longer encrypted.
     Unlocked,
 }
 
@@ -121,7 +118,7 @@ pub struct NodePair {
     pub key: PrivateKey,
 }
 
-/// Keeper of the node key file.
+/// The owner of the node key and certificate files.
 pub struct KeyFile {
     dir: PathBuf,
     state: Mutex<State>,
@@ -137,7 +134,7 @@ impl std::fmt::Debug for KeyFile {
     }
 }
 
-/// What is known of the file: under which KEK it is, and its data keys.
+/// The KEK and DEKs as last read or written.
 #[derive(Debug, Default)]
 struct State {
     kek: Kek,
@@ -145,8 +142,7 @@ struct State {
 }
 
 impl KeyFile {
-    /// The key file in `dir` (a state directory's `certificates/`), to be opened with this KEK if it
-    /// is encrypted. Touches nothing yet.
+    /// Creates a handle for the files in `dir`, a state directory's `certificates/`. Does no I/O.
     pub fn new(dir: &Path, kek: Kek) -> KeyFile {
         let state = State {
             kek,
@@ -167,27 +163,27 @@ impl KeyFile {
         self.dir.join(CERT_NAME)
     }
 
-    /// Names the file that changes its KEK together with this one. Only the first is taken.
+    /// Registers the file to rewrap on KEK changes. Later calls are ignored.
     pub fn set_follower(&self, follower: Arc<dyn KekFollower>) {
         let _ = self.follower.set(follower);
     }
 
-    /// The KEK the file is written under.
+    /// Returns the KEK that encrypts the file.
     pub fn kek(&self) -> Kek {
         self.state.lock().kek.clone()
     }
 
-    /// The data keys, as last read or written.
+    /// Returns the DEKs as last read or written.
     pub fn deks(&self) -> DekHeaders {
         self.state.lock().deks.clone()
     }
 
-    /// The data key in use, if this node has one.
+    /// Returns the current DEK, if any.
     pub fn dek(&self) -> Option<Dek> {
         self.state.lock().deks.current.clone()
     }
 
-    /// Brings a key that a very old version left behind into place, or removes it.
+    /// Installs a legacy temporary key if it matches the certificate, and removes it otherwise.
     pub fn migrate(&self) -> Result<(), KeyFileError> {
         let _state = self.state.lock();
         let old = self.dir.join(OLD_KEY_NAME);
@@ -207,14 +203,14 @@ impl KeyFile {
         Ok(())
     }
 
-    /// Reads the pair, decrypting the key if needed, and finishes a replacement that was interrupted.
-    /// A plain key is accepted whatever the KEK. The data keys are taken into memory even if the
-    /// certificate turns out to be missing, so that the next write keeps them.
+    /// Reads and decrypts the pair, completing an interrupted replacement. A plaintext key is
+    /// accepted with any KEK. The DEKs are cached even if the certificate is missing, so that the
+    /// next write preserves them.
     pub fn read(&self) -> Result<NodePair, KeyFileError> {
         let mut state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
         if !KeyText::of(&block).is_locked() {
-            // Whoever gives a key need not know whether there is a lock.
+            // An unneeded unlock key is ignored.
             state.kek = Kek::default();
         }
         state.deks = self.read_deks(&block, &state.kek)?;
@@ -226,7 +222,7 @@ impl KeyFile {
         files::sweep_temporary(&self.dir);
         if files::readable_by_others(&self.key_path()) {
             let path = self.key_path();
-            tracing::warn!(path = %path.display(), "the node key can be read by others; chmod 600 it");
+            tracing::warn!(path = %path.display(), "node key is accessible to other users; chmod 600 it");
         }
         Ok(NodePair {
             certificate_pem,
@@ -234,9 +230,8 @@ impl KeyFile {
         })
     }
 
-    /// Replaces certificate and key. A new KEK encrypts the key and its data keys (or, if it is empty,
-    /// leaves them in clear); `None` keeps the present one, and so does one that is older. A worker's KEK has
-    /// the version 0 and always counts.
+    /// Replaces the certificate and key, and switches to `new_kek` unless it is older than the
+    /// current KEK. Version 0, which workers use, always applies.
     pub fn write(
         &self,
         certificate_pem: &[u8],
@@ -250,13 +245,13 @@ impl KeyFile {
         let next = self.dir.join(NEXT_CERT_NAME);
         let bundle = pem::normalize_bundle(certificate_pem);
         files::write_atomic(&next, &bundle, files::PUBLIC_FILE)?;
-        self.write_under(&mut state, key, kek)?;
+        self.write_with_kek(&mut state, key, kek)?;
         files::rename(&next, &self.certificate_path())?;
         Ok(())
     }
 
-    /// Goes over to the KEK that the cluster has for its managers, if it is newer than the present one and
-    /// another. Nothing changes in memory if the write fails.
+    /// Re-encrypts the file with the cluster's KEK if that is newer and different. A failed write
+    /// leaves the cached state unchanged.
     pub fn follow_kek(&self, new: Kek) -> Result<KekChange, KeyFileError> {
         let mut state = self.state.lock();
         let is_same = new.key() == state.kek.key();
@@ -272,36 +267,37 @@ impl KeyFile {
             _ => KekChange::Replaced,
         };
         let (_, key) = self.read_key(&state.kek)?;
-        self.write_under(&mut state, &key, new)?;
+        self.write_with_kek(&mut state, &key, new)?;
         Ok(change)
     }
 
-    /// Goes over to this KEK whatever its version: for a member that joins its group anew, which may have gone
-    /// back to an earlier state.
+    /// Switches to `new` regardless of its version. A rejoining manager needs this, because its
+    /// cluster may have been restored to an earlier state.
     pub fn adopt_kek(&self, new: Kek) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         if new == state.kek {
             return Ok(());
         }
         let (_, key) = self.read_key(&state.kek)?;
-        self.write_under(&mut state, &key, new)
+        self.write_with_kek(&mut state, &key, new)
     }
 
-    /// The node is no manager any more: no data keys, and nothing is locked.
+    /// Drops the DEKs and decrypts the file after a demotion.
+    //@ clear_manager_keys
     pub fn release(&self) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
         let deks = std::mem::take(&mut state.deks);
-        let written = self.write_under(&mut state, &key, Kek::default());
+        let written = self.write_with_kek(&mut state, &key, Kek::default());
         if written.is_err() {
             state.deks = deks;
         }
         written
     }
 
-    /// Writes the key under this KEK. What was on the disk in clear until now is not to be used for long: a data
-    /// key that gets its first KEK is marked for an exchange.
-    fn write_under(
+    /// Writes the key encrypted with `kek`. A DEK that has been on disk in plaintext is marked for
+    /// rotation.
+    fn write_with_kek(
         &self,
         state: &mut State,
         key: &PrivateKey,
@@ -323,13 +319,13 @@ impl KeyFile {
         if let Some(follower) = follower
             && let Err(error) = follower.wrap_for(&[&state.kek])
         {
-            tracing::warn!(%error, "a file still opens with the former unlock key too; the next start sees to it");
+            tracing::warn!(%error, "failed to revoke the previous unlock key; will retry at next start");
         }
         Ok(())
     }
 
-    /// Changes the data keys. The key itself stays as it is, byte for byte, with its encryption; the
-    /// other headers are written anew. Nothing changes in memory if the write fails.
+    /// Updates the DEK headers without re-encrypting the private key. A failed write leaves the
+    /// cached state unchanged.
     pub fn update_deks<R>(
         &self,
         change: impl FnOnce(&mut DekHeaders) -> Result<R, KeyFileError>,
@@ -342,7 +338,7 @@ impl KeyFile {
         Ok(result)
     }
 
-    /// Writes the headers anew and leaves the key itself alone, which is under the key of this KEK.
+    /// Rewrites only the headers. `kek` must be the KEK that encrypts the private key.
     fn write_headers(&self, deks: &DekHeaders, kek: &Kek) -> Result<(), KeyFileError> {
         let mut block = self.block_of(&files::read(&self.key_path())?)?;
         block
@@ -352,23 +348,38 @@ impl KeyFile {
         self.write_key(&block)
     }
 
-    /// Runs `f` while nobody changes the key, the certificate or the data keys. `f` is told the data keys and
-    /// whether the file is encrypted; it may read the files and may not call this keeper.
+    /// Runs `f` with writers excluded, passing the DEKs and whether the file is encrypted. `f` may
+    /// read the files but must not call methods that take the lock.
+    //@ with_lock
     pub fn while_unchanged<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
         let state = self.state.lock();
         f(&state.deks, state.kek.key().is_some())
     }
 
-    /// The data key in use; makes and writes one if there is none.
+    /// Returns the current DEK, generating and persisting one if needed.
     pub fn ensure_dek(&self) -> Result<Dek, KeyFileError> {
-        if let Some(present) = self.dek() {
-            return Ok(present);
+        if let Some(current) = self.dek() {
+            return Ok(current);
         }
         let fresh = Dek::generate().map_err(KeyFileError::Headers)?;
         self.update_deks(|deks| Ok(deks.current.get_or_insert(fresh).clone()))
     }
 
-    /// Sets the data keys that the first write of a new file will carry.
+    /// Returns the key ring for the storage layer, generating and persisting a DEK if needed.
+    pub fn data_keys(&self) -> Result<DekRing, DataKeyError> {
+        self.ensure_dek()?;
+        self.deks().ring()
+    }
+
+    /// Durably marks the DEK for rotation, which the manager then performs.
+    pub fn request_rotation(&self) -> Result<(), KeyFileError> {
+        self.update_deks(|deks| {
+            deks.needs_rotation = true;
+            Ok(())
+        })
+    }
+
+    /// Sets the DEK for the first write of a new file.
     pub(crate) fn set_initial_dek(&self, dek: Dek) {
         self.state.lock().deks.current.get_or_insert(dek);
     }
@@ -457,14 +468,14 @@ impl KeyFile {
     }
 }
 
-/// All headers of a key file but those of its encryption.
+/// Returns the DEK and KEK version headers.
 fn headers(deks: &DekHeaders, kek: &Kek) -> Result<Vec<(String, String)>, KeyFileError> {
     let mut headers = deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?;
     headers.push((KEK_VERSION.to_owned(), kek.version.to_string()));
     Ok(headers)
 }
 
-/// Whether the first certificate of a bundle belongs to a key.
+/// Returns whether the first certificate of a bundle matches `key`.
 fn is_pair(certificate_pem: &[u8], key: &PrivateKey) -> bool {
     let Some(block) = pem::first(certificate_pem) else {
         return false;
@@ -475,18 +486,20 @@ fn is_pair(certificate_pem: &[u8], key: &PrivateKey) -> bool {
     }
 }
 
-/// The text of a node key file.
+/// A read-only view of a node key file, for offline tools and locked nodes.
+//@ ParsedKeyFile
 pub struct KeyText {
     block: Block,
 }
 
-/// The file is locked, and none of the keys that were given fits.
+/// The error returned when none of the given unlock keys opens the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("node is locked, and needs a valid unlock key")]
+//@ NoMatchingKey
 pub struct NoKeyFits;
 
 impl KeyText {
-    /// `None` if it holds no key.
+    /// Parses a key file. Returns `None` if it has no PEM block.
     pub fn parse(content: &[u8]) -> Option<KeyText> {
         pem::first(content).map(|block| KeyText { block })
     }
@@ -496,13 +509,14 @@ impl KeyText {
         KeyText { block }
     }
 
-    /// Whether an unlock key is needed for the key or its data keys.
+    /// Returns whether the private key or the DEKs are encrypted.
     pub fn is_locked(&self) -> bool {
         key_cipher::is_encrypted(&self.block)
             || matches!(self.deks(&Kek::default()), Err(DekError::InvalidKek(_)))
     }
 
-    /// The KEK that opens the file: none if it is not locked, else the first of these that does.
+    /// Returns the first of `keys` that opens the file, or an empty KEK if it is not locked.
+    //@ find_kek
     pub fn fitting(&self, keys: &[UnlockKey]) -> Result<Kek, NoKeyFits> {
         let version = self.block.header(KEK_VERSION).map(str::parse);
         let version = version.and_then(Result::ok).unwrap_or_default();
@@ -517,15 +531,60 @@ impl KeyText {
             .ok_or(NoKeyFits)
     }
 
-    /// The data keys.
+    /// Decrypts the DEK headers.
     pub fn deks(&self, kek: &Kek) -> Result<DekHeaders, DekError> {
         DekHeaders::from_headers(&self.block.headers, kek.key())
     }
 }
 
+/// An error loading the data keys for the storage layer.
+#[derive(Debug, thiserror::Error)]
+pub enum DataKeyError {
+    #[error(transparent)]
+    File(#[from] KeyFileError),
+    #[error("invalid data key in the node key file: {0}")]
+    Key(#[from] SealError),
+    #[error("the node key file holds no data key")]
+    Missing,
+}
+
+impl DekHeaders {
+    /// Returns the key ring. During a rotation, new data is written with the pending key.
+    pub fn ring(&self) -> Result<DekRing, DataKeyError> {
+        let current = storage_key(self.current.as_ref().ok_or(DataKeyError::Missing)?)?;
+        Ok(match &self.pending {
+            Some(pending) => DekRing::new(storage_key(pending)?, vec![current]),
+            None => DekRing::single(current),
+        })
+    }
+}
+
+fn storage_key(dek: &Dek) -> Result<seal::Dek, SealError> {
+    seal::Dek::from_bytes(dek.as_bytes())
+}
+
+impl KeyHolder for KeyFile {
+    fn begin(&self) -> Result<DekRing, RotationError> {
+        self.update_deks(|deks| deks.begin_rotation().map_err(KeyFileError::Headers))
+            .map_err(rotation_error)?;
+        self.data_keys().map_err(rotation_error)
+    }
+
+    fn finish(&self) -> Result<(), RotationError> {
+        self.update_deks(|deks| {
+            deks.finish_rotation();
+            Ok(())
+        })
+        .map_err(rotation_error)
+    }
+}
+
+fn rotation_error(error: impl ToString) -> RotationError {
+    RotationError::KeyFile(error.to_string())
+}
+
 #[cfg(test)]
 mod tests {
-    //! The pair on disk: its form, its encryption, and what a crash leaves behind.
 
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
@@ -536,14 +595,14 @@ mod tests {
     use crate::api::roles::Role;
     use crate::identity::testutil::{TestCluster, openssl_ok};
 
-    struct Place {
+    struct Fixture {
         dir: TempDir,
         cluster: TestCluster,
     }
 
-    impl Place {
-        fn new() -> Place {
-            Place {
+    impl Fixture {
+        fn new() -> Fixture {
+            Fixture {
                 dir: tempfile::tempdir().unwrap(),
                 cluster: TestCluster::new(),
             }
@@ -581,10 +640,10 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_an_unlocked_manager() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+    fn unlocked_file_format() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, None);
         let dek = file.ensure_dek().unwrap();
         assert_eq!(file.ensure_dek().unwrap(), dek);
@@ -596,89 +655,88 @@ mod tests {
         assert!(lines[2].starts_with("raft-dek: Ei"), "{}", lines[2]);
         assert_eq!(lines[3], "");
         assert!(lines[4..].iter().all(|line| !line.contains(':')));
-        assert_eq!(place.mode(KEY_NAME), 0o600);
-        assert_eq!(place.mode(CERT_NAME), 0o644);
-        assert_eq!(place.names(), [CERT_NAME, KEY_NAME]);
+        assert_eq!(fixture.mode(KEY_NAME), 0o600);
+        assert_eq!(fixture.mode(CERT_NAME), 0o644);
+        assert_eq!(fixture.names(), [CERT_NAME, KEY_NAME]);
 
-        let again = place.file(Kek::default());
+        let again = fixture.file(Kek::default());
         assert_eq!(again.read().unwrap(), pair);
         assert_eq!(again.dek(), Some(dek));
     }
 
     #[test]
     fn rewriting_keeps_the_data_keys() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        write(&file, &place.pair(), None);
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        write(&file, &fixture.pair(), None);
         let dek = file.ensure_dek().unwrap();
-        let next = place.pair();
+        let next = fixture.pair();
         write(&file, &next, None);
-        let again = place.file(Kek::default());
+        let again = fixture.file(Kek::default());
         assert_eq!(again.read().unwrap(), next);
         assert_eq!(again.dek(), Some(dek));
     }
 
     #[test]
-    fn a_locked_file() {
-        let place = Place::new();
+    fn locked_file_format() {
+        let fixture = Fixture::new();
         let kek = Kek::new(b"kek", 7);
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, Some(kek.clone()));
         let dek = file.ensure_dek().unwrap();
         let text = fs::read_to_string(file.key_path()).unwrap();
         assert!(text.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----\nkek-version: 7\n"));
         assert!(text.contains("raft-dek: CAESM"));
-        // OpenSSL knows no headers in a PKCS#8 file.
+        // OpenSSL rejects headers in a PKCS#8 file.
         let bare = pem::first(text.as_bytes()).unwrap();
         let bare = Block::new(&bare.label, bare.der.to_vec()).encode();
-        fs::write(place.dir.path().join("bare"), bare.as_bytes()).unwrap();
+        fs::write(fixture.dir.path().join("bare"), bare.as_bytes()).unwrap();
         openssl_ok(
-            place.dir.path(),
+            fixture.dir.path(),
             &["pkey", "-in", "bare", "-passin", "pass:kek", "-noout"],
         );
 
-        let again = place.file(Kek::new(b"kek", 0));
+        let again = fixture.file(Kek::new(b"kek", 0));
         assert_eq!(again.read().unwrap(), pair);
         assert_eq!(again.dek(), Some(dek));
         assert_eq!(again.kek(), kek);
         for wrong in [Kek::default(), Kek::new(b"other", 7)] {
-            let error = place.file(wrong).read().unwrap_err();
+            let error = fixture.file(wrong).read().unwrap_err();
             assert!(matches!(error, KeyFileError::InvalidKek(_)), "{error}");
         }
         write(&again, &pair, Some(Kek::new(b"", 8)));
         let text = fs::read_to_string(file.key_path()).unwrap();
         assert!(text.starts_with("-----BEGIN PRIVATE KEY-----\nkek-version: 8\n"));
-        assert_eq!(place.file(Kek::default()).read().unwrap(), pair);
+        assert_eq!(fixture.file(Kek::default()).read().unwrap(), pair);
     }
 
-    // A wrong key may unpad the older form by chance, and what comes out may even look like a
-    // key; the sealed data key has the last word.
+    // Legacy decryption can succeed by chance with a wrong key.
     #[test]
-    fn a_key_that_only_seems_to_open() {
-        let place = Place::new();
-        let pair = place.pair();
+    fn sealed_dek_detects_wrong_kek() {
+        let fixture = Fixture::new();
+        let pair = fixture.pair();
         let real = Kek::new(b"real", 0);
-        let file = place.file(real.clone());
+        let file = fixture.file(real.clone());
         write(&file, &pair, None);
         file.ensure_dek().unwrap();
-        // The key body in clear, beside a data key that is sealed: as if any KEK opened the body.
+        // A plaintext body with a sealed DEK simulates a body that any KEK opens.
         let sealed = pem::first(&fs::read(file.key_path()).unwrap()).unwrap();
         let forged = Block {
             headers: sealed.headers,
             ..pair.key.to_block()
         };
         fs::write(file.key_path(), forged.encode().as_bytes()).unwrap();
-        let error = place.file(Kek::new(b"false", 0)).read().unwrap_err();
+        let error = fixture.file(Kek::new(b"false", 0)).read().unwrap_err();
         assert!(matches!(error, KeyFileError::InvalidKek(_)), "{error}");
-        assert_eq!(place.file(real).read().unwrap(), pair);
+        assert_eq!(fixture.file(real).read().unwrap(), pair);
     }
 
     #[test]
-    fn changing_the_data_keys_leaves_the_key_alone() {
-        let place = Place::new();
-        let file = place.file(Kek::new(b"kek", 3));
-        write(&file, &place.pair(), None);
+    fn updating_deks_preserves_key_bytes() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::new(b"kek", 3));
+        write(&file, &fixture.pair(), None);
         let before = pem::first(&fs::read(file.key_path()).unwrap()).unwrap();
         file.update_deks(|deks| {
             deks.current = Some(Dek::from_bytes(&[1; 32]));
@@ -688,48 +746,48 @@ mod tests {
         .unwrap();
         let after = pem::first(&fs::read(file.key_path()).unwrap()).unwrap();
         assert_eq!((before.label, before.der), (after.label, after.der));
-        let read = place.file(Kek::new(b"kek", 0));
+        let read = fixture.file(Kek::new(b"kek", 0));
         read.read().unwrap();
         assert_eq!(read.deks(), file.deks());
         assert!(read.deks().rotation_due());
 
-        let refused: Result<(), _> =
+        let result: Result<(), _> =
             file.update_deks(|_| Err(KeyFileError::Headers(DekError::PendingWithoutCurrent)));
-        assert!(refused.is_err());
+        assert!(result.is_err());
         assert_eq!(read.deks(), file.deks());
     }
 
     #[test]
-    fn a_crash_between_key_and_certificate() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let (old, new) = (place.pair(), place.pair());
+    fn recovers_from_crash_between_key_and_certificate() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let (old, new) = (fixture.pair(), fixture.pair());
         write(&file, &old, None);
-        let next = place.certificates().join(NEXT_CERT_NAME);
+        let next = fixture.certificates().join(NEXT_CERT_NAME);
 
-        // Before the key was written: the old pair, and a stray certificate nobody looks at.
+        // Before the key is written, the temporary certificate is ignored.
         fs::write(&next, &new.certificate_pem).unwrap();
-        assert_eq!(place.file(Kek::default()).read().unwrap(), old);
+        assert_eq!(fixture.file(Kek::default()).read().unwrap(), old);
 
         // After the key was written.
         let block = file.key_block(&new.key, &Kek::default()).unwrap();
         file.write_key(&block).unwrap();
-        fs::write(place.certificates().join(".tmp-swarm-node.keyX"), "half").unwrap();
-        assert_eq!(place.file(Kek::default()).read().unwrap(), new);
-        assert_eq!(place.names(), [CERT_NAME, KEY_NAME]);
+        fs::write(fixture.certificates().join(".tmp-swarm-node.keyX"), "half").unwrap();
+        assert_eq!(fixture.file(Kek::default()).read().unwrap(), new);
+        assert_eq!(fixture.names(), [CERT_NAME, KEY_NAME]);
         let stored = fs::read(file.certificate_path()).unwrap();
         assert_eq!(stored, new.certificate_pem);
     }
 
     #[test]
-    fn a_foreign_temporary_certificate_is_removed() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        write(&file, &place.pair(), None);
-        let next = place.certificates().join(NEXT_CERT_NAME);
+    fn mismatched_temporary_certificate_is_removed() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        write(&file, &fixture.pair(), None);
+        let next = fixture.certificates().join(NEXT_CERT_NAME);
 
-        fs::write(file.certificate_path(), place.pair().certificate_pem).unwrap();
-        fs::write(&next, place.pair().certificate_pem).unwrap();
+        fs::write(file.certificate_path(), fixture.pair().certificate_pem).unwrap();
+        fs::write(&next, fixture.pair().certificate_pem).unwrap();
         let error = file.read().unwrap_err();
         assert!(matches!(error, KeyFileError::Mismatch(_)), "{error}");
         assert!(!next.exists());
@@ -741,13 +799,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_very_old_versions() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+    fn legacy_temporary_key_is_migrated() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, None);
-        let old = place.certificates().join(OLD_KEY_NAME);
-        fs::write(&old, place.pair().key.to_block().encode().as_bytes()).unwrap();
+        let old = fixture.certificates().join(OLD_KEY_NAME);
+        fs::write(&old, fixture.pair().key.to_block().encode().as_bytes()).unwrap();
         file.migrate().unwrap();
         assert!(!old.exists());
         fs::rename(file.key_path(), &old).unwrap();
@@ -757,10 +815,10 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_always_finds_a_whole_file() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+    fn reader_never_sees_partial_file() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, None);
         let path = file.key_path();
         std::thread::scope(|scope| {
@@ -777,11 +835,11 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_named() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
+    fn parse_error_names_the_file() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
         assert!(file.read().unwrap_err().is_missing());
-        write(&file, &place.pair(), None);
+        write(&file, &fixture.pair(), None);
         fs::write(file.key_path(), "garbage").unwrap();
         let error = file.read().unwrap_err().to_string();
         assert!(
@@ -790,12 +848,11 @@ mod tests {
         );
     }
 
-    // 02-A24 03-A21
     #[test]
-    fn the_unlock_key_of_the_cluster_is_followed() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+    fn follow_kek_applies_only_newer_keys() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, None);
         let dek = file.ensure_dek().unwrap();
         let text = || fs::read(file.key_path()).unwrap();
@@ -814,48 +871,47 @@ mod tests {
             let (before, was_due) = (text(), file.deks().needs_rotation);
             let change = file.follow_kek(Kek::new(key.as_bytes(), version)).ok();
             assert_eq!(change, expected, "{key:?} {version}");
-            let stays = matches!(change, None | Some(KekChange::Kept));
-            assert_eq!(text() == before, stays, "{key:?} {version}");
-            // Only what was in clear is exchanged.
+            let unchanged = matches!(change, None | Some(KekChange::Kept));
+            assert_eq!(text() == before, unchanged, "{key:?} {version}");
+            // Only a DEK that was stored in plaintext needs rotation.
             let is_due = was_due || change == Some(KekChange::Locked);
             assert_eq!(file.deks().needs_rotation, is_due);
-            let again = place.file(file.kek());
+            let again = fixture.file(file.kek());
             assert_eq!(again.read().unwrap(), pair);
             assert_eq!((again.kek(), again.deks()), (file.kek(), file.deks()));
             assert_eq!(again.dek().as_ref(), Some(&dek));
         }
     }
 
-    // A renewal that was begun before the unlock key changed brings the former one.
+    // A renewal that started before the unlock key changed carries the old key.
     #[test]
-    fn a_renewal_does_not_bring_an_old_unlock_key_back() {
-        let place = Place::new();
-        let file = place.file(Kek::new(b"new", 0));
-        write(&file, &place.pair(), Some(Kek::new(b"new", 9)));
-        let next = place.pair();
+    fn renewal_does_not_restore_old_kek() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::new(b"new", 0));
+        write(&file, &fixture.pair(), Some(Kek::new(b"new", 9)));
+        let next = fixture.pair();
         write(&file, &next, Some(Kek::new(b"old", 8)));
         assert_eq!(file.kek(), Kek::new(b"new", 9));
-        assert_eq!(place.file(Kek::new(b"new", 0)).read().unwrap(), next);
-        // Whoever joins a group that has gone back in time takes what it has now.
+        assert_eq!(fixture.file(Kek::new(b"new", 0)).read().unwrap(), next);
+        // A rejoining manager adopts the KEK even if it is older.
         file.adopt_kek(Kek::new(b"old", 8)).unwrap();
-        assert_eq!(place.file(Kek::new(b"old", 0)).read().unwrap(), next);
-        // A worker is not locked, whatever was before.
+        assert_eq!(fixture.file(Kek::new(b"old", 0)).read().unwrap(), next);
+        // A worker is never locked.
         file.ensure_dek().unwrap();
         file.release().unwrap();
-        let released = place.file(Kek::default());
+        let released = fixture.file(Kek::default());
         assert_eq!(released.read().unwrap(), next);
         assert_eq!((released.dek(), released.kek()), (None, Kek::default()));
     }
 
-    // A key that is given although the node is not locked does no harm, and locks nothing.
     #[test]
-    fn an_unlock_key_that_is_not_needed() {
-        let place = Place::new();
-        let file = place.file(Kek::default());
-        let pair = place.pair();
+    fn unneeded_unlock_key_is_ignored() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.pair();
         write(&file, &pair, None);
         file.ensure_dek().unwrap();
-        let given = place.file(Kek::new(b"given", 0));
+        let given = fixture.file(Kek::new(b"given", 0));
         assert_eq!(given.read().unwrap(), pair);
         assert_eq!(given.kek().key(), None);
         let change = given.follow_kek(Kek::new(b"given", 4)).unwrap();

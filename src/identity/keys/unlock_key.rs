@@ -1,8 +1,8 @@
-//! The unlock key of locked managers: the key that wraps a manager's own keys, as people handle it.
+//! The unlock key: the manager KEK in the form that operators handle.
 //!
-//! Its text is `SWMKEY-1-` and the key in base64 without padding. Who keeps it in a file
-//! may keep several there, one per line: while a key is being replaced, each manager opens with the old or the
-//! new one, and a start with both never fails.
+//! Its text form is `SWMKEY-1-` followed by unpadded base64. A key file may list several keys.
+//! During a rotation each manager needs either the old or the new one, so listing both always
+//! works.
 
 use std::fmt;
 
@@ -10,27 +10,26 @@ use data_encoding::BASE64_NOPAD;
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-/// In front of the text.
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
 const KEY_BYTES: usize = 32;
-/// Keys of one text that are looked at.
+/// Maximum number of keys read from one input.
 const KEYS_MAX: usize = 16;
 
-/// Why a text is no unlock key. Never shows the text.
+/// An error parsing or generating an unlock key. It never includes the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnlockKeyError {
     #[error(
         "invalid key string: an unlock key begins with {PREFIX}, and `swarmctl unlock-key` prints it"
     )]
     Malformed,
-    #[error("there is no unlock key")]
+    #[error("no unlock key given")]
     Missing,
-    #[error("no random numbers from the operating system for an unlock key")]
+    #[error("cannot generate unlock key: system random number generator failed")]
     Random,
 }
 
-/// An unlock key. Wiped from memory when dropped, never printed by accident.
+/// An unlock key. Zeroized on drop and redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnlockKey(Zeroizing<Vec<u8>>);
 
@@ -47,7 +46,7 @@ impl UnlockKey {
         data_encoding::HEXLOWER.encode(&digest.as_ref()[..4])
     }
 
-    /// A new random key.
+    /// Generates a random key.
     pub fn generate() -> Result<UnlockKey, UnlockKeyError> {
         let mut key = Zeroizing::new(vec![0u8; KEY_BYTES]);
         SystemRandom::new()
@@ -56,12 +55,12 @@ impl UnlockKey {
         Ok(UnlockKey(key))
     }
 
-    /// A key with these bytes, if there are any.
+    /// Wraps raw bytes. Returns `None` if they are empty.
     pub fn from_bytes(bytes: &[u8]) -> Option<UnlockKey> {
         (!bytes.is_empty()).then(|| UnlockKey(Zeroizing::new(bytes.to_vec())))
     }
 
-    /// Reads the text of one key.
+    /// Parses one `SWMKEY-1-` string.
     pub fn parse(text: &str) -> Result<UnlockKey, UnlockKeyError> {
         let encoded = text.strip_prefix(PREFIX);
         let encoded = encoded.ok_or(UnlockKeyError::Malformed)?;
@@ -70,17 +69,18 @@ impl UnlockKey {
         UnlockKey::from_bytes(&key).ok_or(UnlockKeyError::Malformed)
     }
 
-    /// Reads all keys of a text, at least one; blanks and line ends separate them.
+    /// Parses one or more keys separated by whitespace.
     pub fn parse_all(text: &str) -> Result<Vec<UnlockKey>, UnlockKeyError> {
         let keys = text.split_whitespace().take(KEYS_MAX);
         let keys: Vec<UnlockKey> = keys.map(UnlockKey::parse).collect::<Result<_, _>>()?;
-        match keys.is_empty() {
-            true => Err(UnlockKeyError::Missing),
-            false => Ok(keys),
+        if keys.is_empty() {
+            Err(UnlockKeyError::Missing)
+        } else {
+            Ok(keys)
         }
     }
 
-    /// The text that people are given.
+    /// Returns the `SWMKEY-1-` string.
     pub fn text(&self) -> Zeroizing<String> {
         let encoded = Zeroizing::new(BASE64_NOPAD.encode(&self.0));
         let mut text = Zeroizing::new(String::with_capacity(PREFIX.len() + encoded.len()));
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_has_one_form() {
+    fn text_form_is_strict() {
         let text = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
         let bytes: Vec<u8> = (0..32).collect();
         let key = UnlockKey::parse(text).unwrap();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn several_keys_in_one_text() {
+    fn parses_multiple_keys() {
         let (a, b) = (
             UnlockKey::generate().unwrap(),
             UnlockKey::generate().unwrap(),

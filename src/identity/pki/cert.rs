@@ -1,9 +1,9 @@
-//! Certificates as this program looks at them: names, keys, validity, chains.
+//! X.509 certificate parsing and chain verification.
 //!
-//! [`Certificate`] keeps the parts that matter as raw bytes, because issuers are compared byte by
-//! byte. Path building and signature checks are left to the webpki and x509-parser libraries; what is
-//! added here are the rules of the peer that those do not have: each certificate of a bundle is signed
-//! by the next one, and a chain may be judged at the last time it was valid.
+//! [`Certificate`] keeps names and keys as raw DER because issuers are compared bytewise. webpki
+//! and x509-parser do path building and signature checks. This module adds two SwarmKit rules: each
+//! certificate in a bundle must be signed by the next, and an expired chain can be verified as of
+//! the last time it was valid.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,14 +18,24 @@ use crate::api::roles::Role;
 use crate::api::time::rfc3339_secs;
 use crate::identity::clock::unix_secs;
 
-/// Certificates accepted in one bundle; real ones have one to three.
+/// Maximum certificates per bundle. Real bundles have one to three.
 const BUNDLE_MAX: usize = 64;
-/// Longest path from a CA certificate up to a root.
+/// Maximum path length from a CA certificate to a root.
 const CA_DEPTH_MAX: usize = 8;
-/// Smallest RSA key of a CA.
+/// Minimum RSA key size of a CA.
 const RSA_BITS_MIN: usize = 2048;
 
-/// What is wrong with a certificate, a bundle or a chain.
+/// A SHA-256 digest.
+pub type Digest = [u8; 32];
+
+/// Returns the SHA-256 digest of `bytes`.
+pub fn sha256(bytes: &[u8]) -> Digest {
+    let mut out = [0u8; 32];
+    out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
+    out
+}
+
+/// An invalid certificate, bundle or chain. Times are in Unix seconds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertError {
     #[error("Failed to decode certificate")]
@@ -35,19 +45,17 @@ pub enum CertError {
     #[error("no certificates to validate")]
     NoCertificates,
     #[error(
-        "certificate ({index} - {name}) not valid before {}, and the clock here shows {}: set the clocks of both \
-         machines right", rfc3339_secs(*.time), rfc3339_secs(*.now)
+        "certificate ({index} - {name}) not valid before {} (local time is {}); check the \
+         clocks of both machines", rfc3339_secs(*.time), rfc3339_secs(*.now)
     )]
     NotYetValid {
         index: usize,
         name: String,
-        /// Seconds since 1970, as all times here.
         time: i64,
         now: i64,
     },
     #[error(
-        "certificate ({index} - {name}) not valid after {}: it has expired, if the clock here is right, which \
-         shows {}", rfc3339_secs(*.time), rfc3339_secs(*.now)
+        "certificate ({index} - {name}) not valid after {}: expired (local time is {})", rfc3339_secs(*.time), rfc3339_secs(*.now)
     )]
     Expired {
         index: usize,
@@ -59,7 +67,7 @@ pub enum CertError {
     NoChain { index: usize, name: String },
     #[error("certificate signed by unknown authority")]
     UnknownAuthority,
-    #[error("certificate does not verify: {0}")]
+    #[error("certificate verification failed: {0}")]
     Verify(String),
     #[error("there is no time span for which all of the certificates, including a root, are valid")]
     NoCommonTime,
@@ -80,13 +88,13 @@ pub enum CertError {
 }
 
 impl CertError {
-    /// Whether the only thing wrong is that the time is past.
+    /// Returns whether the error is an expired certificate.
     pub fn is_expired(&self) -> bool {
         matches!(self, CertError::Expired { .. })
     }
 }
 
-/// One parsed certificate.
+/// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub der: Vec<u8>,
@@ -99,7 +107,7 @@ pub struct Certificate {
     pub organizations: Vec<String>,
     pub units: Vec<String>,
     pub dns_names: Vec<String>,
-    /// Seconds since 1970.
+    /// Validity period, in Unix seconds.
     pub not_before: i64,
     pub not_after: i64,
     pub is_ca: bool,
@@ -119,7 +127,7 @@ impl std::fmt::Debug for Certificate {
     }
 }
 
-/// Who a node's certificate says it is.
+/// The identity in a node certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
     /// Common name.
@@ -133,7 +141,7 @@ pub struct Subject {
 }
 
 impl Certificate {
-    /// Parses one certificate; all bytes must be used.
+    /// Parses one certificate, rejecting trailing bytes.
     pub fn from_der(der: &[u8]) -> Result<Certificate, CertError> {
         let (rest, parsed) = X509Certificate::from_der(der).map_err(|_| CertError::Undecodable)?;
         if !rest.is_empty() {
@@ -145,9 +153,11 @@ impl Certificate {
             subject: parsed.subject().as_raw().to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),
             public_key_info: parsed.public_key().raw.to_vec(),
-            common_name: texts(parsed.subject(), "2.5.4.3").pop().unwrap_or_default(),
-            organizations: texts(parsed.subject(), "2.5.4.10"),
-            units: texts(parsed.subject(), "2.5.4.11"),
+            common_name: attribute_values(parsed.subject(), "2.5.4.3")
+                .pop()
+                .unwrap_or_default(),
+            organizations: attribute_values(parsed.subject(), "2.5.4.10"),
+            units: attribute_values(parsed.subject(), "2.5.4.11"),
             dns_names: Vec::new(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
@@ -175,8 +185,8 @@ impl Certificate {
         Ok(found)
     }
 
-    /// All certificates of a PEM bundle. Damaged blocks and blocks of another kind are errors: a
-    /// bundle of trusted roots is used whole or not at all.
+    /// Parses a PEM bundle. Corrupt or non-certificate blocks are errors, so that a root bundle is
+    /// never partially trusted.
     pub fn parse_bundle(text: &[u8]) -> Result<Vec<Certificate>, CertError> {
         let mut found = Vec::new();
         let mut blocks = pem::blocks(text);
@@ -195,7 +205,7 @@ impl Certificate {
         Ok(found)
     }
 
-    /// Who this node certificate is about. Fails if it lacks one of the three names.
+    /// Returns the node identity. Fails if CN, O or OU is missing.
     pub fn node_subject(&self) -> Result<Subject, CertError> {
         if self.units.is_empty() {
             return Err(CertError::NoUnit);
@@ -215,12 +225,12 @@ impl Certificate {
         })
     }
 
-    /// Whether a private key with this public half belongs to the certificate.
+    /// Returns whether the certificate is for this public key.
     pub fn matches_key(&self, public_key_info: &[u8]) -> bool {
         self.public_key_info == public_key_info
     }
 
-    /// Checks the validity period; `index` is the place in its bundle, for the message.
+    /// Checks the validity period. `index` is the position in the bundle, for error messages.
     pub fn check_validity(&self, index: usize, now: SystemTime) -> Result<(), CertError> {
         let now = unix_secs(now);
         let name = self.common_name.clone();
@@ -245,7 +255,7 @@ impl Certificate {
         Ok(())
     }
 
-    /// Whether the other certificate's key signed this one, and the names agree.
+    /// Returns whether `signer` issued this certificate, by name and signature.
     pub fn is_signed_by(&self, signer: &Certificate) -> bool {
         if self.issuer != signer.subject {
             return false;
@@ -260,7 +270,7 @@ impl Certificate {
         }
     }
 
-    /// Whether this program can use the certificate as a CA: which keys and signatures it accepts.
+    /// Checks that the key and signature algorithms are supported for a CA.
     pub fn check_ca_algorithms(&self) -> Result<(), CertError> {
         use algorithms::{
             ECDSA_SHA256, ECDSA_SHA384, ECDSA_SHA512, RSA_SHA256, RSA_SHA384, RSA_SHA512,
@@ -292,7 +302,7 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
             }
             let name = curve_name(curve);
             Err(CertError::EcKey(format!(
-                "a CA on curve {name} cannot be served; use P-256 or P-384"
+                "curve {name} is not supported for a CA; use P-256 or P-384"
             )))
         }
         algorithms::RSA_ENCRYPTION => {
@@ -323,26 +333,25 @@ pub struct Roots {
     anchors: Vec<TrustAnchor<'static>>,
 }
 
-/// A leaf that verified, and who issued it.
+/// A verified certificate bundle and the issuer of its leaf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// The bundle as it was given: leaf first.
+    /// The original bundle, leaf first.
     pub bundle: Vec<Certificate>,
-    /// Raw subject of the certificate above the leaf in the verified path.
+    /// Raw subject of the leaf's issuer in the verified path.
     pub issuer_subject: Vec<u8>,
-    /// Its raw SubjectPublicKeyInfo.
+    /// Raw SubjectPublicKeyInfo of that issuer.
     pub issuer_public_key: Vec<u8>,
 }
 
 impl Verified {
-    /// The node's own certificate.
     pub fn leaf(&self) -> Option<&Certificate> {
         self.bundle.first()
     }
 }
 
 impl Roots {
-    /// Trusts these certificates, whatever else they are.
+    /// Uses `certificates` as trust anchors without validating them.
     pub fn new(certificates: Vec<Certificate>) -> Result<Roots, CertError> {
         let mut anchors = Vec::with_capacity(certificates.len());
         for certificate in &certificates {
@@ -361,16 +370,16 @@ impl Roots {
         &self.certificates
     }
 
-    /// The roots as a rustls store.
+    /// Converts the roots to a rustls store.
     pub fn to_store(&self) -> rustls::RootCertStore {
         rustls::RootCertStore {
             roots: self.anchors.clone(),
         }
     }
 
-    /// Judges a leaf bundle: every certificate valid now, each signed by the next, and a path from the
-    /// first to one of these roots. With `allow_expired`, a bundle whose time is past is judged at the
-    /// latest time at which all of it was valid; one that is not yet valid never passes.
+    /// Verifies that each certificate is valid and signed by the next, and that the leaf chains to
+    /// a root. With `allow_expired`, an expired bundle is verified as of the last time all of it
+    /// was valid. A bundle that is not yet valid always fails.
     pub fn verify_bundle(
         &self,
         bundle: Vec<Certificate>,
@@ -393,7 +402,7 @@ impl Roots {
             }
         }
         let (issuer_subject, issuer_public_key) = if allow_expired {
-            self.verify_at_some_time(&bundle, now)?
+            self.verify_allowing_expired(&bundle, now)?
         } else {
             self.verify_path(&bundle, unix_secs(now))?
         };
@@ -404,22 +413,22 @@ impl Roots {
         })
     }
 
-    /// Tries the present, then the ends of the validity periods, each time earlier than the one before.
-    fn verify_at_some_time(
+    /// Verifies at `now`, then at successively earlier expiry times.
+    fn verify_allowing_expired(
         &self,
         bundle: &[Certificate],
         now: SystemTime,
     ) -> Result<(Vec<u8>, Vec<u8>), CertError> {
         let mut time = unix_secs(now);
-        let mut ends = bundle.iter().map(|certificate| certificate.not_after);
+        let mut expiries = bundle.iter().map(|certificate| certificate.not_after);
         loop {
             match self.verify_path(bundle, time) {
                 Err(error) if error.is_expired() => {}
                 other => return other,
             }
-            time = ends
+            time = expiries
                 .by_ref()
-                .find(|end| *end < time)
+                .find(|expiry| *expiry < time)
                 .ok_or(CertError::NoCommonTime)?;
         }
     }
@@ -462,8 +471,7 @@ impl Roots {
         Ok((root.subject.clone(), root.public_key_info.clone()))
     }
 
-    /// Whether a CA certificate is one of the roots or leads to one through these intermediates. Dates
-    /// are not looked at.
+    /// Returns whether `ca` is a root or chains to one through `intermediates`. Ignores dates.
     pub fn reaches(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
         self.reaches_within(ca, intermediates, CA_DEPTH_MAX)
     }
@@ -496,7 +504,7 @@ fn from_webpki(error: webpki::Error, bundle: &[Certificate]) -> CertError {
     let secs = |time: UnixTime| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let name = bundle.first().map_or("", |leaf| leaf.common_name.as_str());
     match error {
-        // All generated roots have the same name, so a foreign one is only told apart by its key.
+        // Generated roots share one name, so a foreign root shows up as a bad signature.
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => CertError::UnknownAuthority,
         Error::CertExpired { not_after, time } => CertError::Expired {
             index: 0,
@@ -514,8 +522,8 @@ fn from_webpki(error: webpki::Error, bundle: &[Certificate]) -> CertError {
     }
 }
 
-/// All values of one attribute of a name, in order.
-fn texts(name: &X509Name<'_>, oid: &str) -> Vec<String> {
+/// Returns all values of the attribute `oid`, in order.
+fn attribute_values(name: &X509Name<'_>, oid: &str) -> Vec<String> {
     name.iter_attributes()
         .filter(|attribute| attribute.attr_type().to_id_string() == oid)
         .filter_map(|attribute| attribute.as_str().ok())

@@ -1,12 +1,11 @@
-//! How an old root vouches for a new one.
+//! Cross-signing of a new root by the old one, for root rotation.
 //!
-//! A cross-signed certificate has the name, the key and all properties of the new root, but is signed by the
-//! old one. Whoever trusts only the old root accepts what the new key has issued, if this certificate comes
-//! along; whoever trusts the new root does not need it. That is what lets the nodes of a cluster go over to
-//! another root one by one.
+//! A cross-signed certificate has the subject, key and extensions of the new root but is signed by
+//! the old one. Sent as an intermediate, it lets nodes that trust only the old root accept
+//! certificates issued by the new key, so nodes can migrate one at a time.
 //!
-//! Generated roots all have the same name. The certificate therefore always says by the identifier of its key
-//! which root signed it: Go and webpki find the way without that, OpenSSL takes it for self-signed.
+//! Generated roots share one subject, so the certificate always has an authority key identifier. Go
+//! and webpki do not need it, but OpenSSL would consider the certificate self-signed.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::{OctetString, SetOfVec};
@@ -21,20 +20,20 @@ use super::issue::{
 use super::pem::Block;
 use super::private_key::SigningKey;
 
-/// The attribute of a request that lists the extensions asked for.
+/// The PKCS#9 `extensionRequest` attribute.
 const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
 
-/// The new root's certificate as the old root signs it.
+/// Signs the new root's certificate with the old root's key.
 pub fn cross_signed(
     new_root: &Certificate,
     old_root: &Certificate,
     old_key: &SigningKey,
 ) -> Result<Certificate, IssueError> {
-    let raw = content_of(new_root)?;
+    let raw = tbs_certificate(new_root)?;
     let mut content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
     content.issuer = AnyRef::from_der(&old_root.subject)?;
     content.signature = old_key.algorithm_identifier();
-    content.extensions.retain(is_own);
+    content.extensions.retain(describes_subject);
     if let Some(id) = &old_root.subject_key_id {
         let authority = AuthorityKeyIdentifier {
             key_identifier: Some(OctetString::new(id.as_slice())?),
@@ -45,7 +44,7 @@ pub fn cross_signed(
     reparse(&sign(old_key, &content.to_der()?)?)
 }
 
-/// What an authority outside of the cluster needs for signing a root.
+/// The input that an external CA needs to cross-sign a root.
 #[derive(Debug)]
 pub struct CaRequest {
     /// PEM.
@@ -54,11 +53,15 @@ pub struct CaRequest {
     pub constraints: (bool, Vec<u8>),
 }
 
-/// A request for a certificate with the name, the key and the extensions of a root; signed by the root's key.
+/// Builds a CSR with the subject, key and extensions of `root`.
 pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, IssueError> {
-    let raw = content_of(root)?;
+    let raw = tbs_certificate(root)?;
     let content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
-    let extensions: Vec<Extension> = content.extensions.into_iter().filter(is_own).collect();
+    let extensions: Vec<Extension> = content
+        .extensions
+        .into_iter()
+        .filter(describes_subject)
+        .collect();
     let constraints = extensions
         .iter()
         .find(|extension| extension.extn_id == BasicConstraints::OID)
@@ -66,12 +69,12 @@ pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, Iss
         .ok_or(IssueError::NotCa)?;
     let mut values = SetOfVec::new();
     values.insert(Any::from_der(&extensions.to_der()?)?)?;
-    let asked = Attribute {
+    let requested = Attribute {
         kind: EXTENSION_REQUEST,
         value: Any::from_der(&values.to_der()?)?,
     };
     let mut attributes = SetOfVec::new();
-    attributes.insert(Any::from_der(&asked.to_der()?)?)?;
+    attributes.insert(Any::from_der(&requested.to_der()?)?)?;
     let info = RequestInfo {
         version: 0,
         subject: content.subject,
@@ -85,24 +88,23 @@ pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, Iss
     })
 }
 
-/// The signed part of a CA's certificate.
-fn content_of(root: &Certificate) -> Result<Vec<u8>, IssueError> {
+/// Returns the `TBSCertificate` of a CA certificate.
+fn tbs_certificate(root: &Certificate) -> Result<Vec<u8>, IssueError> {
     if !root.is_ca {
         return Err(IssueError::NotCa);
     }
-    let whole = Signed::from_der(&root.der).map_err(|_| IssueError::UnreadableCa)?;
-    Ok(whole.content.to_der()?)
+    let signed = Signed::from_der(&root.der).map_err(|_| IssueError::UnreadableCa)?;
+    Ok(signed.content.to_der()?)
 }
 
-/// Whether an extension speaks of the certificate itself, not of who signed it.
-fn is_own(extension: &Extension) -> bool {
+/// Returns whether an extension describes the subject rather than the issuer.
+fn describes_subject(extension: &Extension) -> bool {
     extension.extn_id != AuthorityKeyIdentifier::OID
 }
 
 #[cfg(test)]
 mod tests {
-    //! OpenSSL judges every certificate and request that this program makes, with roots of all kinds; and this program
-    //! reads what OpenSSL has made.
+    //! Interoperability with OpenSSL for every supported kind of root.
 
     use std::path::Path;
     use std::time::SystemTime;
@@ -113,8 +115,8 @@ mod tests {
     use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
     use crate::identity::testutil::{openssl, openssl_ok};
 
-    /// A root from OpenSSL, with its key in the form that these arguments make.
-    fn foreign(dir: &Path, name: &str, key_arguments: &str) -> RootCa {
+    /// Generates a root with OpenSSL, using `key_arguments` to create its key.
+    fn openssl_root(dir: &Path, name: &str, key_arguments: &str) -> RootCa {
         let run = |line: String| openssl_ok(dir, &line.split_whitespace().collect::<Vec<_>>());
         run(format!("{key_arguments} -out {name}.key"));
         run(format!(
@@ -130,9 +132,9 @@ mod tests {
         RootCa::new(parts, SystemTime::now()).unwrap()
     }
 
-    // A node's certificate passes under the old root with the cross-signed one, and under the new root.
+    // A node certificate verifies under the new root, and under the old one via the intermediate.
     #[test]
-    fn openssl_follows_every_chain() {
+    fn openssl_verifies_every_cross_signed_chain() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let own = || RootCa::generate(SystemTime::now()).unwrap();
@@ -142,18 +144,18 @@ mod tests {
             // SEC1 after a block of parameters, PKCS#8, PKCS#8, PKCS#1.
             (
                 "p256",
-                foreign(dir, "p256", "ecparam -genkey -name prime256v1"),
+                openssl_root(dir, "p256", "ecparam -genkey -name prime256v1"),
             ),
             (
                 "p384",
-                foreign(
+                openssl_root(
                     dir,
                     "p384",
                     "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384",
                 ),
             ),
-            ("rsa", foreign(dir, "rsa", "genrsa")),
-            ("rsa1", foreign(dir, "rsa1", "genrsa -traditional")),
+            ("rsa", openssl_root(dir, "rsa", "genrsa")),
+            ("rsa1", openssl_root(dir, "rsa1", "genrsa -traditional")),
         ];
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
@@ -192,8 +194,8 @@ mod tests {
                         assert!(text.contains("issued: OK"), "{old_name} {new_name}: {text}");
                     }
                 }
-                for judge in [old, new] {
-                    judge.verify(&issued, SystemTime::now(), false).unwrap();
+                for verifier in [old, new] {
+                    verifier.verify(&issued, SystemTime::now(), false).unwrap();
                 }
                 let alone = ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
                 assert!(!openssl(dir, &alone).1, "{old_name} {new_name}");
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_authority_is_vouched_for() {
+    fn only_ca_certificates_can_be_cross_signed() {
         let root = RootCa::generate(SystemTime::now()).unwrap();
         let names = NodeNames {
             node_id: "node",
@@ -219,9 +221,9 @@ mod tests {
         };
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
         let leaf = root.issue_for_key(&key, names, SystemTime::now()).unwrap();
-        let refusal = |pem: &[u8]| root.cross_sign(pem).unwrap_err().to_string();
-        assert_eq!(refusal(&leaf), "certificate not a CA");
-        assert_eq!(refusal(b"garbage"), "could not parse new CA certificate");
+        let error_for = |pem: &[u8]| root.cross_sign(pem).unwrap_err().to_string();
+        assert_eq!(error_for(&leaf), "certificate not a CA");
+        assert_eq!(error_for(b"garbage"), "could not parse new CA certificate");
         let keyless = root.without_signer().cross_sign(root.roots_pem());
         assert_eq!(keyless, Err(RootCaError::NoSigner));
     }

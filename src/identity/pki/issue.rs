@@ -1,9 +1,8 @@
-//! Making certificates and signing requests.
+//! Construction of certificates and certificate signing requests (CSRs).
 //!
-//! Profiles are exactly those of spec 02 section 4, because Docker Engines validate what we issue and
-//! may sign with the same root. Names and keys of issuers are copied as raw bytes. From a request only
-//! its public key is taken, after its own signature has been checked. How one root vouches for another is
-//! in [`super::cross_sign`].
+//! The profiles match SwarmKit's exactly, because Docker Engines validate these certificates and
+//! may sign with the same root. Issuer names and keys are copied as raw bytes. Only the public key
+//! of a CSR is used, after its signature has been verified.
 
 use std::time::{Duration, SystemTime};
 
@@ -35,15 +34,15 @@ use crate::identity::clock::unix_secs;
 /// Common name of a generated root, and DNS name of every manager.
 pub const CA_NAME: &str = "swarm-ca";
 
-/// Label of a signing request; the other one is read as well.
+/// PEM label of a CSR. The legacy label is also accepted.
 pub(super) const CSR_LABEL: &str = "CERTIFICATE REQUEST";
 const CSR_LABEL_OLD: &str = "NEW CERTIFICATE REQUEST";
 
-/// Life of a generated root: 7300 days.
+/// Lifetime of a generated root: 7300 days.
 const ROOT_LIFETIME: Duration = Duration::from_secs(630_720_000);
-/// How far a root is back-dated, so that a node with a slow clock accepts it.
+/// Backdating of a root, to tolerate clock skew.
 const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
-/// How far a node certificate is back-dated.
+/// Backdating of a node certificate.
 const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 const SERIAL_BYTES: usize = 20;
@@ -54,12 +53,12 @@ const UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
-/// Why a certificate could not be made.
+/// An error building a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IssueError {
     #[error("CSR Decode failed: {0}")]
     Request(&'static str),
-    #[error("the certificate could not be encoded: {0}")]
+    #[error("cannot encode certificate: {0}")]
     Encode(String),
     #[error("could not parse new CA certificate")]
     UnreadableCa,
@@ -96,7 +95,7 @@ pub(super) struct ToBeSigned<'a> {
     pub(super) extensions: Vec<Extension>,
 }
 
-/// A signed thing: certificate or request.
+/// A signed certificate or CSR.
 #[derive(Sequence)]
 pub(super) struct Signed<'a> {
     pub(super) content: AnyRef<'a>,
@@ -104,7 +103,7 @@ pub(super) struct Signed<'a> {
     pub(super) signature: BitStringRef<'a>,
 }
 
-/// The signed part of a request. Attributes are always empty.
+/// The signed part of a CSR.
 #[derive(Sequence)]
 pub(super) struct RequestInfo<'a> {
     pub(super) version: u8,
@@ -120,7 +119,7 @@ pub(super) struct Attribute {
     pub(super) value: Any,
 }
 
-/// A new self-signed root for a key: name `swarm-ca`, 20 years.
+/// Creates a self-signed root named `swarm-ca`, valid for 20 years.
 pub fn self_signed_root(key: &PrivateKey, now: SystemTime) -> Result<Certificate, IssueError> {
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
@@ -147,7 +146,7 @@ pub fn self_signed_root(key: &PrivateKey, now: SystemTime) -> Result<Certificate
     reparse(&der)
 }
 
-/// Who a node certificate is made for.
+/// The subject of a node certificate.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeNames<'a> {
     pub node_id: &'a str,
@@ -156,7 +155,7 @@ pub struct NodeNames<'a> {
     pub organization: &'a str,
 }
 
-/// A node certificate for a public key (DER SubjectPublicKeyInfo), signed by a CA.
+/// Issues a node certificate for `public_key` (DER SubjectPublicKeyInfo).
 pub fn node_certificate(
     ca: &Certificate,
     ca_key: &SigningKey,
@@ -212,7 +211,7 @@ pub fn node_certificate(
     reparse(&der)
 }
 
-/// A signing request for a key, as a node sends it: no names, no attributes. PEM.
+/// Creates a PEM CSR with no subject or attributes.
 pub fn signing_request(key: &PrivateKey) -> Result<Vec<u8>, IssueError> {
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
@@ -227,8 +226,7 @@ pub fn signing_request(key: &PrivateKey) -> Result<Vec<u8>, IssueError> {
     Ok(Block::new(CSR_LABEL, der).encode().as_bytes().to_vec())
 }
 
-/// The public key (DER SubjectPublicKeyInfo) of a PEM signing request whose own signature is right.
-/// Everything else that it asks for is ignored.
+/// Verifies a PEM CSR and returns its DER SubjectPublicKeyInfo. Its other content is ignored.
 pub fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
     let block = pem::first(csr).ok_or(IssueError::Request("not a PEM block"))?;
     if block.label != CSR_LABEL && block.label != CSR_LABEL_OLD {
@@ -237,16 +235,15 @@ pub fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
     let (rest, request) = X509CertificationRequest::from_der(&block.der)
         .map_err(|_| IssueError::Request("not a PKCS#10 request"))?;
     if !rest.is_empty() {
-        return Err(IssueError::Request("bytes after the request"));
+        return Err(IssueError::Request("trailing bytes"));
     }
     request
         .verify_signature()
-        .map_err(|_| IssueError::Request("its signature is wrong or of an unsupported kind"))?;
+        .map_err(|_| IssueError::Request("invalid or unsupported signature"))?;
     Ok(request.certification_request_info.subject_pki.raw.to_vec())
 }
 
-/// The minute that a time is in, in seconds since 1970. Never later: a certificate is backdated by the whole
-/// of its allowance for clocks that differ.
+/// Returns Unix seconds rounded down to the minute. Rounding up would shorten the backdating.
 fn minute_of(time: SystemTime) -> i64 {
     unix_secs(time).div_euclid(60) * 60
 }
@@ -290,7 +287,7 @@ pub(super) fn reparse(der: &[u8]) -> Result<Certificate, IssueError> {
     Certificate::from_der(der).map_err(|error| IssueError::Encode(error.to_string()))
 }
 
-/// Random, positive and not zero.
+/// Returns a random positive serial number.
 fn random_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     let mut serial = [0u8; SERIAL_BYTES];
     SystemRandom::new()
@@ -301,19 +298,19 @@ fn random_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     Ok(serial)
 }
 
-/// A distinguished name with one attribute per step, in this order.
+/// Encodes a distinguished name with one attribute per RDN.
 fn encode_name(attributes: &[(ObjectIdentifier, &str)]) -> Result<Vec<u8>, IssueError> {
-    let mut steps: Vec<SetOfVec<Attribute>> = Vec::with_capacity(attributes.len());
+    let mut rdns: Vec<SetOfVec<Attribute>> = Vec::with_capacity(attributes.len());
     for (kind, text) in attributes {
         let value = match PrintableStringRef::new(text) {
             Ok(printable) => Any::from(AnyRef::from(printable)),
             Err(_) => Any::from(AnyRef::from(Utf8StringRef::new(text)?)),
         };
-        let mut step = SetOfVec::new();
-        step.insert(Attribute { kind: *kind, value })?;
-        steps.push(step);
+        let mut rdn = SetOfVec::new();
+        rdn.insert(Attribute { kind: *kind, value })?;
+        rdns.push(rdn);
     }
-    Ok(steps.to_der()?)
+    Ok(rdns.to_der()?)
 }
 
 fn encode_time(secs: i64) -> Result<Time, IssueError> {
@@ -337,7 +334,7 @@ pub(super) fn extension<T: Encode + AssociatedOid>(
     })
 }
 
-/// SHA-1 of the public key bits: an identifier, not a protection.
+/// Returns the SHA-1 key identifier (RFC 5280, section 4.2.1.2). It has no security role.
 fn key_id(public_key_info: &[u8]) -> Result<SubjectKeyIdentifier, IssueError> {
     let info = SubjectPublicKeyInfoRef::from_der(public_key_info)?;
     let bits = info.subject_public_key.raw_bytes();

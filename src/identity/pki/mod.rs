@@ -2,7 +2,6 @@
 
 pub mod cert;
 pub mod cross_sign;
-pub mod external_ca;
 pub mod issue;
 pub mod pem;
 pub mod private_key;

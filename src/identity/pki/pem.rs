@@ -1,10 +1,8 @@
-//! PEM text with headers, exactly as both sides of a cluster write and read it.
+//! PEM with headers, compatible with Go's `encoding/pem`.
 //!
-//! The node key file carries its key-encryption version and the raft data key in PEM headers, which
-//! general PEM readers either refuse or lose. Writing is canonical: line feeds, 64 characters per
-//! line, headers in a fixed order. Reading is lenient in the same places as the peer's: text before
-//! a block is skipped and a damaged block is passed over. Nothing here fails on bad input; what is
-//! not a block is simply not found.
+//! The node key file stores the KEK version and raft DEKs in PEM headers, which most parsers reject
+//! or drop. Output is canonical: LF line endings, 64 columns and sorted headers. Like Go's, the
+//! parser never fails: it skips leading text and corrupt blocks.
 
 use data_encoding::BASE64;
 use zeroize::Zeroizing;
@@ -22,7 +20,7 @@ pub const CERTIFICATE: &str = "CERTIFICATE";
 /// The header that must come first.
 const PROC_TYPE: &str = "Proc-Type";
 
-/// One PEM block. Its content is wiped from memory when dropped, since it may be a key.
+/// A PEM block. The content may be a key, so it is zeroized on drop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     /// The text between `BEGIN` and the dashes.
@@ -34,7 +32,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// A block without headers.
+    /// Creates a block without headers.
     pub fn new(label: &str, der: impl Into<Vec<u8>>) -> Block {
         Block {
             label: label.to_owned(),
@@ -43,13 +41,13 @@ impl Block {
         }
     }
 
-    /// The value of a header; names are compared exactly.
+    /// Returns the value of a header. Names are case-sensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         let found = self.headers.iter().find(|(key, _)| key == name)?;
         Some(&found.1)
     }
 
-    /// The canonical text: `Proc-Type` first, other headers in ascending byte order.
+    /// Encodes the block, with `Proc-Type` first and the other headers in byte order.
     pub fn encode(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(
             self.der.len() / 3 * 4 + self.der.len() / 48 + 256,
@@ -73,18 +71,18 @@ impl Block {
     }
 }
 
-/// All blocks of a text, in order. Damaged ones are passed over.
+/// Iterates over the blocks in `text`, skipping corrupt ones.
 pub fn blocks(text: &[u8]) -> Blocks<'_> {
     Blocks { rest: text }
 }
 
-/// The first block of a text.
+/// Returns the first valid block.
 pub fn first(text: &[u8]) -> Option<Block> {
     blocks(text).next()
 }
 
-/// A certificate bundle in canonical form: every block re-encoded without headers. Empty for input
-/// without any block. Two CA certificates are equal if and only if their normalised bundles are.
+/// Re-encodes every block without headers. Two CA bundles are equal if and only if their normalized
+/// forms are. Input without blocks yields an empty result.
 pub fn normalize_bundle(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     for block in blocks(text) {
@@ -97,7 +95,7 @@ pub fn normalize_bundle(text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A bundle of certificates as one text.
+/// Encodes DER certificates as a PEM bundle.
 pub fn encode_certificates<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for der in ders {
@@ -112,7 +110,7 @@ pub struct Blocks<'a> {
 }
 
 impl Blocks<'_> {
-    /// What follows the last block that was returned.
+    /// Returns the input that has not been consumed.
     pub fn rest(&self) -> &[u8] {
         self.rest
     }
@@ -136,7 +134,7 @@ impl Iterator for Blocks<'_> {
     }
 }
 
-/// Reads a block whose `BEGIN ` has been consumed; `None` if it is damaged.
+/// Parses a block after its `BEGIN ` marker. Returns `None` if it is corrupt.
 fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     let (line, mut rest) = split_line(text);
     let label = std::str::from_utf8(line).ok()?.trim_end();
@@ -178,7 +176,7 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     Some((block, after))
 }
 
-/// The first line and what follows its line feed.
+/// Splits at the first line feed.
 fn split_line(text: &[u8]) -> (&[u8], &[u8]) {
     match text.iter().position(|byte| *byte == b'\n') {
         Some(at) => (&text[..at], &text[at + 1..]),
@@ -186,12 +184,12 @@ fn split_line(text: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-/// Position of `wanted` at the start of a line.
-fn find_line_start(text: &[u8], wanted: &[u8]) -> Option<usize> {
+/// Returns the offset of the first line that starts with `prefix`.
+fn find_line_start(text: &[u8], prefix: &[u8]) -> Option<usize> {
     let mut from = 0;
     loop {
         let window = text.get(from..)?;
-        if window.starts_with(wanted) {
+        if window.starts_with(prefix) {
             return Some(from);
         }
         from += window.iter().position(|byte| *byte == b'\n')? + 1;
@@ -235,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_and_damaged_blocks_are_passed_over() {
+    fn garbage_and_corrupt_blocks_are_skipped() {
         let good = Block::new(CERTIFICATE, vec![1, 2, 3]).encode();
         let text = format!(
             "  \r\nhello\n-----BEGIN CERTIFICATE-----\nnot base64!\n-----END CERTIFICATE-----\n\
@@ -259,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_block_is_a_block() {
+    fn empty_block_round_trips() {
         let block = Block::new("X", vec![]);
         assert_eq!(
             block.encode().as_str(),

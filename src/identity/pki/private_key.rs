@@ -1,8 +1,7 @@
-//! Private keys of nodes and of certificate authorities: reading all forms, converting, signing.
+//! Private keys in PKCS#8, SEC1 and PKCS#1 format: parsing, conversion and signing.
 //!
-//! Accepted are PKCS#8, SEC1 (elliptic curves) and PKCS#1 (RSA); see spec 02 section 3. The bytes are
-//! kept as they were read, so that writing a key back changes nothing. Which form a key has is judged
-//! by its content, never by its label. Keys are wiped from memory when dropped and never printed.
+//! The format is detected from the content, never from the PEM label. The original bytes are kept,
+//! so a key is written back unchanged. Keys are zeroized on drop and never printed.
 
 use std::fmt;
 
@@ -43,10 +42,10 @@ pub const PKCS8_LABEL: &str = "PRIVATE KEY";
 pub const SEC1_LABEL: &str = "EC PRIVATE KEY";
 /// PEM label of a PKCS#1 key.
 pub const PKCS1_LABEL: &str = "RSA PRIVATE KEY";
-/// A block that some tools put before a SEC1 key; it says nothing the key does not say.
+/// Label of a redundant block that some tools write before a SEC1 key.
 pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
-/// What is wrong with a private key.
+/// An invalid or unusable private key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("invalid pem bytes")]
@@ -58,14 +57,14 @@ pub enum KeyError {
     /// Encrypted, and no password was given.
     #[error("the private key is encrypted")]
     Encrypted,
-    /// Decryption failed, or what it gave is not a key.
-    #[error("the private key cannot be decrypted with this key")]
+    /// Decryption failed or did not yield a key.
+    #[error("cannot decrypt the private key: wrong password")]
     WrongPassword,
-    #[error("the private key could not be generated or used for signing")]
+    #[error("key generation or signing failed")]
     Crypto,
 }
 
-/// The encodings a key can have.
+/// The encoding of a private key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyForm {
     Pkcs8,
@@ -74,7 +73,7 @@ pub enum KeyForm {
 }
 
 impl KeyForm {
-    /// The PEM label of the form.
+    /// Returns the PEM label.
     pub fn label(self) -> &'static str {
         match self {
             KeyForm::Pkcs8 => PKCS8_LABEL,
@@ -95,7 +94,7 @@ struct EcPrivateKey<'a> {
     public_key: Option<BitStringRef<'a>>,
 }
 
-/// A private key in the form it was read or made.
+/// A private key in its original encoding.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey {
     form: KeyForm,
@@ -103,13 +102,13 @@ pub struct PrivateKey {
 }
 
 impl fmt::Debug for PrivateKey {
-    /// Names the form only.
+    /// Omits the key material.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PrivateKey({:?})", self.form)
     }
 }
 
-/// The parts of a key, whatever its form.
+/// The format-independent components of a key.
 enum Material<'a> {
     Ec {
         curve: ObjectIdentifier,
@@ -122,7 +121,7 @@ enum Material<'a> {
 }
 
 impl PrivateKey {
-    /// A new P-256 key in PKCS#8 form.
+    /// Generates a P-256 key in PKCS#8 format.
     pub fn generate() -> Result<PrivateKey, KeyError> {
         let algorithm = &signature::ECDSA_P256_SHA256_ASN1_SIGNING;
         let document = EcdsaKeyPair::generate_pkcs8(algorithm, &SystemRandom::new())
@@ -130,7 +129,7 @@ impl PrivateKey {
         PrivateKey::from_der(document.as_ref())
     }
 
-    /// Reads a key in any plain form.
+    /// Parses an unencrypted key in any supported format.
     pub fn from_der(der: &[u8]) -> Result<PrivateKey, KeyError> {
         let form = if PrivateKeyInfo::from_der(der).is_ok() {
             KeyForm::Pkcs8
@@ -149,7 +148,7 @@ impl PrivateKey {
         Ok(key)
     }
 
-    /// Reads a plain key from PEM text.
+    /// Parses an unencrypted PEM key.
     pub fn from_pem(text: &[u8]) -> Result<PrivateKey, KeyError> {
         let block = pem::blocks(text)
             .find(|block| block.label != EC_PARAMETERS_LABEL)
@@ -161,17 +160,16 @@ impl PrivateKey {
         self.form
     }
 
-    /// The key's bytes in its form.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// The key as a PEM block without headers.
+    /// Returns the key as a PEM block without headers.
     pub fn to_block(&self) -> Block {
         Block::new(self.form.label(), self.der.to_vec())
     }
 
-    /// The same key in PKCS#8 form.
+    /// Converts the key to PKCS#8.
     pub fn to_pkcs8(&self) -> Result<PrivateKey, KeyError> {
         let (algorithm, inner) = match self.material()? {
             _ if self.form == KeyForm::Pkcs8 => return Ok(self.clone()),
@@ -190,7 +188,7 @@ impl PrivateKey {
         })
     }
 
-    /// The same key in the form that belongs to its kind alone: SEC1, or PKCS#1 for RSA.
+    /// Converts the key to SEC1, or PKCS#1 for RSA.
     pub fn to_traditional(&self) -> Result<PrivateKey, KeyError> {
         if self.form != KeyForm::Pkcs8 {
             return Ok(self.clone());
@@ -213,7 +211,7 @@ impl PrivateKey {
         }
     }
 
-    /// The public half as a DER SubjectPublicKeyInfo.
+    /// Returns the public key as a DER SubjectPublicKeyInfo.
     pub fn public_key_info(&self) -> Result<Vec<u8>, KeyError> {
         let (algorithm, public) = match self.material()? {
             Material::Ec { curve, public, .. } => (curve_algorithm(curve), public.to_vec()),
@@ -230,7 +228,7 @@ impl PrivateKey {
         info.to_der().map_err(|_| KeyError::Malformed)
     }
 
-    /// The key, ready to sign.
+    /// Prepares the key for signing. Fails for unsupported curves and key sizes.
     pub fn signer(&self) -> Result<SigningKey, KeyError> {
         match self.material()? {
             Material::Ec {
@@ -266,7 +264,7 @@ impl PrivateKey {
         let public = key
             .public_key
             .and_then(|bits| bits.as_bytes())
-            .ok_or_else(|| KeyError::Unsupported("the public key is not part of it".into()))?;
+            .ok_or_else(|| KeyError::Unsupported("missing public key".into()))?;
         Ok(Material::Ec {
             curve,
             private: key.private_key.as_bytes(),
@@ -275,7 +273,7 @@ impl PrivateKey {
     }
 }
 
-/// A name for a curve that a person knows.
+/// Returns the NIST name of a curve, or its OID.
 pub(super) fn curve_name(curve: ObjectIdentifier) -> String {
     match curve {
         P256 => "P-256".into(),
@@ -321,7 +319,7 @@ fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {
     Ok(Zeroizing::new(der))
 }
 
-/// A key that signs certificates and requests. The digest follows the strength of the key.
+/// A key that signs certificates and CSRs, with a digest that matches its strength.
 pub struct SigningKey {
     pair: Pair,
     algorithm: ObjectIdentifier,
@@ -371,12 +369,12 @@ impl SigningKey {
         })
     }
 
-    /// The signature algorithm this key uses.
+    /// Returns the OID of the signature algorithm.
     pub fn algorithm(&self) -> ObjectIdentifier {
         self.algorithm
     }
 
-    /// The algorithm as it stands in a certificate: RSA ones have NULL parameters, EC ones none.
+    /// Returns the X.509 algorithm identifier: NULL parameters for RSA, none for ECDSA.
     pub fn algorithm_identifier(&self) -> AlgorithmIdentifierRef<'static> {
         AlgorithmIdentifierRef {
             oid: self.algorithm,
@@ -387,19 +385,19 @@ impl SigningKey {
         }
     }
 
-    /// Signs a message; for curves the signature is in ASN.1 form.
+    /// Signs a message. ECDSA signatures are ASN.1-encoded.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         let random = SystemRandom::new();
         match &self.pair {
             Pair::Ec(pair) => {
-                let made = pair.sign(&random, message).map_err(|_| KeyError::Crypto)?;
-                Ok(made.as_ref().to_vec())
+                let signature = pair.sign(&random, message).map_err(|_| KeyError::Crypto)?;
+                Ok(signature.as_ref().to_vec())
             }
             Pair::Rsa(pair, padding) => {
-                let mut made = vec![0; pair.public().modulus_len()];
-                pair.sign(*padding, &random, message, &mut made)
+                let mut signature = vec![0; pair.public().modulus_len()];
+                pair.sign(*padding, &random, message, &mut signature)
                     .map_err(|_| KeyError::Crypto)?;
-                Ok(made)
+                Ok(signature)
             }
         }
     }
@@ -407,7 +405,6 @@ impl SigningKey {
 
 #[cfg(test)]
 mod tests {
-    //! Keys in all forms, made by us and by OpenSSL, plain and encrypted.
 
     use std::fs;
 
@@ -424,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_is_pkcs8_as_the_peer_writes_it() {
+    fn generated_key_matches_swarmkit_encoding() {
         let key = PrivateKey::generate().unwrap();
         assert_eq!(key.form(), KeyForm::Pkcs8);
         let info = PrivateKeyInfo::from_der(key.der()).unwrap();
@@ -438,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn conversions_lose_nothing() {
+    fn conversions_are_lossless() {
         let key = PrivateKey::generate().unwrap();
         let sec1 = key.to_traditional().unwrap();
         assert_eq!(sec1.form(), KeyForm::Sec1);
@@ -455,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_openssl_are_read() {
+    fn reads_openssl_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path();
         openssl_ok(
@@ -495,8 +492,8 @@ mod tests {
             assert_eq!(key.public_key_info().unwrap(), read(path, "pub"), "{name}");
         }
         let p521 = PrivateKey::from_pem(&read(path, "p521")).unwrap();
-        let refused = p521.signer().err().unwrap().to_string();
-        assert!(refused.contains("P-521"), "{refused}");
+        let error = p521.signer().err().unwrap().to_string();
+        assert!(error.contains("P-521"), "{error}");
     }
 
     #[test]
@@ -505,13 +502,13 @@ mod tests {
         for der in [&b""[..], b"\x30\x03\x02\x01\x01", &[0xff; 64]] {
             assert_eq!(PrivateKey::from_der(der), Err(KeyError::Malformed));
         }
-        let mut cut = PrivateKey::generate().unwrap().der().to_vec();
-        cut.pop();
-        assert_eq!(PrivateKey::from_der(&cut), Err(KeyError::Malformed));
+        let mut truncated = PrivateKey::generate().unwrap().der().to_vec();
+        truncated.pop();
+        assert_eq!(PrivateKey::from_der(&truncated), Err(KeyError::Malformed));
     }
 
     #[test]
-    fn openssl_opens_what_we_encrypt() {
+    fn openssl_decrypts_our_keys() {
         let dir = tempfile::tempdir().unwrap();
         let pkcs8 = PrivateKey::generate().unwrap();
         let pass = format!("pass:{KEK}");
@@ -536,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn we_open_what_openssl_encrypts() {
+    fn decrypts_openssl_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path();
         let plain = PrivateKey::generate().unwrap().to_traditional().unwrap();
@@ -588,19 +585,18 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_key_opens_under_any_password() {
+    fn plaintext_key_ignores_password() {
         let key = PrivateKey::generate().unwrap();
         let mut block = key.to_block();
-        // The label does not count.
+        // The label is ignored.
         block.label = ENCRYPTED_LABEL.to_owned();
         assert!(!key_cipher::is_encrypted(&block));
         assert_eq!(key_cipher::decrypt(&block, Some(b"any")), Ok(key));
     }
 
-    // About one wrong password in 255 removes the padding of the older form without complaint; what
-    // comes out is not a key then.
+    // About one in 255 wrong passwords yields valid padding in the legacy format.
     #[test]
-    fn a_false_positive_of_the_older_form() {
+    fn legacy_padding_false_positive_is_rejected() {
         let key = PrivateKey::generate().unwrap().to_traditional().unwrap();
         for _ in 0..5000 {
             let block = key_cipher::encrypt(&key, b"real").unwrap();
@@ -610,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn known_derivations() {
+    fn key_derivation_test_vectors() {
         let iv: [u8; 16] = std::array::from_fn(|at| at as u8);
         let legacy = key_cipher::known::legacy(b"swarm", KEK.as_bytes(), &iv);
         assert_eq!(

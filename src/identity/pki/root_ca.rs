@@ -1,8 +1,7 @@
-//! The certificate authority of a cluster: which roots are trusted, and who signs for them.
+//! The cluster CA: the trusted roots and an optional signer.
 //!
-//! A [`RootCa`] is immutable. It is checked when it is made, so that a value that
-//! exists can be used. The trusted bundle is kept as the exact bytes that were received, because its
-//! digest is part of every join token.
+//! A [`RootCa`] is immutable and validated on construction. It keeps the exact bytes of the root
+//! bundle, because their digest is part of every join token.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,20 +11,18 @@ use data_encoding::HEXLOWER;
 use zeroize::Zeroizing;
 
 use super::cert::{CertError, Certificate, Roots, Verified};
+use super::cert::{Digest, sha256};
 use super::cross_sign::{self, CaRequest};
 use super::issue::{self, IssueError, NodeNames};
 use super::pem;
 use super::private_key::{KeyError, PrivateKey, SigningKey};
-use crate::identity::enroll::token::{Digest, sha256};
-use crate::identity::keys::ca_key::CaKeyError;
-use crate::identity::tls::TlsError;
 
-/// Life of a node certificate when the cluster does not say otherwise: 90 days.
+/// Default lifetime of a node certificate: 90 days.
 pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(2160 * 3600);
-/// Shortest life of a node certificate; less means the default.
+/// Minimum lifetime of a node certificate. Shorter settings select the default.
 pub const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Why a root CA cannot be used, or did not sign.
+/// An invalid root CA or a signing failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RootCaError {
     #[error("invalid root certificates: {0}")]
@@ -37,6 +34,7 @@ pub enum RootCaError {
     #[error("invalid intermediate chain: {0}")]
     Intermediates(CertError),
     #[error("must provide both a signing key and a signing cert, or neither")]
+    //@ IncompleteSigner
     HalfSigner,
     #[error("no valid signing CA certificates found")]
     NoSigningCertificate,
@@ -48,16 +46,11 @@ pub enum RootCaError {
     KeyMismatch,
     #[error("the first intermediate must have the same subject and public key as the signing cert")]
     IntermediateMismatch,
-    /// Only the trusted roots are known here; another manager or a later moment may sign.
+    /// The signing key is not available. A retry or another manager may succeed.
     #[error("no valid signer found")]
     NoSigner,
     #[error(transparent)]
     Issue(#[from] IssueError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The key is known, and encrypted.
-    #[error(transparent)]
-    CaKey(#[from] CaKeyError),
 }
 
 /// A CA key and its certificate.
@@ -88,29 +81,29 @@ impl fmt::Debug for RootCa {
     }
 }
 
-/// What a root CA is made from; all texts are PEM.
+/// The PEM-encoded inputs of [`RootCa::new`].
 #[derive(Clone, Copy, Default)]
 pub struct RootCaParts<'a> {
     pub roots: &'a [u8],
-    /// Certificate and private key that sign.
+    /// Signing certificate and private key.
     pub signing: Option<(&'a [u8], &'a [u8])>,
     /// Certificates appended to every issued one.
     pub intermediates: &'a [u8],
-    /// Life of issued node certificates; see [`node_lifetime`].
+    /// Lifetime of issued node certificates; see [`node_lifetime`].
     pub node_lifetime: Duration,
 }
 
-/// The life that node certificates get when a cluster asks for this one.
-pub fn node_lifetime(wanted: Duration) -> Duration {
-    if wanted < MIN_NODE_LIFETIME {
+/// Returns the effective node certificate lifetime for a configured value.
+pub fn node_lifetime(requested: Duration) -> Duration {
+    if requested < MIN_NODE_LIFETIME {
         DEFAULT_NODE_LIFETIME
     } else {
-        wanted
+        requested
     }
 }
 
 impl RootCa {
-    /// A new root CA with a new P-256 key that is kept in SEC1 form, as the peer does.
+    /// Generates a root CA with a P-256 key, stored as SEC1 like SwarmKit's.
     pub fn generate(now: SystemTime) -> Result<RootCa, RootCaError> {
         let key = PrivateKey::generate().map_err(IssueError::from)?;
         let certificate = issue::self_signed_root(&key, now)?;
@@ -125,7 +118,8 @@ impl RootCa {
         RootCa::new(parts, now)
     }
 
-    /// A CA that only trusts.
+    /// Creates a CA that can verify but not sign.
+    //@ from_roots
     pub fn trusting(roots_pem: &[u8], now: SystemTime) -> Result<RootCa, RootCaError> {
         let parts = RootCaParts {
             roots: roots_pem,
@@ -134,7 +128,7 @@ impl RootCa {
         RootCa::new(parts, now)
     }
 
-    /// Checks all parts and puts them together.
+    /// Validates `parts` and builds the CA.
     pub fn new(parts: RootCaParts<'_>, now: SystemTime) -> Result<RootCa, RootCaError> {
         let roots = check_roots(parts.roots, now)?;
         let intermediates = check_intermediates(&roots, parts.intermediates, now)?;
@@ -154,7 +148,7 @@ impl RootCa {
         })
     }
 
-    /// The trusted bundle, exactly as it was given.
+    /// Returns the exact bytes of the root bundle.
     pub fn roots_pem(&self) -> &[u8] {
         &self.roots_pem
     }
@@ -163,33 +157,32 @@ impl RootCa {
         &self.roots
     }
 
-    /// SHA-256 of the bundle: what join tokens carry.
+    /// Returns the SHA-256 of the root bundle, as used in join tokens.
     pub fn digest(&self) -> &Digest {
         &self.digest
     }
 
-    /// The digest as the cluster object shows it.
+    /// Returns the digest as `sha256:<hex>`, as stored in the cluster object.
     pub fn digest_text(&self) -> String {
         format!("sha256:{}", HEXLOWER.encode(&self.digest))
     }
 
-    /// The private key that signs, as PEM, and its certificate; absent if it is not known here.
+    /// Returns the signing certificate and private key as PEM, if available.
     pub fn signing_pem(&self) -> Option<(&[u8], &[u8])> {
         let signer = self.signer.as_ref()?;
         Some((&signer.certificate_pem, &signer.key_pem))
     }
 
-    /// Certificates that go along with every issued one, PEM; empty unless the root is being replaced.
+    /// Returns the PEM intermediates appended to issued certificates during a root rotation.
     pub fn intermediates_pem(&self) -> &[u8] {
         &self.intermediates_pem
     }
 
-    /// Whether this CA can sign.
     pub fn can_sign(&self) -> bool {
         self.signer.is_some()
     }
 
-    /// The same trust without the key.
+    /// Returns a copy without the signing key.
     pub fn without_signer(&self) -> RootCa {
         RootCa {
             signer: None,
@@ -229,24 +222,24 @@ impl RootCa {
         Ok(bundle)
     }
 
-    /// Vouches for another root: its certificate, signed by this CA's key. PEM in and out.
+    /// Cross-signs another root certificate. Input and output are PEM.
     pub fn cross_sign(&self, new_root_pem: &[u8]) -> Result<Vec<u8>, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
         let new_root = Certificate::parse_bundle(new_root_pem)
             .ok()
             .and_then(|bundle| bundle.into_iter().next())
             .ok_or(IssueError::UnreadableCa)?;
-        let made = cross_sign::cross_signed(&new_root, &signer.certificate, &signer.key)?;
-        Ok(pem::encode_certificates([made.der.as_slice()]))
+        let signed = cross_sign::cross_signed(&new_root, &signer.certificate, &signer.key)?;
+        Ok(pem::encode_certificates([signed.der.as_slice()]))
     }
 
-    /// What another authority needs for vouching for this CA.
+    /// Builds the request with which an external CA can cross-sign this one.
     pub fn ca_request(&self) -> Result<CaRequest, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
         Ok(cross_sign::ca_request(&signer.certificate, &signer.key)?)
     }
 
-    /// Judges a PEM bundle of a node against these roots.
+    /// Verifies a node's PEM bundle; see [`Roots::verify_bundle`].
     pub fn verify(
         &self,
         bundle_pem: &[u8],
@@ -258,8 +251,8 @@ impl RootCa {
     }
 }
 
-/// The roots must be readable, of supported kinds and valid now. Whether they signed themselves is not
-/// looked at: an intermediate CA may serve as a cluster's root.
+/// Checks that the roots parse, use supported algorithms and are currently valid. They need not be
+/// self-signed: an intermediate CA can be a cluster's root.
 fn check_roots(roots_pem: &[u8], now: SystemTime) -> Result<Roots, RootCaError> {
     let certificates = Certificate::parse_bundle(roots_pem).map_err(RootCaError::InvalidRoots)?;
     if certificates.is_empty() {
@@ -357,7 +350,6 @@ fn check_signer(
 
 #[cfg(test)]
 mod tests {
-    //! What the CA issues, what it accepts as a CA, and how it judges chains.
 
     use std::fs;
     use std::path::Path;
@@ -396,8 +388,8 @@ mod tests {
         Certificate::parse_bundle(bundle).unwrap().swap_remove(0)
     }
 
-    /// Text that OpenSSL prints for a certificate.
-    fn printed(pem: &[u8]) -> String {
+    /// Returns the output of `openssl x509 -text`.
+    fn openssl_text(pem: &[u8]) -> String {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cert"), pem).unwrap();
         openssl_ok(
@@ -408,8 +400,8 @@ mod tests {
         )
     }
 
-    /// A self-signed CA made by OpenSSL: certificate and key.
-    fn foreign_ca(dir: &Path, key_arguments: &[&str], days: &str) -> (Vec<u8>, Vec<u8>) {
+    /// Generates a self-signed CA certificate and key with OpenSSL.
+    fn openssl_ca(dir: &Path, key_arguments: &[&str], days: &str) -> (Vec<u8>, Vec<u8>) {
         let mut arguments = vec!["genpkey", "-out", "ca.key"];
         arguments.extend_from_slice(key_arguments);
         openssl_ok(dir, &arguments);
@@ -432,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generated_root_has_the_peers_profile() {
+    fn generated_root_matches_swarmkit_profile() {
         let root = RootCa::generate(now()).unwrap();
         let certificate = &root.roots().certificates()[0];
         assert_eq!(certificate.subject, certificate.issuer);
@@ -443,10 +435,10 @@ mod tests {
             7300 * 24 * HOUR
         );
         let age = unix_secs(now()) - certificate.not_before;
-        // Five minutes, counted from the beginning of the present one.
+        // Backdated five minutes from the start of the current minute.
         assert!((300..=361).contains(&age), "{age}");
         assert!(certificate.is_ca && certificate.is_signed_by(certificate));
-        let text = printed(root.roots_pem());
+        let text = openssl_text(root.roots_pem());
         for expected in [
             "Version: 3 (0x2)",
             "Signature Algorithm: ecdsa-with-SHA256",
@@ -474,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_request_but_its_key_is_taken() {
+    fn only_public_key_is_taken_from_csr() {
         let dir = tempfile::tempdir().unwrap();
         let arguments = [
             "req",
@@ -512,7 +504,7 @@ mod tests {
             let found = leaf(&issued);
             assert_eq!(found.dns_names, dns);
             assert!(!found.is_ca);
-            let text = printed(&issued);
+            let text = openssl_text(&issued);
             let subject = format!(
                 "Subject: CN={},OU={},O={}\n",
                 names(role).node_id,
@@ -546,25 +538,31 @@ mod tests {
     }
 
     #[test]
-    fn the_life_of_a_node_certificate() {
+    fn node_certificate_lifetime() {
         let root = RootCa::generate(now()).unwrap();
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
-        for (asked, given) in [
+        for (requested, expected) in [
             (Duration::from_secs(3600), HOUR),
             (Duration::from_secs(59 * 60), 90 * 24 * HOUR),
             (Duration::ZERO, 90 * 24 * HOUR),
         ] {
             let issued =
-                with_lifetime(&root, asked).issue_for_key(&key, names(Role::Worker), now());
+                with_lifetime(&root, requested).issue_for_key(&key, names(Role::Worker), now());
             let found = leaf(&issued.unwrap());
-            let here = unix_secs(now());
-            assert!((found.not_after - here - given).abs() <= 60, "{asked:?}");
-            assert!((here - HOUR - found.not_before).abs() <= 60, "{asked:?}");
+            let now_secs = unix_secs(now());
+            assert!(
+                (found.not_after - now_secs - expected).abs() <= 60,
+                "{requested:?}"
+            );
+            assert!(
+                (now_secs - HOUR - found.not_before).abs() <= 60,
+                "{requested:?}"
+            );
         }
     }
 
     #[test]
-    fn a_second_root_changes_the_digest() {
+    fn second_root_changes_digest() {
         let one = RootCa::generate(now()).unwrap();
         let two = RootCa::generate(now()).unwrap();
         let both = [one.roots_pem(), two.roots_pem()].concat();
@@ -576,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_cannot_be_signed() {
+    fn invalid_csrs_are_rejected() {
         let root = RootCa::generate(now()).unwrap();
         let key = PrivateKey::generate().unwrap();
         let good = issue::signing_request(&key).unwrap();
@@ -601,14 +599,14 @@ mod tests {
             let error = root.issue(bad, names(Role::Worker), now()).unwrap_err();
             assert!(error.to_string().contains("CSR Decode failed"), "{error}");
         }
-        let refused = root
+        let result = root
             .without_signer()
             .issue(&good, names(Role::Worker), now());
-        assert_eq!(refused, Err(RootCaError::NoSigner));
+        assert_eq!(result, Err(RootCaError::NoSigner));
     }
 
     #[test]
-    fn our_requests_have_no_names() {
+    fn csr_has_empty_subject() {
         let dir = tempfile::tempdir().unwrap();
         let csr = issue::signing_request(&PrivateKey::generate().unwrap()).unwrap();
         fs::write(dir.path().join("csr"), &csr).unwrap();
@@ -624,14 +622,14 @@ mod tests {
     }
 
     #[test]
-    fn foreign_roots_sign_and_their_names_survive() {
+    fn external_root_subject_is_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let csr = issue::signing_request(&PrivateKey::generate().unwrap()).unwrap();
         for arguments in [
             &["-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-384"][..],
             &["-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"],
         ] {
-            let (certificate, key) = foreign_ca(dir.path(), arguments, "400");
+            let (certificate, key) = openssl_ca(dir.path(), arguments, "400");
             let parts = RootCaParts {
                 roots: &certificate,
                 signing: Some((&certificate, &key)),
@@ -648,10 +646,10 @@ mod tests {
     }
 
     #[test]
-    fn a_p521_root_is_refused_by_name() {
+    fn p521_root_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let curve = ["-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-521"];
-        let (certificate, _) = foreign_ca(dir.path(), &curve, "400");
+        let (certificate, _) = openssl_ca(dir.path(), &curve, "400");
         let error = RootCa::trusting(&certificate, now())
             .unwrap_err()
             .to_string();
@@ -663,15 +661,15 @@ mod tests {
     }
 
     #[test]
-    fn weak_and_unknown_keys_are_refused() {
+    fn weak_and_unknown_keys_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let weak = ["-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:1024"];
-        let (certificate, _) = foreign_ca(dir.path(), &weak, "400");
+        let (certificate, _) = openssl_ca(dir.path(), &weak, "400");
         let error = RootCa::trusting(&certificate, now())
             .unwrap_err()
             .to_string();
         assert!(error.contains("unsupported RSA key parameters"), "{error}");
-        let (certificate, _) = foreign_ca(dir.path(), &["-algorithm", "ed25519"], "400");
+        let (certificate, _) = openssl_ca(dir.path(), &["-algorithm", "ed25519"], "400");
         let error = RootCa::trusting(&certificate, now())
             .unwrap_err()
             .to_string();
@@ -679,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_do_not_belong_together() {
+    fn inconsistent_parts_are_rejected() {
         let one = RootCa::generate(now()).unwrap();
         let two = RootCa::generate(now()).unwrap();
         let (one_certificate, one_key) = one.signing_pem().unwrap();
@@ -730,7 +728,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_are_judged_at_their_time() {
+    fn chain_verification_checks_validity_and_issuer() {
         let root = RootCa::generate(now() - Duration::from_secs(24 * 3600)).unwrap();
         let root = with_lifetime(&root, Duration::from_secs(3600));
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();

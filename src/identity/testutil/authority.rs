@@ -1,5 +1,4 @@
-//! A certificate authority outside of a cluster: a real HTTPS server that speaks the CFSSL protocol and can be
-//! told to misbehave.
+//! A CFSSL-compatible HTTPS server with injectable faults.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,22 +27,25 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::pem;
 use crate::identity::pki::private_key::PrivateKey;
 
-/// What the server answers.
+/// The server's response behavior.
 #[derive(Clone, Debug, PartialEq)]
+//@ Behavior
 pub enum Mood {
-    /// Signs, as the protocol says.
+    /// Signs the request.
     Signs,
-    /// This status code, and some text.
+    /// Returns this HTTP status.
     Fails(u16),
-    /// These bytes with status 200.
+    /// Returns this body with status 200.
+    //@ Returns
     Says(String),
-    /// Bytes without end.
+    /// Streams an endless body.
+    //@ StreamsForever
     Babbles,
-    /// Nothing.
+    /// Never responds.
     Hangs,
 }
 
-/// A running authority. It ends when dropped.
+/// A running external CA. It stops on drop.
 pub struct TestAuthority {
     pub url: String,
     shared: Arc<Shared>,
@@ -52,17 +54,17 @@ pub struct TestAuthority {
 
 struct Shared {
     root: RootCa,
-    mood: Mutex<Mood>,
+    behavior: Mutex<Mood>,
     requests: Mutex<Vec<Value>>,
 }
 
 impl TestAuthority {
-    /// An authority with this root and its key. It wants to see certificates from the same root.
+    /// Starts a CA that signs with `root` and requires client certificates from it.
     pub async fn start(root: &RootCa) -> TestAuthority {
         TestAuthority::start_for(root, root).await
     }
 
-    /// An authority with one root, for clients with certificates from another.
+    /// Starts a CA that signs with `root` and requires client certificates from `clients`.
     pub async fn start_for(root: &RootCa, clients: &RootCa) -> TestAuthority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -72,11 +74,11 @@ impl TestAuthority {
         };
         let shared = Arc::new(Shared {
             root: root.clone(),
-            mood: Mutex::new(Mood::Signs),
+            behavior: Mutex::new(Mood::Signs),
             requests: Mutex::default(),
         });
         let router = Router::new()
-            .route("/api/v1/cfssl/sign", post(answer))
+            .route("/api/v1/cfssl/sign", post(handle))
             .with_state(shared.clone());
         let serving = tokio::spawn(async move {
             axum::serve(listener, router).await.unwrap();
@@ -88,17 +90,17 @@ impl TestAuthority {
         }
     }
 
-    pub fn set(&self, mood: Mood) {
-        *self.shared.mood.lock() = mood;
+    pub fn set(&self, behavior: Mood) {
+        *self.shared.behavior.lock() = behavior;
     }
 
-    /// The requests so far.
+    /// Returns the requests received so far.
     pub fn requests(&self) -> Vec<Value> {
         self.shared.requests.lock().clone()
     }
 }
 
-/// TLS with a certificate for `localhost`; clients have to show one.
+/// Builds a mutual TLS acceptor for `localhost`.
 fn acceptor(root: &RootCa, clients: &RootCa) -> TlsAcceptor {
     let key = PrivateKey::generate().unwrap();
     let names = NodeNames {
@@ -150,11 +152,11 @@ impl axum::serve::Listener for TlsListener {
     }
 }
 
-async fn answer(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
+async fn handle(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
     let request: Value = serde_json::from_slice(&body).unwrap();
     shared.requests.lock().push(request.clone());
-    let mood = shared.mood.lock().clone();
-    match mood {
+    let behavior = shared.behavior.lock().clone();
+    match behavior {
         Mood::Signs => signed(&shared.root, &request).into_response(),
         Mood::Fails(code) => {
             let code = StatusCode::from_u16(code).unwrap();
@@ -162,8 +164,8 @@ async fn answer(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
         }
         Mood::Says(text) => text.into_response(),
         Mood::Babbles => {
-            let piece = || Ok::<_, io::Error>(Bytes::from_static(&[b' '; 4096]));
-            Body::from_stream(futures::stream::repeat_with(piece)).into_response()
+            let chunk = || Ok::<_, io::Error>(Bytes::from_static(&[b' '; 4096]));
+            Body::from_stream(futures::stream::repeat_with(chunk)).into_response()
         }
         Mood::Hangs => {
             tokio::time::sleep(Duration::from_secs(3600)).await;

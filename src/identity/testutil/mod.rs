@@ -1,4 +1,4 @@
-//! Credentials for tests: a root of its own, and nodes with certificates from it.
+//! Test credentials: a throwaway root CA and nodes with certificates from it.
 
 pub mod authority;
 
@@ -24,7 +24,7 @@ pub struct TestCluster {
     pub id: String,
 }
 
-/// A node's credentials and the state directory they lie in.
+/// A node's credentials and state directory.
 pub struct TestNode {
     pub security: Arc<SecurityConfig>,
     pub dir: TempDir,
@@ -44,12 +44,12 @@ impl TestCluster {
         }
     }
 
-    /// A certificate and key from this cluster's root.
+    /// Issues a certificate and key.
     pub fn pair(&self, node_id: &str, role: Role) -> NodePair {
         self.pair_of(node_id, role, &self.id)
     }
 
-    /// The same for another organization.
+    /// Issues a certificate and key for another organization.
     pub fn pair_of(&self, node_id: &str, role: Role, organization: &str) -> NodePair {
         let key = PrivateKey::generate().unwrap();
         let names = NodeNames {
@@ -66,12 +66,12 @@ impl TestCluster {
         }
     }
 
-    /// A node of this cluster.
+    /// Creates a node of this cluster.
     pub fn node(&self, node_id: &str, role: Role) -> TestNode {
         self.node_with(&self.pair(node_id, role), Clock::system())
     }
 
-    /// A node with this pair, which sees this time.
+    /// Creates a node with the given credentials and clock.
     pub fn node_with(&self, pair: &NodePair, clock: Clock) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let certificates = certificates_dir(dir.path());

@@ -1,12 +1,7 @@
-//! Dialling managers: TCP with TLS, unix sockets in plain HTTP/2 or with TLS that verifies nothing.
+//! Dialing managers over TCP or Unix sockets, and peer information for accepted connections.
 //!
-//! The name checked in a manager's certificate is its role or `swarm-ca`, never a host name. A channel reconnects by itself when its connection ends; each new connection shows
-//! the credentials of that moment. Dialling is bounded by [`DIAL_TIMEOUT`], TLS included.
-//!
-//! What is known about the other end of a connection, before anything is asked over it.
-//!
-//! The accept loop builds one [`Connection`] per accepted connection; every request on it carries a
-//! clone among its extensions.
+//! A manager's certificate is verified against `swarm-manager` or `swarm-ca`, never a host name.
+//! Channels reconnect automatically and present the current credentials each time.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -33,12 +28,12 @@ use crate::identity::clock::Clock;
 use crate::identity::pki::cert::{CertError, Certificate, Subject};
 use crate::identity::tls;
 
-/// Longest wait for a connection.
+/// Timeout for connecting, including the TLS handshake.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Port of a manager's address that names none.
+/// Default port of a manager's remote API.
 pub const DEFAULT_PORT: u16 = 2377;
 
-/// Where a manager listens.
+/// The address of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Address {
     /// `host:port`.
@@ -47,7 +42,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// A TCP address; [`DEFAULT_PORT`] is added if the text has no port.
+    /// Creates a TCP address, adding [`DEFAULT_PORT`] if `text` has no port.
     pub fn tcp(text: &str) -> Address {
         let bare_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
         if bare_v6 {
@@ -78,7 +73,7 @@ impl fmt::Display for Address {
 pub enum PeerName {
     /// Any manager.
     Manager,
-    /// A manager in its part as certificate authority, before this node has a certificate.
+    /// A manager acting as CA for a node that has no certificate yet.
     Ca,
 }
 
@@ -91,28 +86,29 @@ impl PeerName {
     }
 }
 
-/// How a connection is protected.
+/// The transport security of a connection.
 #[derive(Clone, Debug)]
+//@ TransportSecurity
 pub enum Protection {
-    /// Not at all: our own control socket.
+    /// No TLS, for the local control socket.
     Plain,
     Tls(Arc<ClientConfig>, PeerName),
 }
 
 impl Protection {
-    /// This node's certificate and roots, towards a manager.
+    /// Returns mutual TLS with this node's credentials.
     pub fn node(security: &SecurityConfig) -> Protection {
         Protection::Tls(security.client_config(), PeerName::Manager)
     }
 
-    /// TLS that verifies nothing: for a Docker Engine's control socket.
+    /// Returns TLS without server verification, for root downloads and Engine control sockets.
     pub fn unverified(clock: &Clock) -> Result<Protection, TlsError> {
         let config = tls::unverified_client_config(clock)?;
         Ok(Protection::Tls(Arc::new(config), PeerName::Manager))
     }
 }
 
-/// A manager that could not be reached.
+/// An error connecting to a manager.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot connect to {address}: {reason}")]
 pub struct ConnectError {
@@ -124,42 +120,42 @@ pub struct ConnectError {
 
 impl ConnectError {
     fn new(address: &Address, error: &(dyn Error + 'static)) -> ConnectError {
-        let refusal = tls_error(error);
+        let tls_failure = tls_error(error);
         ConnectError {
             address: address.clone(),
-            reason: match refusal {
-                Some(refusal) => refusal_text(refusal),
-                None => innermost(error),
+            reason: match tls_failure {
+                Some(tls_failure) => describe_tls_error(tls_failure),
+                None => root_cause(error),
             },
-            untrusted: matches!(refusal, Some(rustls::Error::InvalidCertificate(_))),
+            untrusted: matches!(tls_failure, Some(rustls::Error::InvalidCertificate(_))),
             refused: is_refused(error),
         }
     }
 
-    /// Whether the other system answered that nobody listens at the address: the process is not there.
+    /// Returns whether the connection was refused, which means that the process is not running.
     pub fn is_refused(&self) -> bool {
         self.refused
     }
 
-    /// Whether the certificate of the other side was refused: it belongs to another cluster, say.
+    /// Returns whether the server's certificate was rejected, for example as another cluster's.
     pub fn is_untrusted(&self) -> bool {
         self.untrusted
     }
 }
 
-/// Connects now.
+/// Connects to `address`.
 pub async fn connect(address: &Address, protection: Protection) -> Result<Channel, ConnectError> {
-    let dialler = dialler(address.clone(), protection.clone());
+    let dialer = dialer(address.clone(), protection.clone());
     endpoint(&protection)
-        .connect_with_connector(dialler)
+        .connect_with_connector(dialer)
         .await
         .map_err(|error| ConnectError::new(address, &error))
 }
 
-/// Connects at the first request.
+/// Returns a channel that connects on first use.
 pub fn connect_lazy(address: &Address, protection: Protection) -> Channel {
-    let dialler = dialler(address.clone(), protection.clone());
-    endpoint(&protection).connect_with_connector_lazy(dialler)
+    let dialer = dialer(address.clone(), protection.clone());
+    endpoint(&protection).connect_with_connector_lazy(dialer)
 }
 
 /// Connects to a manager over TCP with this node's certificate.
@@ -170,17 +166,17 @@ pub async fn connect_manager(
     connect(&Address::tcp(address), Protection::node(security)).await
 }
 
-/// The same, and `closed` is called whenever a connection of the channel has ended, for whatever reason. A
-/// process that dies closes its connections at once, so this is the first thing that is known of it.
+/// Connects like [`connect_manager`] and calls `closed` whenever a connection ends. That is the
+/// earliest sign that the remote process has died.
 pub async fn connect_watched(
     security: &SecurityConfig,
     address: &str,
     closed: OnClose,
 ) -> Result<Channel, ConnectError> {
     let (address, protection) = (Address::tcp(address), Protection::node(security));
-    let dialler = dialler(address.clone(), protection.clone());
-    let watched = dialler.map_response(move |dialled: Dialled| {
-        let inner = dialled.into_inner();
+    let dialer = dialer(address.clone(), protection.clone());
+    let watched = dialer.map_response(move |io: DialedIo| {
+        let inner = io.into_inner();
         let closed = closed.clone();
         let watched: Box<dyn Io> = Box::new(Watched { inner, closed });
         TokioIo::new(watched)
@@ -191,17 +187,17 @@ pub async fn connect_watched(
         .map_err(|error| ConnectError::new(&address, &error))
 }
 
-/// Connects to one of our control sockets.
+/// Connects to a `swarmd` control socket.
 pub async fn connect_control(path: &Path) -> Result<Channel, ConnectError> {
     connect(&Address::Unix(path.to_owned()), Protection::Plain).await
 }
 
-/// Unread bytes that all answers on a connection may have together. Calls of many share one: a few whose readers stand
-/// still must not use it up. Each answer has its own limit, 2 MiB.
+/// HTTP/2 connection window. Many calls share a connection, each with a 2 MiB stream window, so it
+/// must be large enough that a few stalled readers cannot exhaust it.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
-/// Requests name the expected server, which peers neither check nor route by. The scheme says nothing
-/// about TLS; that is the dialler's business.
+/// Builds the endpoint. Servers ignore the authority, and the scheme is `http` because the dialer
+/// adds TLS.
 fn endpoint(protection: &Protection) -> Endpoint {
     let origin = match protection {
         Protection::Tls(_, PeerName::Ca) => "http://swarm-ca",
@@ -213,12 +209,12 @@ fn endpoint(protection: &Protection) -> Endpoint {
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-type Dialled = TokioIo<Box<dyn Io>>;
+type DialedIo = TokioIo<Box<dyn Io>>;
 
-/// Is told that a connection has ended.
+/// A callback invoked when a connection closes.
 pub type OnClose = Arc<dyn Fn() + Send + Sync>;
 
-/// A connection that tells when it is dropped; whoever uses it does that as soon as it is closed.
+/// A stream that invokes a callback on drop. hyper drops it as soon as the connection closes.
 struct Watched {
     inner: Box<dyn Io>,
     closed: OnClose,
@@ -258,41 +254,41 @@ impl AsyncWrite for Watched {
     }
 }
 
-fn dialler(
+fn dialer(
     address: Address,
     protection: Protection,
 ) -> impl tower::Service<
     http::Uri,
-    Response = Dialled,
+    Response = DialedIo,
     Error = io::Error,
-    Future = futures::future::BoxFuture<'static, io::Result<Dialled>>,
+    Future = futures::future::BoxFuture<'static, io::Result<DialedIo>>,
 > + Send
 + Clone {
     tower::service_fn(move |_uri| {
-        let dialling = dial(address.clone(), protection.clone());
+        let dialing = dial(address.clone(), protection.clone());
         let bounded: futures::future::BoxFuture<'static, _> = Box::pin(async move {
-            tokio::time::timeout(DIAL_TIMEOUT, dialling)
+            tokio::time::timeout(DIAL_TIMEOUT, dialing)
                 .await
-                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in 5 s"))?
+                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s"))?
         });
         bounded
     })
 }
 
-async fn dial(address: Address, protection: Protection) -> io::Result<Dialled> {
+async fn dial(address: Address, protection: Protection) -> io::Result<DialedIo> {
     let stream: Box<dyn Io> = match address {
-        Address::Unix(path) => protect(UnixStream::connect(path).await?, protection).await?,
+        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, protection).await?,
         Address::Tcp(address) => {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             keep_alive(&stream)?;
-            protect(stream, protection).await?
+            wrap_tls(stream, protection).await?
         }
     };
     Ok(TokioIo::new(stream))
 }
 
-async fn protect(stream: impl Io + 'static, protection: Protection) -> io::Result<Box<dyn Io>> {
+async fn wrap_tls(stream: impl Io + 'static, protection: Protection) -> io::Result<Box<dyn Io>> {
     match protection {
         Protection::Plain => Ok(Box::new(stream)),
         Protection::Tls(config, name) => {
@@ -303,8 +299,7 @@ async fn protect(stream: impl Io + 'static, protection: Protection) -> io::Resul
     }
 }
 
-/// Lets the system notice a peer that vanished without a word: first probe after a minute, then
-/// every 15 s.
+/// Enables TCP keepalive: the first probe after 60 s, then every 15 s.
 pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -313,8 +308,7 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The cause at the bottom, which says what happened.
-fn innermost(error: &(dyn Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;
@@ -322,7 +316,6 @@ fn innermost(error: &(dyn Error + 'static)) -> String {
     cause.to_string()
 }
 
-/// Whether the other system said that nobody listens.
 fn is_refused(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(found) = cause {
@@ -335,10 +328,10 @@ fn is_refused(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
-/// What a TLS error says. Whose time is over is told in words that can be compared with a clock.
-fn refusal_text(refusal: &rustls::Error) -> String {
+/// Describes a TLS error, with readable timestamps for validity errors.
+fn describe_tls_error(tls_failure: &rustls::Error) -> String {
     use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
-    let (time, end, limit) = match refusal {
+    let (time, end, limit) = match tls_failure {
         rustls::Error::InvalidCertificate(ExpiredContext { time, not_after }) => {
             (time, "after", not_after)
         }
@@ -352,45 +345,45 @@ fn refusal_text(refusal: &rustls::Error) -> String {
         time::rfc3339_secs(seconds)
     };
     format!(
-        "its certificate is not valid {end} {}, and the clock here shows {}: set the clocks of both machines right",
+        "server certificate is not valid {end} {} (local time is {}); check the clocks of \
+         both machines",
         text(limit),
         text(time)
     )
 }
 
-/// The error of the TLS handshake among the causes, which I/O errors carry inside.
+/// Finds the rustls error wrapped by an I/O error in the source chain.
 pub(crate) fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     let mut cause = Some(error);
     while let Some(found) = cause {
         let inner = found
             .downcast_ref::<io::Error>()
             .and_then(io::Error::get_ref);
-        if let Some(refusal) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-            return Some(refusal);
+        if let Some(tls_failure) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+            return Some(tls_failure);
         }
         cause = found.source();
     }
     None
 }
 
-/// The other end of a connection. Cheap to clone.
+/// The peer of an accepted connection, attached to each request as an extension. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Address of the other end; `None` on the control socket.
+    /// Peer address; `None` on the control socket.
     pub remote_addr: Option<SocketAddr>,
     /// True on the control socket.
     pub local: bool,
-    /// The certificates that the other end presented, DER, leaf first. They verified against the
-    /// trusted roots when the connection was made. Empty for anonymous callers.
+    /// The peer's certificates, leaf first, as verified during the handshake. Empty if anonymous.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// Names in the leaf; absent without certificate or if a name is missing from it.
+    /// Identity in the leaf certificate, if present and complete.
     pub subject: Option<Arc<Subject>>,
     /// Closes this connection when cancelled.
     pub close: CancellationToken,
 }
 
 impl Connection {
-    /// A connection on the control socket.
+    /// Describes a control socket connection.
     pub fn local(close: CancellationToken) -> Connection {
         Connection {
             remote_addr: None,
@@ -401,7 +394,7 @@ impl Connection {
         }
     }
 
-    /// A connection over the network with the certificates that were presented and verified.
+    /// Describes a network connection whose `chain` has been verified.
     pub fn remote(
         remote_addr: SocketAddr,
         chain: &[CertificateDer<'_>],
@@ -420,7 +413,7 @@ impl Connection {
         })
     }
 
-    /// Whether a certificate was presented.
+    /// Returns whether the peer presented a certificate.
     pub fn has_certificate(&self) -> bool {
         !self.chain.is_empty()
     }
@@ -431,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_port_is_added() {
+    fn missing_port_is_added() {
         for (text, address) in [
             ("10.0.0.1", "10.0.0.1:2377"),
             ("10.0.0.1:99", "10.0.0.1:99"),
@@ -445,9 +438,9 @@ mod tests {
         }
     }
 
-    // What a closed port says is told apart from every other failure: it alone means that a process has ended.
+    // Only a refused connection shows that the process has exited.
     #[tokio::test]
-    async fn a_closed_port_refuses() {
+    async fn refused_connection_is_distinguished() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let accepting = tokio::spawn(async move { drop(listener.accept().await) });
@@ -457,7 +450,7 @@ mod tests {
             let protection = Protection::unverified(&clock).unwrap();
             let error = connect(&address, protection).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
-            // The first one was cut off in the handshake.
+            // The first connection was closed during the handshake.
             accepting.abort();
             while !accepting.is_finished() {
                 tokio::task::yield_now().await;

@@ -1,15 +1,12 @@
-//! TLS configurations: versions, verification, and credentials that can be replaced while running.
+//! Mutual TLS with credentials that can be replaced at runtime.
 //!
-//! Facts of spec 01 section 6 and spec 02 section 8: TLS 1.2 and 1.3, ALPN `h2` always selected, no
-//! session resumption (a resumed session would skip the current roots), an empty list of acceptable
-//! CA names (a Go client then always sends its certificate), client certificates optional but, if
-//! presented, verified.
+//! The trusted roots and the node certificate are swapped atomically. The rustls configurations
+//! look them up on each handshake, so they never need rebuilding; established connections are
+//! unaffected.
 //!
-//! A node's credentials while it runs: trusted roots, own certificate, and their replacement.
-//!
-//! Root pool and certificate are held together and swapped as one. New TLS handshakes use the new
-//! values, existing connections are left alone. The TLS configurations handed
-//! out here look up the current credentials at each handshake, so they never need to be rebuilt.
+//! Connections use TLS 1.2 or 1.3 with ALPN `h2`. Session resumption is disabled because it would
+//! skip verification against the current roots. Client certificates are optional but verified if
+//! present. The server sends no CA name hints, so that Go clients always send their certificate.
 
 pub mod connect;
 #[cfg(test)]
@@ -47,15 +44,15 @@ use crate::api::types::{NodeRole, NodeTlsInfo};
 
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub const ALPN: &[u8] = b"h2";
-/// What external certificate authorities are spoken to with.
+/// The protocol for external CAs.
 const HTTP1: &[u8] = b"http/1.1";
 
-/// A TLS configuration that could not be made.
+/// An error building a TLS configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("TLS cannot be set up: {0}")]
+#[error("cannot configure TLS: {0}")]
 pub struct TlsError(String);
 
-fn broken(error: impl std::fmt::Display) -> TlsError {
+fn config_error(error: impl std::fmt::Display) -> TlsError {
     TlsError(error.to_string())
 }
 
@@ -63,7 +60,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// What the handshakes of one set of credentials need.
+/// The certified key and verifiers for one set of credentials.
 #[derive(Clone, Debug)]
 pub struct Handshake {
     key: Arc<CertifiedKey>,
@@ -72,7 +69,6 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Prepares a root pool and an own certificate with its key.
     pub fn new(
         root: &RootCa,
         verified: &Verified,
@@ -83,7 +79,7 @@ impl Handshake {
             .iter()
             .map(|certificate| CertificateDer::from(certificate.der.clone()))
             .collect();
-        let key = CertifiedKey::from_der(chain, key, &provider()).map_err(broken)?;
+        let key = CertifiedKey::from_der(chain, key, &provider()).map_err(config_error)?;
         let (clients, servers) = verifiers(root, verified)?;
         Ok(Handshake {
             key: Arc::new(key),
@@ -92,7 +88,7 @@ impl Handshake {
         })
     }
 
-    /// The same certificate with another root pool.
+    /// Returns a copy that trusts `root` instead.
     pub fn with_root(&self, root: &RootCa, own: &Verified) -> Result<Handshake, TlsError> {
         let (clients, servers) = verifiers(root, own)?;
         Ok(Handshake {
@@ -105,29 +101,30 @@ impl Handshake {
 
 type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
 
-/// Others are trusted if their certificates come from the roots, or from an authority in the own chain that the
-/// roots vouch for. The latter is the next root while one replaces another: a node that was away when that ended
-/// still knows the old root only, and others no longer show by whom the new one was vouched for.
+/// Builds verifiers that trust the roots and any CA in the node's own chain that chains to them.
+///
+/// The latter is the cross-signed new root during a rotation. A node that missed the end of the
+/// rotation still has only the old root, while its peers no longer send the intermediate.
 fn verifiers(root: &RootCa, own: &Verified) -> Result<Verifiers, TlsError> {
     let authorities = own.bundle.get(1..).unwrap_or_default();
-    let vouched_for = authorities
+    let cross_signed = authorities
         .iter()
         .filter(|authority| authority.is_ca && root.roots().reaches(authority, authorities));
-    let trusted = root.roots().certificates().iter().chain(vouched_for);
-    let trusted = Roots::new(trusted.cloned().collect()).map_err(broken)?;
+    let trusted = root.roots().certificates().iter().chain(cross_signed);
+    let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
     let store = Arc::new(trusted.to_store());
     let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), provider())
         .allow_unauthenticated()
         .clear_root_hint_subjects()
         .build()
-        .map_err(broken)?;
+        .map_err(config_error)?;
     let servers = WebPkiServerVerifier::builder_with_provider(store, provider())
         .build()
-        .map_err(broken)?;
+        .map_err(config_error)?;
     Ok((clients, servers))
 }
 
-/// The credentials of this moment, asked at each handshake.
+/// A rustls resolver and verifier that delegates to the current credentials.
 #[derive(Clone, Debug)]
 struct Current(Arc<ArcSwap<Credentials>>);
 
@@ -239,8 +236,8 @@ impl ServerCertVerifier for Current {
     }
 }
 
-/// Accepts any server certificate, but still checks that the server holds its key. For the download of
-/// the root certificates, whose digest is checked instead, and for local sockets.
+/// A verifier that accepts any certificate but checks possession of its key. Used for local sockets
+/// and for the root download, which is verified by digest instead.
 #[derive(Debug)]
 struct AnyServer(Arc<CryptoProvider>);
 
@@ -281,7 +278,7 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// The server side of a manager, for the remote port and the control socket.
+/// Builds the server configuration for the remote API and the control socket.
 pub(super) fn server_config(
     credentials: Arc<ArcSwap<Credentials>>,
     clock: &Clock,
@@ -289,7 +286,7 @@ pub(super) fn server_config(
     let current = Arc::new(Current(credentials));
     let mut config = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .with_client_cert_verifier(current.clone())
         .with_cert_resolver(current);
     config.alpn_protocols = vec![ALPN.to_vec()];
@@ -298,7 +295,7 @@ pub(super) fn server_config(
     Ok(config)
 }
 
-/// The client side of a node with a certificate.
+/// Builds the client configuration of a node that has a certificate.
 pub(super) fn node_client_config(
     credentials: Arc<ArcSwap<Credentials>>,
     clock: &Clock,
@@ -306,15 +303,15 @@ pub(super) fn node_client_config(
     let current = Arc::new(Current(credentials));
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .dangerous()
         .with_custom_certificate_verifier(current.clone())
         .with_client_cert_resolver(current);
     Ok(finish(config))
 }
 
-/// The client side of a manager towards an external certificate authority: own certificate of that moment,
-/// servers verified against these roots and the name that is dialled.
+/// Builds a client configuration that verifies an external CA's host name against `roots`.
+//@ external_ca_client_config
 pub(super) fn outside_client_config(
     credentials: Arc<ArcSwap<Credentials>>,
     roots: &Roots,
@@ -322,7 +319,7 @@ pub(super) fn outside_client_config(
 ) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .with_root_certificates(roots.to_store())
         .with_client_cert_resolver(Arc::new(Current(credentials)));
     let mut config = finish(config);
@@ -330,17 +327,17 @@ pub(super) fn outside_client_config(
     Ok(config)
 }
 
-/// A client that trusts these roots and shows no certificate: for the first certificate of a node.
+/// Builds a client configuration without a certificate, for a node that is joining.
 pub fn anonymous_client_config(root: &RootCa, clock: &Clock) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .with_root_certificates(root.roots().to_store())
         .with_no_client_auth();
     Ok(finish(config))
 }
 
-/// A client that trusts these roots and shows this certificate bundle.
+/// Builds a client configuration with a fixed certificate.
 pub fn client_config_with(
     root: &RootCa,
     certificates: Vec<CertificateDer<'static>>,
@@ -349,18 +346,18 @@ pub fn client_config_with(
 ) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .with_root_certificates(root.roots().to_store())
         .with_client_auth_cert(certificates, key)
-        .map_err(broken)?;
+        .map_err(config_error)?;
     Ok(finish(config))
 }
 
-/// A client that verifies nothing and shows no certificate.
+/// Builds a client configuration without server verification or a certificate.
 pub fn unverified_client_config(clock: &Clock) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
-        .map_err(broken)?
+        .map_err(config_error)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyServer(provider())))
         .with_no_client_auth();
@@ -376,7 +373,7 @@ fn finish(mut config: ClientConfig) -> ClientConfig {
 /// Name of the trusted bundle in a state directory's `certificates/`.
 const ROOT_NAME: &str = "swarm-root-ca.crt";
 
-/// Why credentials cannot be used or replaced.
+/// An error loading or replacing credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
     #[error("no valid certificates found for TLS configuration: {0}")]
@@ -393,7 +390,7 @@ pub enum SecurityError {
     File(#[from] FileError),
 }
 
-/// Trusted roots and own certificate at one moment. Immutable.
+/// An immutable snapshot of the trusted roots and the node certificate.
 #[derive(Debug)]
 pub struct Credentials {
     root: Arc<RootCa>,
@@ -434,7 +431,7 @@ impl Credentials {
         })
     }
 
-    /// The trusted roots, and the signer if this node knows it.
+    /// Returns the trusted roots, with the signer if this node has it.
     pub fn root(&self) -> &Arc<RootCa> {
         &self.root
     }
@@ -443,17 +440,17 @@ impl Credentials {
         &self.subject.node_id
     }
 
-    /// The organization in the certificate.
+    /// Returns the certificate's organization.
     pub fn cluster_id(&self) -> &str {
         &self.subject.organization
     }
 
-    /// The role in the certificate; a certificate with another unit counts as a worker's.
+    /// Returns the certificate's role. An unknown OU counts as a worker.
     pub fn role(&self) -> Role {
         self.subject.role.unwrap_or(Role::Worker)
     }
 
-    /// The role as the API's enum.
+    /// Returns the role as the protobuf enum.
     pub fn node_role(&self) -> NodeRole {
         match self.role() {
             Role::Worker => NodeRole::Worker,
@@ -461,31 +458,31 @@ impl Credentials {
         }
     }
 
-    /// A renewed certificate as this node is to show it, PEM. If the old root vouched for the issuer in the present
-    /// bundle and does not in the new one, it is made to: whoever was away when the old root was given up
-    /// still finds this node trustworthy.
+    /// Appends the current intermediates to a renewed PEM certificate that has the same issuer but
+    /// lacks them. Nodes that missed the end of a root rotation can then still verify this node.
+    //@ with_intermediates
     pub fn with_voucher(&self, renewed_pem: &[u8]) -> Vec<u8> {
         let mut bundle = pem::normalize_bundle(renewed_pem);
         if let Ok([leaf]) = Certificate::parse_bundle(&bundle).as_deref()
             && let Some(issuer) = self.verified.bundle.get(1)
             && leaf.is_signed_by(issuer)
         {
-            let vouchers = self.verified.bundle.iter().skip(1);
+            let intermediates = self.verified.bundle.iter().skip(1);
             bundle.extend(pem::encode_certificates(
-                vouchers.map(|voucher| voucher.der.as_slice()),
+                intermediates.map(|certificate| certificate.der.as_slice()),
             ));
         }
         bundle
     }
 
-    /// Validity of the own certificate, seconds since 1970.
+    /// Returns `(not_before, not_after)` of the node certificate, in Unix seconds.
     pub fn validity(&self) -> (i64, i64) {
         self.verified
             .leaf()
             .map_or((0, 0), |leaf| (leaf.not_before, leaf.not_after))
     }
 
-    /// What the node tells the cluster about its trust and the issuer of its certificate.
+    /// Returns the trust root and issuer that the node reports in its description.
     pub fn tls_info(&self) -> NodeTlsInfo {
         NodeTlsInfo {
             trust_root: self.root.roots_pem().to_vec(),
@@ -507,8 +504,8 @@ fn private_key(key: &PrivateKey) -> Result<PrivateKeyDer<'static>, SecurityError
 /// The credentials of a running node, and the files they come from.
 pub struct SecurityConfig {
     current: Arc<ArcSwap<Credentials>>,
-    /// Serialises replacements.
-    replacing: Mutex<()>,
+    /// Serializes replacements.
+    replace_lock: Mutex<()>,
     changes: watch::Sender<Arc<Credentials>>,
     key_file: Arc<KeyFile>,
     dir: PathBuf,
@@ -527,8 +524,8 @@ impl std::fmt::Debug for SecurityConfig {
 }
 
 impl SecurityConfig {
-    /// Credentials from a pair that has been read or written through `key_file`. `dir` is the state
-    /// directory's `certificates/`.
+    /// Verifies `pair`, which must match the content of `key_file`, against `root`. `dir` is the
+    /// state directory's `certificates/`.
     pub fn new(
         dir: &Path,
         key_file: Arc<KeyFile>,
@@ -544,7 +541,7 @@ impl SecurityConfig {
             server: Arc::new(server_config(current.clone(), &clock)?),
             client: Arc::new(node_client_config(current.clone(), &clock)?),
             current,
-            replacing: Mutex::new(()),
+            replace_lock: Mutex::new(()),
             changes: watch::Sender::new(first),
             key_file,
             dir: dir.to_owned(),
@@ -553,7 +550,7 @@ impl SecurityConfig {
         })
     }
 
-    /// The same with passphrases over the CA key in the cluster object.
+    /// Sets the passphrases for the CA key in the cluster object.
     pub fn with_ca_passphrases(self, ca_passphrases: Arc<CaPassphrases>) -> SecurityConfig {
         SecurityConfig {
             ca_passphrases,
@@ -561,17 +558,17 @@ impl SecurityConfig {
         }
     }
 
-    /// What opens and protects the CA key in the cluster object.
+    /// Returns the passphrases for the CA key in the cluster object.
     pub fn ca_passphrases(&self) -> &Arc<CaPassphrases> {
         &self.ca_passphrases
     }
 
-    /// The credentials now.
+    /// Returns the current credentials.
     pub fn current(&self) -> Arc<Credentials> {
         self.current.load_full()
     }
 
-    /// Shows the current credentials and every replacement.
+    /// Subscribes to credential changes.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Credentials>> {
         self.changes.subscribe()
     }
@@ -584,40 +581,40 @@ impl SecurityConfig {
         &self.clock
     }
 
-    /// TLS for accepting connections: own certificate, optional client certificates, ALPN `h2`.
+    /// Returns the TLS configuration for accepting connections.
     pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
         self.server.clone()
     }
 
-    /// TLS for dialling managers: own certificate, trusted roots, ALPN `h2`.
+    /// Returns the TLS configuration for dialing managers.
     pub fn client_config(&self) -> Arc<rustls::ClientConfig> {
         self.client.clone()
     }
 
-    /// TLS for dialling an external certificate authority: own certificate, its roots.
+    /// Returns a TLS configuration for dialing an external CA with these roots.
+    //@ external_ca_client_config
     pub fn outside_client_config(&self, roots: &Roots) -> Result<rustls::ClientConfig, TlsError> {
         outside_client_config(self.current.clone(), roots, &self.clock)
     }
 
-    /// Trusts other roots from now on and saves them. Refused unless the own certificate verifies
-    /// under them.
+    /// Persists and switches to new roots. Fails if they do not verify the node certificate.
     pub fn replace_root(&self, root: RootCa) -> Result<(), SecurityError> {
-        let _alone = self.replacing.lock();
-        let now = self.current();
+        let _guard = self.replace_lock.lock();
+        let current = self.current();
         let verified = root
             .roots()
-            .verify_bundle(now.verified.bundle.clone(), self.clock.now(), false)
+            .verify_bundle(current.verified.bundle.clone(), self.clock.now(), false)
             .map_err(SecurityError::RootMismatch)?;
-        let handshake = now.handshake.with_root(&root, &verified)?;
+        let handshake = current.handshake.with_root(&root, &verified)?;
         save_root(&self.dir, root.roots_pem())?;
         let next = Credentials::assemble(Arc::new(root), verified, handshake)?;
         self.publish(next);
         Ok(())
     }
 
-    /// Uses a new certificate and key from now on. They have been verified and written before.
+    /// Switches to a new certificate and key, which the caller has already persisted.
     pub fn replace_certificate(&self, pair: &NodePair) -> Result<(), SecurityError> {
-        let _alone = self.replacing.lock();
+        let _guard = self.replace_lock.lock();
         let root = self.current().root.clone();
         let next = Credentials::new(root, pair, &self.clock, false)?;
         self.publish(next);
@@ -631,12 +628,12 @@ impl SecurityConfig {
     }
 }
 
-/// Path of the trusted bundle.
+/// Returns the path of the root bundle in `dir`.
 pub fn root_path(dir: &Path) -> PathBuf {
     dir.join(ROOT_NAME)
 }
 
-/// Writes the trusted bundle, byte for byte.
+/// Writes the root bundle verbatim.
 pub fn save_root(dir: &Path, roots_pem: &[u8]) -> Result<(), FileError> {
     files::ensure_dir(dir, files::PUBLIC_DIR)?;
     files::write_atomic(&root_path(dir), roots_pem, files::PUBLIC_FILE)

@@ -4,7 +4,7 @@ use super::*;
 use crate::identity::testutil::TestCluster;
 
 #[tokio::test]
-async fn replacements_are_seen() {
+async fn subscribers_see_replacements() {
     let cluster = TestCluster::new();
     let node = cluster.node("node", Role::Worker);
     let mut changes = node.security.subscribe();
@@ -13,7 +13,7 @@ async fn replacements_are_seen() {
     node.security.replace_certificate(&promoted).unwrap();
     changes.changed().await.unwrap();
     assert_eq!(changes.borrow_and_update().role(), Role::Manager);
-    assert_eq!(before.role(), Role::Worker, "what was handed out stays");
+    assert_eq!(before.role(), Role::Worker, "snapshots are immutable");
 
     // Another root, under which the certificate still verifies.
     let other = TestCluster::new();
@@ -29,7 +29,7 @@ async fn replacements_are_seen() {
 }
 
 #[test]
-fn a_root_that_does_not_fit_is_refused() {
+fn mismatched_root_is_rejected() {
     let node = TestCluster::new().node("node", Role::Worker);
     let before = node.security.current();
     let error = node
@@ -48,13 +48,13 @@ fn a_root_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn certificates_without_names() {
+fn certificate_without_common_name_is_rejected() {
     let cluster = TestCluster::new();
     let pair = cluster.pair_of("", Role::Worker, &cluster.id);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();
-    let made = SecurityConfig::new(dir.path(), key_file, root, &pair, Clock::system(), false);
-    let error = made.unwrap_err().to_string();
+    let result = SecurityConfig::new(dir.path(), key_file, root, &pair, Clock::system(), false);
+    let error = result.unwrap_err().to_string();
     assert_eq!(error, "no valid subject names found for TLS configuration");
 }

@@ -1,11 +1,11 @@
-//! Compares the states of all managers, so that damage shows while there are good copies of what it hit.
+//! Periodic comparison of the managers' states, to detect corruption while good copies exist.
 //!
-//! From time to time the leader marks the log and asks every member for the fingerprint of its objects right
-//! after the mark (`storage::fingerprint`). What the majority of the group holds is the truth, whoever leads: a
-//! leader that holds something else hands leadership over, because it would answer and decide from a wrong
-//! state. The last report stands in `Admin.Status`, and what is wrong in the log, with the way out.
+//! The leader appends a marker entry and asks each member for the hash of its objects at that index
+//! ([`crate::storage::inspect::state_hash`]). The majority's hash is taken as correct. A leader
+//! that disagrees with it transfers leadership, since it would serve and decide from a wrong state.
+//! The result is logged and reported in `Admin.Status`.
 //!
-//! Never does: change an object, or take a member out. Docker Engines know no fingerprints and are left out.
+//! The check never modifies objects or membership. Docker Engine managers do not support it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,94 +30,97 @@ use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{Fingerprints, StateHash};
 
-/// From the beginning of a term to its first comparison: a new leader has other things to do, but one that took over
-/// from a damaged one should soon say so.
-const FIRST_AFTER: Duration = Duration::from_secs(60);
-/// From one comparison to the next. Each reads all objects of every manager, some seconds for a million.
+/// Delay before a term's first check. It avoids the busy start of the term but still reports a
+/// corrupt predecessor promptly.
+const INITIAL_DELAY: Duration = Duration::from_secs(60);
+/// Interval between checks. Each reads every object, which takes seconds per million.
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// How long a member may take to read its objects.
+/// Timeout for hashing the local state.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long another member is waited for: it reads at the same time, and may be busier.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for another member, which hashes concurrently and may be busier.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The raft group as this service needs it.
+/// The raft operations that the consistency check needs.
 pub trait Peers: Send + Sync + 'static {
-    /// This manager's raft ID.
+    /// Returns this manager's raft ID.
     fn raft_id(&self) -> u64;
-    /// All members; `None` if this node is not (or no longer) one.
+    /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
-    /// Asks another member for its fingerprint after the entry `index`.
+    /// Requests a member's state hash at `index`.
+    //@ request_hash
     fn ask(&self, member: &Member, index: u64) -> BoxFuture<'static, Answer>;
-    /// Hands leadership to another member; done when another leader is known.
+    /// Transfers leadership. Completes when another leader is known.
     fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
-/// What is known of one member's state.
+/// The state reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
+//@ MemberState
 pub enum Answer {
-    Holds(StateHash),
-    /// Its objects cannot be read.
-    Damaged(String),
-    /// It did not answer; nothing is known.
-    Silent(String),
+    Hash(StateHash),
+    /// The member cannot read its objects.
+    Corrupt(String),
+    /// The member did not respond.
+    Unknown(String),
 }
 
-/// What comes of the answers.
+/// The result of comparing the members' states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// All that answered hold the same.
+pub enum Comparison {
+    /// All responding members agree.
     Same,
-    /// The majority holds this, and somebody else does not.
+    /// A majority has this hash, but at least one member does not.
     Different(StateHash),
-    /// They differ, and no majority holds the same.
+    /// The members disagree and no hash has a majority.
     NoMajority,
 }
 
-impl Verdict {
+impl Comparison {
     pub fn name(self) -> &'static str {
         match self {
-            Verdict::Same => "same",
-            Verdict::Different(_) => "different",
-            Verdict::NoMajority => "no majority",
+            Comparison::Same => "same",
+            Comparison::Different(_) => "different",
+            Comparison::NoMajority => "no majority",
         }
     }
 
-    /// Judges the answers of all members.
-    pub fn of<'a>(answers: impl IntoIterator<Item = &'a Answer>) -> Verdict {
-        let (mut members, mut damaged) = (0, false);
-        let mut holders = BTreeMap::<StateHash, usize>::new();
-        for answer in answers {
+    /// Compares the states of all members.
+    pub fn of<'a>(states: impl IntoIterator<Item = &'a Answer>) -> Comparison {
+        let (mut members, mut corrupt) = (0, false);
+        let mut counts = BTreeMap::<StateHash, usize>::new();
+        for state in states {
             members += 1;
-            match answer {
-                Answer::Holds(fingerprint) => *holders.entry(*fingerprint).or_default() += 1,
-                Answer::Damaged(_) => damaged = true,
-                Answer::Silent(_) => {}
+            match state {
+                Answer::Hash(fingerprint) => *counts.entry(*fingerprint).or_default() += 1,
+                Answer::Corrupt(_) => corrupt = true,
+                Answer::Unknown(_) => {}
             }
         }
-        if holders.len() + usize::from(damaged) < 2 {
-            return match damaged {
-                true => Verdict::NoMajority,
-                false => Verdict::Same,
+        if counts.len() + usize::from(corrupt) < 2 {
+            return if corrupt {
+                Comparison::NoMajority
+            } else {
+                Comparison::Same
             };
         }
-        let held = holders.into_iter().max_by_key(|(_, count)| *count);
+        let held = counts.into_iter().max_by_key(|(_, count)| *count);
         match held {
-            Some((truth, count)) if count >= quorum(members) => Verdict::Different(truth),
-            _ => Verdict::NoMajority,
+            Some((majority, count)) if count >= quorum(members) => Comparison::Different(majority),
+            _ => Comparison::NoMajority,
         }
     }
 
-    /// Whether this is known to be another state than that of the majority.
-    fn contradicts(self, answer: &Answer) -> bool {
-        match (self, answer) {
-            (Verdict::Different(truth), Answer::Holds(held)) => *held != truth,
-            (Verdict::Different(_), Answer::Damaged(_)) => true,
+    /// Returns whether `state` is known to differ from the majority.
+    fn contradicts(self, state: &Answer) -> bool {
+        match (self, state) {
+            (Comparison::Different(majority), Answer::Hash(held)) => *held != majority,
+            (Comparison::Different(_), Answer::Corrupt(_)) => true,
             _ => false,
         }
     }
 }
 
-/// The leader service, and every manager's answer to it. Cheap to clone.
+/// The leader service that runs the check, and the gRPC service that it calls. Cheap to clone.
 #[derive(Clone)]
 pub struct ConsistencyCheck {
     group: Arc<dyn Peers>,
@@ -138,12 +141,12 @@ impl ConsistencyCheck {
         ConsistencyServer::new(self.clone())
     }
 
-    /// The last comparison of this process.
+    /// Returns the last report of this process.
     pub fn report(&self) -> Option<ConsistencyReport> {
         self.report.borrow().clone()
     }
 
-    /// Compares once and says what is wrong. False if leadership went to another member because of it.
+    /// Runs one check. Returns false if it made this manager transfer leadership.
     async fn compare(&self, store: &Store) -> Result<bool, String> {
         let members = self.group.members().unwrap_or_default();
         if members.len() < 2 {
@@ -152,58 +155,56 @@ impl ConsistencyCheck {
         let before = store.applied();
         store.mark().map_err(|error| error.to_string())?;
         let own = self.own.after(before, READ_TIMEOUT).await;
-        let own = own.ok_or("this manager could not read its own state in time")?;
+        let own = own.ok_or("timed out hashing the local state")?;
         let found = &own;
-        let asked = members.iter().map(|member| async move {
+        let requests = members.iter().map(|member| async move {
             if member.raft_id != self.group.raft_id() {
                 return self.group.ask(member, found.index).await;
             }
             match &found.fingerprint {
-                Ok(fingerprint) => Answer::Holds(*fingerprint),
-                Err(error) => Answer::Damaged(error.clone()),
+                Ok(fingerprint) => Answer::Hash(*fingerprint),
+                Err(error) => Answer::Corrupt(error.clone()),
             }
         });
-        let answers = join_all(asked).await;
-        let verdict = Verdict::of(&answers);
-        let told: Vec<_> = members.iter().zip(&answers).collect();
-        let report = report(own.index, verdict, &told);
-        tell(verdict, &report);
-        show(verdict != Verdict::Same);
+        let states = join_all(requests).await;
+        let comparison = Comparison::of(&states);
+        let by_member: Vec<_> = members.iter().zip(&states).collect();
+        let report = report(own.index, comparison, &by_member);
+        log_report(comparison, &report);
+        update_metric(comparison != Comparison::Same);
         self.report.send_replace(Some(report));
-        let is_wrong = told.iter().any(|(member, answer)| {
-            member.raft_id == self.group.raft_id() && verdict.contradicts(answer)
+        let has_diverged = by_member.iter().any(|(member, state)| {
+            member.raft_id == self.group.raft_id() && comparison.contradicts(state)
         });
-        if !is_wrong {
+        if !has_diverged {
             return Ok(true);
         }
-        tracing::error!(
-            "this leader holds another state than the majority; leadership goes to another manager"
-        );
+        tracing::error!("leader state differs from the majority; transferring leadership");
         match self.group.transfer().await {
             Ok(()) => Ok(false),
-            Err(error) => Err(format!("leadership could not be handed over: {error}")),
+            Err(error) => Err(format!("cannot transfer leadership: {error}")),
         }
     }
 
-    async fn keep_comparing(self, term: Term) {
-        let mut pause = FIRST_AFTER;
+    async fn run_periodically(self, term: Term) {
+        let mut delay = INITIAL_DELAY;
         let cancel = term.cancel.clone();
         let comparing = async {
             loop {
-                tokio::time::sleep(pause).await;
-                pause = match self.compare(&term.store).await {
+                tokio::time::sleep(delay).await;
+                delay = match self.compare(&term.store).await {
                     Ok(true) => INTERVAL,
-                    Ok(false) => FIRST_AFTER,
+                    Ok(false) => INITIAL_DELAY,
                     Err(error) => {
-                        tracing::warn!(error, "the states of the managers were not compared");
-                        FIRST_AFTER
+                        tracing::warn!(error, "consistency check failed");
+                        INITIAL_DELAY
                     }
                 };
             }
         };
         cancel.run_until_cancelled(comparing).await;
-        // The next leader knows.
-        show(false);
+        // The next leader reports from now on.
+        update_metric(false);
     }
 }
 
@@ -216,74 +217,72 @@ impl LeaderService for ConsistencyCheck {
         let check = self.clone();
         Box::pin(async move {
             ready.loaded();
-            check.keep_comparing(term).await;
+            check.run_periodically(term).await;
             Ok(())
         })
     }
 }
 
-fn report(index: u64, verdict: Verdict, told: &[(&Member, &Answer)]) -> ConsistencyReport {
-    let members = told.iter().map(|(member, answer)| {
-        let (fingerprint, error) = match answer {
-            Answer::Holds(fingerprint) => (fingerprint.to_string(), String::new()),
-            Answer::Damaged(error) | Answer::Silent(error) => (String::new(), error.clone()),
+fn report(
+    index: u64,
+    comparison: Comparison,
+    by_member: &[(&Member, &Answer)],
+) -> ConsistencyReport {
+    let members = by_member.iter().map(|(member, state)| {
+        let (fingerprint, error) = match state {
+            Answer::Hash(fingerprint) => (fingerprint.to_string(), String::new()),
+            Answer::Corrupt(error) | Answer::Unknown(error) => (String::new(), error.clone()),
         };
         MemberFingerprint {
             raft_id: member.raft_id,
             node_id: member.node_id.clone(),
             fingerprint,
             error,
-            differs: verdict.contradicts(answer),
+            differs: comparison.contradicts(state),
         }
     });
     ConsistencyReport {
         index,
         unix_seconds: time::now().seconds,
-        verdict: verdict.name().to_owned(),
+        verdict: comparison.name().to_owned(),
         members: members.collect(),
     }
 }
 
-/// Shows on the metrics page whether states differ.
-fn show(differ: bool) {
+fn update_metric(differ: bool) {
     if let Ok(metrics) = Metrics::of_process() {
         metrics.states_differ.set(differ.into());
     }
 }
 
-/// Writes the outcome into the log.
-fn tell(verdict: Verdict, report: &ConsistencyReport) {
+fn log_report(comparison: Comparison, report: &ConsistencyReport) {
     let index = report.index;
     let states = report.members.iter().map(|member| {
-        let held = match member.error.is_empty() {
-            true => &member.fingerprint,
-            false => &member.error,
+        let held = if member.error.is_empty() {
+            &member.fingerprint
+        } else {
+            &member.error
         };
         format!("{}: {held}", member.node_id)
     });
     let states = states.collect::<Vec<_>>().join("; ");
-    match verdict {
-        Verdict::Same => tracing::info!(
-            index,
-            states,
-            "the managers that answered hold the same state"
-        ),
-        Verdict::Different(_) => {
-            let wrong = report.members.iter().filter(|member| member.differs);
-            let wrong: Vec<_> = wrong.map(|member| member.node_id.as_str()).collect();
+    match comparison {
+        Comparison::Same => tracing::info!(index, states, "consistency check passed"),
+        Comparison::Different(_) => {
+            let diverged = report.members.iter().filter(|member| member.differs);
+            let diverged: Vec<_> = diverged.map(|member| member.node_id.as_str()).collect();
             tracing::error!(
                 index,
                 states,
-                managers = wrong.join(", "),
-                "these managers hold another state than the majority: stop them one after another and start \
-                 them with --rejoin, which gets them a fresh copy"
+                managers = diverged.join(", "),
+                "managers differ from the majority; restart them one at a time with --rejoin"
             );
         }
-        Verdict::NoMajority => tracing::error!(
+        Comparison::NoMajority => tracing::error!(
             index,
             states,
-            "the managers hold different states, and no majority the same: make a backup of each, compare \
-             them with `swarm-db diff`, and restore the right one"
+            "manager states differ with no majority; back up each, compare them with \
+             `swarm-db diff`, and restore the correct one"
         ),
     }
 }
@@ -296,9 +295,8 @@ impl Consistency for ConsistencyCheck {
     ) -> Result<Response<FingerprintResponse>, Status> {
         let index = request.into_inner().index;
         let found = self.own.at(index, READ_TIMEOUT).await;
-        let found = found.ok_or_else(|| {
-            Status::not_found(format!("the state after entry {index} was not read here"))
-        })?;
+        let found =
+            found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
         Ok(Response::new(match found.fingerprint {
             Ok(fingerprint) => FingerprintResponse {
                 fingerprint: fingerprint.0.to_vec(),
@@ -312,37 +310,37 @@ impl Consistency for ConsistencyCheck {
     }
 }
 
-/// Asks the manager at an address.
+/// Requests the state hash at `index` from the manager at `addr`.
+//@ request_hash
 pub async fn ask(security: Arc<SecurityConfig>, addr: String, index: u64) -> Answer {
-    let asking = async {
+    let request = async {
         let channel = connect_manager(&security, &addr).await;
         let channel = channel.map_err(|error| error.to_string())?;
-        let answer = ConsistencyClient::new(channel)
+        let response = ConsistencyClient::new(channel)
             .fingerprint(FingerprintRequest { index })
             .await;
-        answer
+        response
             .map(Response::into_inner)
             .map_err(|status| status.message().to_owned())
     };
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asking).await;
-    answer_of(answer.unwrap_or_else(|_| Err("it did not answer in time".to_owned())))
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
+    member_state(response.unwrap_or_else(|_| Err("request timed out".to_owned())))
 }
 
-fn answer_of(told: Result<FingerprintResponse, String>) -> Answer {
-    let answer = match told {
-        Ok(answer) => answer,
-        Err(error) => return Answer::Silent(error),
+fn member_state(result: Result<FingerprintResponse, String>) -> Answer {
+    let response = match result {
+        Ok(response) => response,
+        Err(error) => return Answer::Unknown(error),
     };
-    match <[u8; 32]>::try_from(answer.fingerprint) {
-        Ok(fingerprint) => Answer::Holds(StateHash(fingerprint)),
-        Err(_) if answer.error.is_empty() => Answer::Silent("its answer says nothing".to_owned()),
-        Err(_) => Answer::Damaged(answer.error),
+    match <[u8; 32]>::try_from(response.fingerprint) {
+        Ok(fingerprint) => Answer::Hash(StateHash(fingerprint)),
+        Err(_) if response.error.is_empty() => Answer::Unknown("empty response".to_owned()),
+        Err(_) => Answer::Corrupt(response.error),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    //! Three managers with stores of their own that apply one log, and what the leader makes of it.
 
     use parking_lot::Mutex;
     use tokio_util::sync::CancellationToken;
@@ -359,32 +357,35 @@ mod tests {
     use crate::storage::testutil::TestStore;
     use crate::storage::{CommittedEntry, Payload, StoreError};
 
-    fn holds(number: u8) -> Answer {
-        Answer::Holds(StateHash([number; 32]))
+    fn hash(number: u8) -> Answer {
+        Answer::Hash(StateHash([number; 32]))
     }
 
     #[test]
-    fn the_majority_of_all_members_is_the_truth() {
-        let damaged = || Answer::Damaged("bad row".into());
-        let silent = || Answer::Silent("away".into());
-        let truth = Verdict::Different(StateHash([1; 32]));
+    fn majority_of_all_members_decides() {
+        let corrupt = || Answer::Corrupt("bad row".into());
+        let unknown = || Answer::Unknown("away".into());
+        let majority = Comparison::Different(StateHash([1; 32]));
         let cases = [
-            (vec![holds(1), holds(1), holds(1)], Verdict::Same),
-            (vec![holds(1), silent(), silent()], Verdict::Same),
-            (vec![holds(2), holds(1), holds(1)], truth),
-            (vec![holds(1), damaged(), holds(1)], truth),
-            (vec![holds(1), holds(2), holds(3)], Verdict::NoMajority),
-            (vec![holds(1), holds(2)], Verdict::NoMajority),
-            // One of three is no majority, even if nobody contradicts it.
-            (vec![holds(1), damaged(), silent()], Verdict::NoMajority),
-            (vec![damaged(), silent(), silent()], Verdict::NoMajority),
+            (vec![hash(1), hash(1), hash(1)], Comparison::Same),
+            (vec![hash(1), unknown(), unknown()], Comparison::Same),
+            (vec![hash(2), hash(1), hash(1)], majority),
+            (vec![hash(1), corrupt(), hash(1)], majority),
+            (vec![hash(1), hash(2), hash(3)], Comparison::NoMajority),
+            (vec![hash(1), hash(2)], Comparison::NoMajority),
+            // One of three is not a majority, even if uncontested.
+            (vec![hash(1), corrupt(), unknown()], Comparison::NoMajority),
             (
-                vec![holds(1), holds(1), holds(2), silent(), silent()],
-                Verdict::NoMajority,
+                vec![corrupt(), unknown(), unknown()],
+                Comparison::NoMajority,
+            ),
+            (
+                vec![hash(1), hash(1), hash(2), unknown(), unknown()],
+                Comparison::NoMajority,
             ),
         ];
-        for (answers, verdict) in cases {
-            assert_eq!(Verdict::of(&answers), verdict, "{answers:?}");
+        for (states, comparison) in cases {
+            assert_eq!(Comparison::of(&states), comparison, "{states:?}");
         }
     }
 
@@ -402,7 +403,7 @@ mod tests {
         }
     }
 
-    /// The first replica leads; what it commits the others apply when they are asked.
+    /// Three replicas. The first leads, and the others apply its log when queried.
     struct Group {
         replicas: Vec<Replica>,
         transfers: Mutex<u32>,
@@ -483,16 +484,17 @@ mod tests {
             Some(members.collect())
         }
 
-        /// As over the network, but for the network.
+        /// Calls the gRPC handler directly.
         fn ask(&self, member: &Member, index: u64) -> BoxFuture<'static, Answer> {
             self.0.follow();
             let own = self.0.replicas[member.raft_id as usize - 1].own.clone();
-            let answering = ConsistencyCheck::new(Arc::new(Shared(self.0.clone())), own);
+            let server = ConsistencyCheck::new(Arc::new(Shared(self.0.clone())), own);
             Box::pin(async move {
                 let request = Request::new(FingerprintRequest { index });
-                let told = answering.fingerprint(request).await;
-                answer_of(
-                    told.map(Response::into_inner)
+                let result = server.fingerprint(request).await;
+                member_state(
+                    result
+                        .map(Response::into_inner)
                         .map_err(|status| status.to_string()),
                 )
             })
@@ -504,13 +506,13 @@ mod tests {
         }
     }
 
-    fn wrong(report: &ConsistencyReport) -> Vec<&str> {
-        let wrong = report.members.iter().filter(|member| member.differs);
-        wrong.map(|member| member.node_id.as_str()).collect()
+    fn diverged(report: &ConsistencyReport) -> Vec<&str> {
+        let diverged = report.members.iter().filter(|member| member.differs);
+        diverged.map(|member| member.node_id.as_str()).collect()
     }
 
     #[tokio::test]
-    async fn a_leader_in_the_minority_steps_down() {
+    async fn diverged_leader_steps_down() {
         let group = Group::new().await;
         let (leads, report) = group.compare().await;
         assert_eq!((leads, report.verdict.as_str()), (true, "same"));
@@ -519,10 +521,10 @@ mod tests {
         overwrite(&group.replicas[0].store, "b", "altered");
         let (leads, report) = group.compare().await;
         assert_eq!((leads, report.verdict.as_str()), (false, "different"));
-        assert_eq!(wrong(&report), ["n1"]);
+        assert_eq!(diverged(&report), ["n1"]);
         assert_eq!(*group.transfers.lock(), 1);
 
-        // A second one that was altered in another way: nobody knows the truth any more.
+        // A second, different divergence leaves no majority.
         overwrite(&group.replicas[1].store, "b", "altered otherwise");
         let (leads, report) = group.compare().await;
         assert_eq!((leads, report.verdict.as_str()), (true, "no majority"));
@@ -532,18 +534,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_in_the_minority_is_named_and_the_leader_stays() {
+    async fn diverged_follower_is_reported() {
         let group = Group::new().await;
         overwrite(&group.replicas[2].store, "a", "altered");
         let (leads, report) = group.compare().await;
         assert_eq!((leads, report.verdict.as_str()), (true, "different"));
-        assert_eq!(wrong(&report), ["n3"]);
+        assert_eq!(diverged(&report), ["n3"]);
         group.stop().await;
     }
 
-    /// Over a real connection: a manager is told, a worker is not.
     #[tokio::test]
-    async fn only_managers_are_told_what_a_manager_holds() {
+    async fn only_managers_can_request_hash() {
         let group = Group::new().await;
         let check = ConsistencyCheck::new(
             Arc::new(Shared(group.clone())),
@@ -573,13 +574,13 @@ mod tests {
         let worker = cluster.node("works", Role::Worker).security;
         assert_eq!(
             ask(manager.clone(), addr.clone(), index).await,
-            Answer::Holds(found)
+            Answer::Hash(found)
         );
-        // It is past, and was never marked.
+        // A past index without a marker.
         let unmarked = ask(manager, addr.clone(), index - 1).await;
-        assert!(matches!(unmarked, Answer::Silent(_)), "{unmarked:?}");
-        let refused = ask(worker, addr, index).await;
-        assert!(matches!(refused, Answer::Silent(_)), "{refused:?}");
+        assert!(matches!(unmarked, Answer::Unknown(_)), "{unmarked:?}");
+        let denied = ask(worker, addr, index).await;
+        assert!(matches!(denied, Answer::Unknown(_)), "{denied:?}");
         stop.cancel();
         serving.await.unwrap().unwrap();
     }

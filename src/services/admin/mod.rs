@@ -1,7 +1,7 @@
-//! `swarmmanager.v1.Admin`: what an operator asks one manager about itself.
+//! The `swarmmanager.v1.Admin` service: status, backups and DEK rotation of one manager.
 //!
-//! Served on the control socket only. `Status` needs no quorum and does not wait for the raft thread, so
-//! it answers on the bad day too.
+//! It is served only on the control socket. `Status` needs no quorum and does not wait for the raft
+//! thread, so it works during an outage.
 
 pub mod backups;
 pub mod checkpoints;
@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 use super::keys::rekey::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
+use super::server::metrics::disk_usage;
 use super::server::proxy::{Group, LeaderLookup};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
@@ -40,17 +41,17 @@ use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;
 use diagnostics::Diagnostics;
 
-/// Serves `Admin` for a running manager.
+/// The `Admin` service of a running manager.
 #[derive(Clone)]
 pub struct AdminService {
     parts: Arc<AdminParts>,
 }
 
-/// What the service reports on.
+/// The dependencies of [`AdminService`].
 pub struct AdminParts {
     pub node_id: String,
     pub cluster_id: String,
-    /// When the process started.
+    /// Start time of the process.
     pub started: Instant,
     pub state_dir: PathBuf,
     pub member: Handle,
@@ -76,8 +77,8 @@ impl AdminService {
     }
 }
 
-/// News of a backup that wait for a slow reader; when it is full, progress is left out.
-const NEWS_MAX: usize = 16;
+/// Backup events buffered for a slow client. Progress events beyond this are dropped.
+const EVENTS_MAX: usize = 16;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
@@ -89,11 +90,11 @@ impl Admin for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         require_local(&request)?;
         let parts = self.parts.clone();
-        let answer = tokio::task::spawn_blocking(move || parts.status());
-        answer
+        let response = tokio::task::spawn_blocking(move || parts.status());
+        response
             .await
             .map(Response::new)
-            .map_err(|error| Status::internal(format!("collecting the status: {error}")))
+            .map_err(|error| Status::internal(format!("cannot collect status: {error}")))
     }
 
     async fn rotate_data_key(
@@ -103,7 +104,7 @@ impl Admin for AdminService {
         require_local(&request)?;
         let rekey = self.parts.rekey.clone();
         let failed = |error: &dyn std::fmt::Display| {
-            Status::internal(format!("noting the exchange of the data key: {error}"))
+            Status::internal(format!("cannot request data key rotation: {error}"))
         };
         tokio::task::spawn_blocking(move || rekey.request())
             .await
@@ -112,7 +113,7 @@ impl Admin for AdminService {
         Ok(Response::new(RotateDataKeyResponse {}))
     }
 
-    /// A locked node has another service in the place of this one.
+    /// Always fails: a locked node serves a different implementation of `Admin`.
     async fn unlock(
         &self,
         request: Request<UnlockRequest>,
@@ -138,12 +139,12 @@ impl Admin for AdminService {
             ),
         };
         let directory = given_directory(request.directory);
-        // What is wrong with the request is told at once.
+        // Reject an invalid request before opening the stream.
         self.parts
             .backups
             .directory(directory.clone())
             .map_err(backup_status)?;
-        let (sender, receiver) = mpsc::channel(NEWS_MAX);
+        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
         let backups = self.parts.backups.clone();
         tokio::spawn(async move {
             let progress = sender.clone();
@@ -156,7 +157,7 @@ impl Admin for AdminService {
                 let _ = progress.try_send(Ok(CreateBackupResponse { event: Some(event) }));
             };
             let result = tokio::select! {
-                // Nobody waits for it any more.
+                // The client has disconnected.
                 () = sender.closed() => return,
                 result = backups.create(directory, passphrase, observe) => result,
             };
@@ -169,7 +170,7 @@ impl Admin for AdminService {
                     })
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the backup that was asked for was not made");
+                    tracing::error!(%error, "requested backup failed");
                     Err(backup_status(error))
                 }
             };
@@ -202,7 +203,7 @@ fn given_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-/// How a failed backup is told: what the caller can change, what an operator must, and the rest.
+/// Maps a backup error to a gRPC status.
 fn backup_status(error: BackupFailure) -> Status {
     let text = error.to_string();
     match &error {
@@ -238,7 +239,7 @@ fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> Backu
     }
 }
 
-/// A directory that bears a backup's name, for the wire and for whoever lists without a manager.
+/// Converts a backup directory entry to its API form. Also used for offline listing.
 pub fn listed_info(listed: &Listed) -> BackupInfo {
     let (state, reason) = match &listed.seen {
         Seen::Complete { label, manifest } => {
@@ -278,11 +279,12 @@ fn schedule(backups: &Backups) -> BackupSchedule {
 }
 
 fn require_local<T>(request: &Request<T>) -> Result<(), Status> {
-    match Caller::of(request)?.local {
-        true => Ok(()),
-        false => Err(Status::permission_denied(
+    if Caller::of(request)?.local {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(
             "this call is only served on the manager's control socket",
-        )),
+        ))
     }
 }
 
@@ -293,7 +295,7 @@ impl AdminParts {
         let members: Vec<_> = raft
             .members
             .iter()
-            .map(|one| self.member_status(one))
+            .map(|member| self.member_status(member))
             .collect();
         StatusResponse {
             node_id: self.node_id.clone(),
@@ -309,7 +311,7 @@ impl AdminParts {
             last_index: raft.last,
             commit_index: raft.commit,
             log_repair: raft.log_repair.clone().unwrap_or_default(),
-            // The member hears of it a little later than those whose writes it was.
+            // Raft's applied index lags slightly behind what writers have seen acknowledged.
             applied_index: self.store.applied(),
             object_counts: Table::ALL
                 .into_iter()
@@ -378,42 +380,12 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
     }
 }
 
-/// What all members understand. One that was not heard since this process began may be the oldest release.
+/// Returns the feature level that all members support. A member that has not been heard from since
+/// startup counts as the oldest release.
 fn feature_level(members: &[MemberStatus]) -> u32 {
     let levels = members.iter().map(|member| member.feature_level);
     levels
         .min()
         .unwrap_or_default()
         .max(handshake::FEATURE_LEVEL_MIN)
-}
-
-/// Bytes of disk taken by the files below `dir`. What vanishes meanwhile, or cannot be read, is left
-/// out: files come and go while the manager works.
-pub fn disk_usage(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-    let Ok(entries) = std::fs::read_dir(dir) else {
-        return 0;
-    };
-    let sizes = entries.flatten().map(|entry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
-        // Blocks are counted in units of 512 bytes, whatever the file system's own size is.
-        Ok(kind) if kind.is_file() => entry.metadata().map_or(0, |m| m.blocks() * 512),
-        _ => 0,
-    });
-    sizes.sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_usage_counts_all_levels() {
-        let dir = tempfile::tempdir().unwrap();
-        let deep = dir.path().join("a/b");
-        std::fs::create_dir_all(&deep).unwrap();
-        std::fs::write(deep.join("file"), vec![1; 10_000]).unwrap();
-        assert!(disk_usage(dir.path()) >= 10_000);
-        assert_eq!(disk_usage(&dir.path().join("missing")), 0);
-    }
 }

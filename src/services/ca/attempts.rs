@@ -1,8 +1,7 @@
-//! How often an address may be wrong about a token.
+//! Rate limiting of invalid join tokens per source address.
 //!
-//! Ten failures within a minute, counted from the first, and the address is not listened to until that
-//! minute is over. Addresses of one IPv6 network of 64 bits count as one. Only so many
-//! addresses are remembered; the one not seen for longest is forgotten first.
+//! After ten failures an address is blocked until a minute has passed since the first. An IPv6 /64
+//! counts as one address. Addresses are tracked in a bounded LRU cache.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -13,11 +12,10 @@ use tokio::time::Instant;
 
 use crate::services::server::quota::network;
 
-/// Failures after which an address is refused.
+/// Failures after which an address is blocked.
 pub const FAILURES_MAX: u32 = 10;
-/// How long failures count.
+/// Period over which failures are counted.
 pub const WINDOW: Duration = Duration::from_secs(60);
-/// Addresses remembered.
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).unwrap();
 
 struct Failures {
@@ -25,7 +23,7 @@ struct Failures {
     count: u32,
 }
 
-/// The failures of the last minute, by address. Callers without address share one count.
+/// Recent failures by address. Callers without an address share one counter.
 pub struct Attempts {
     by_address: LruCache<Option<IpAddr>, Failures>,
 }
@@ -43,7 +41,7 @@ impl Attempts {
         }
     }
 
-    /// Whether an address may try.
+    /// Returns whether `address` may present a token.
     pub fn allowed(&mut self, address: Option<IpAddr>, now: Instant) -> bool {
         let key = address.map(network);
         match self.by_address.peek(&key) {
@@ -56,7 +54,8 @@ impl Attempts {
         }
     }
 
-    /// Notes a failure.
+    /// Records an invalid token.
+    //@ record_failure
     pub fn failed(&mut self, address: Option<IpAddr>, now: Instant) {
         let fresh = || Failures {
             first: now,
@@ -81,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_failures_a_minute() {
+    fn blocks_after_ten_failures_per_minute() {
         let start = Instant::now();
         let mut attempts = Attempts::new();
         let guesser = address("192.0.2.1");
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_v6_network_is_one_address() {
+    fn ipv6_prefix_counts_as_one_address() {
         let start = Instant::now();
         let mut attempts = Attempts::new();
         for host in 0..FAILURES_MAX {

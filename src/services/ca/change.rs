@@ -1,36 +1,35 @@
-//! What a changed configuration means for the root of a cluster.
+//! Validation of CA configuration changes.
 //!
-//! [`decide`] compares what an operator wants with what is stored, and says which root object results: none
-//! (nothing changes), another key for the present root, or a rotation to another root, for which the present one
-//! vouches. It may have to reach authorities outside of the cluster, so it runs before the transaction that
-//! stores the result; that one must make sure that the cluster is still the one that was looked at.
+//! [`decide`] compares the requested configuration with the stored root. The result is no change, a
+//! different key for the current root, or a rotation to a new root. It may contact external CAs, so
+//! it runs before the transaction that stores the result, which must check that the cluster object
+//! has not changed meanwhile.
 //!
-//! Guarantees: a refusal changes nothing and says which condition was not met. It is always the present root that
-//! vouches for the next one, never one that a running rotation leads to.
+//! A new root is always cross-signed by the current root, never by the target of a rotation that is
+//! in progress.
 
 use std::time::{Duration, SystemTime};
 
-use super::signer::{external_ca, external_urls, keys_of};
-use super::signing::signer_of;
-use crate::api::types::{CaConfig, Cluster, RootCa as Stored, RootRotation};
+use super::signer::{LoadError, external_ca, external_urls, keys_of, signer_of};
+use crate::api::types::{CaConfig, Cluster, RootCa as StoredRoot, RootRotation};
 use crate::identity::SecurityConfig;
 use crate::identity::clock::unix_secs;
+use crate::identity::external_ca::ExternalError;
 use crate::identity::keys::ca_key::CaKeyError;
-use crate::identity::pki::external_ca::ExternalError;
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::private_key::PrivateKey;
 use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
 
-/// A root that an operator brings along must last this long: replacing it takes time too.
-const LIFE_LEFT_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Minimum remaining lifetime of an operator-supplied root.
+const REMAINING_LIFETIME_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Authorities outside of the cluster that may be listed: each that does not answer costs five seconds.
+/// Maximum number of external CAs. Each unresponsive one costs a five-second timeout.
 const EXTERNAL_MAX: usize = 16;
 
-/// Why a configuration is not taken over.
+/// A rejected CA configuration change.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    #[error("there are {0} external CAs, at most {EXTERNAL_MAX} can be listed")]
+    #[error("too many external CAs: {0} (maximum {EXTERNAL_MAX})")]
     TooManyExternal(usize),
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     KeyWithoutCertificate,
@@ -43,11 +42,11 @@ pub enum ChangeError {
         root: &'static str,
         failures: Vec<ExternalError>,
     },
-    #[error("the desired CA certificate cannot be used: {0}")]
-    Desired(RootCaError),
+    #[error("invalid desired CA certificate: {0}")]
+    Desired(LoadError),
     #[error("the desired CA certificate cannot contain multiple certificates")]
     SeveralCertificates,
-    #[error("CA certificate expires too soon: it must be good for at least a year")]
+    #[error("CA certificate expires too soon: it must be valid for at least a year")]
     ExpiresTooSoon,
     #[error("Cannot update to a cert with an identical key")]
     SameKey,
@@ -57,17 +56,16 @@ pub enum ChangeError {
         "must provide an external CA for the current external root CA to generate a cross-signed certificate"
     )]
     NoExternalForCurrent,
-    /// Nobody but the operator or another CA can help.
     #[error("unable to generate a cross-signed certificate for root rotation: {0}")]
     CrossSign(String),
-    #[error("a new root CA could not be made: {0}")]
+    #[error("cannot generate root CA: {0}")]
     Generate(RootCaError),
-    #[error("the key of the desired CA cannot be encrypted: {0}")]
+    #[error("cannot encrypt the desired CA key: {0}")]
     Protect(#[from] CaKeyError),
 }
 
 impl ChangeError {
-    /// Whether what was asked for is wrong, not what was to be done about it.
+    /// Returns whether the request was invalid, as opposed to an internal failure.
     pub fn is_invalid_request(&self) -> bool {
         !matches!(
             self,
@@ -78,30 +76,34 @@ impl ChangeError {
 
 fn reasons(failures: &[ExternalError]) -> String {
     if failures.is_empty() {
-        return ": none is listed for it".to_owned();
+        return ": none is configured".to_owned();
     }
     let texts: Vec<String> = failures.iter().map(ToString::to_string).collect();
     format!(": {}", texts.join("; "))
 }
 
-/// The root object that a configuration leads to; `None` if it stays as it is.
+/// Returns the root object that `config` results in, or `None` if it is unchanged.
+//@ plan_root_change
 pub async fn decide(
     cluster: &Cluster,
-    wanted: &CaConfig,
+    config: &CaConfig,
     security: &SecurityConfig,
-) -> Result<Option<Stored>, ChangeError> {
+) -> Result<Option<StoredRoot>, ChangeError> {
     let decision = Decision {
         stored: cluster.root_ca.clone().unwrap_or_default(),
-        wanted,
+        config,
         security,
         now: security.clock().now(),
     };
     let decided = decision.make().await?;
-    decided.map(|root| protected(root, security)).transpose()
+    decided.map(|root| encrypt_keys(root, security)).transpose()
 }
 
-/// New keys enter the store under the passphrase of this manager, if it has one.
-fn protected(mut root: Stored, security: &SecurityConfig) -> Result<Stored, ChangeError> {
+/// Encrypts new keys with this manager's passphrase, if set.
+fn encrypt_keys(
+    mut root: StoredRoot,
+    security: &SecurityConfig,
+) -> Result<StoredRoot, ChangeError> {
     let passphrases = security.ca_passphrases();
     for key in keys_of(&mut root) {
         *key = passphrases.protect_new(key)?.to_vec();
@@ -110,18 +112,18 @@ fn protected(mut root: Stored, security: &SecurityConfig) -> Result<Stored, Chan
 }
 
 struct Decision<'a> {
-    stored: Stored,
-    wanted: &'a CaConfig,
+    stored: StoredRoot,
+    config: &'a CaConfig,
     security: &'a SecurityConfig,
     now: SystemTime,
 }
 
 impl Decision<'_> {
-    /// The numbered rows of the table, in its order.
-    async fn make(&self) -> Result<Option<Stored>, ChangeError> {
-        let (certificate, key) = (&self.wanted.signing_ca_cert, &self.wanted.signing_ca_key);
-        if self.wanted.external_cas.len() > EXTERNAL_MAX {
-            return Err(ChangeError::TooManyExternal(self.wanted.external_cas.len()));
+    /// Applies the checks in SwarmKit's order, which determines the error that a client sees.
+    async fn make(&self) -> Result<Option<StoredRoot>, ChangeError> {
+        let (certificate, key) = (&self.config.signing_ca_cert, &self.config.signing_ca_key);
+        if self.config.external_cas.len() > EXTERNAL_MAX {
+            return Err(ChangeError::TooManyExternal(self.config.external_cas.len()));
         }
         let current = normalize_bundle(&self.stored.ca_cert);
         let desired = normalize_bundle(certificate);
@@ -131,9 +133,9 @@ impl Decision<'_> {
         if self.stored.ca_key.is_empty() {
             if desired == current && !key.is_empty() {
                 self.load(&desired, key)?;
-                return Ok(Some(self.settled(key)));
+                return Ok(Some(self.without_rotation(key)));
             }
-            self.reach("current", &self.stored.ca_cert).await?;
+            self.probe_external("current", &self.stored.ca_cert).await?;
         }
         if certificate.is_empty() {
             return self.without_certificate().await;
@@ -142,15 +144,15 @@ impl Decision<'_> {
         let [parsed] = root.roots().certificates() else {
             return Err(ChangeError::SeveralCertificates);
         };
-        let least = unix_secs(self.now) + LIFE_LEFT_MIN.as_secs() as i64;
-        if parsed.not_after < least {
+        let min_expiry = unix_secs(self.now) + REMAINING_LIFETIME_MIN.as_secs() as i64;
+        if parsed.not_after < min_expiry {
             return Err(ChangeError::ExpiresTooSoon);
         }
         if key.is_empty() {
-            self.reach("desired", certificate).await?;
+            self.probe_external("desired", certificate).await?;
         }
         if desired == current {
-            return Ok(Some(self.settled(key)));
+            return Ok(Some(self.without_rotation(key)));
         }
         if self.is_current_key(key) {
             return Err(ChangeError::SameKey);
@@ -164,78 +166,78 @@ impl Decision<'_> {
             };
             return Ok(Some(self.with_rotation(Some(rotation))));
         }
-        self.begin(&root, key).await.map(Some)
+        self.start_rotation(&root, key).await.map(Some)
     }
 
-    /// No particular root is asked for.
-    async fn without_certificate(&self) -> Result<Option<Stored>, ChangeError> {
-        if self.wanted.force_rotate != self.stored.last_forced_rotation {
+    /// Handles a configuration that names no signing certificate.
+    async fn without_certificate(&self) -> Result<Option<StoredRoot>, ChangeError> {
+        if self.config.force_rotate != self.stored.last_forced_rotation {
             let root = RootCa::generate(self.now).map_err(ChangeError::Generate)?;
             let key = root.signing_pem().map_or(&[][..], |(_, key)| key);
-            return self.begin(&root, key).await.map(Some);
+            return self.start_rotation(&root, key).await.map(Some);
         }
         if let Some(running) = &self.stored.root_rotation
             && running.ca_key.is_empty()
         {
-            self.reach("next", &running.ca_cert).await?;
+            self.probe_external("next", &running.ca_cert).await?;
         }
         Ok(None)
     }
 
-    /// The root that was brought along, with its key if that came too.
+    /// Validates an operator-supplied root and optional key.
     fn load(&self, certificate: &[u8], key: &[u8]) -> Result<RootCa, ChangeError> {
         let parts = RootCaParts {
             roots: certificate,
             signing: Some((certificate, key)).filter(|(_, key)| !key.is_empty()),
             ..RootCaParts::default()
         };
-        RootCa::new(parts, self.now).map_err(ChangeError::Desired)
+        RootCa::new(parts, self.now).map_err(|error| ChangeError::Desired(error.into()))
     }
 
-    /// The present root with this key, and no rotation.
-    fn settled(&self, key: &[u8]) -> Stored {
-        Stored {
+    /// Returns the current root with `key`, aborting any rotation.
+    fn without_rotation(&self, key: &[u8]) -> StoredRoot {
+        StoredRoot {
             ca_key: key.to_vec(),
             ..self.with_rotation(None)
         }
     }
 
-    fn with_rotation(&self, root_rotation: Option<RootRotation>) -> Stored {
-        Stored {
+    fn with_rotation(&self, root_rotation: Option<RootRotation>) -> StoredRoot {
+        StoredRoot {
             root_rotation,
-            last_forced_rotation: self.wanted.force_rotate,
+            last_forced_rotation: self.config.force_rotate,
             ..self.stored.clone()
         }
     }
 
-    /// Whether a key is the one of the present root, in whatever form.
+    /// Returns whether `key` is the current root's key in any encoding.
     fn is_current_key(&self, key: &[u8]) -> bool {
         let public = |key: &[u8]| PrivateKey::from_pem(key).ok()?.public_key_info().ok();
         !key.is_empty()
-            && match self.present_root() {
+            && match self.current_signer() {
                 Ok(root) => root
                     .signing_pem()
-                    .is_some_and(|(_, present)| public(present) == public(key)),
+                    .is_some_and(|(_, current)| public(current) == public(key)),
                 Err(_) => self.stored.ca_key == key,
             }
     }
 
-    /// The present root as it signs when no rotation is under way.
-    fn present_root(&self) -> Result<RootCa, RootCaError> {
-        let alone = Stored {
+    /// Loads the signer of the current root, ignoring any rotation.
+    fn current_signer(&self) -> Result<RootCa, LoadError> {
+        let current = StoredRoot {
             root_rotation: None,
             ..self.stored.clone()
         };
         let passphrases = self.security.ca_passphrases();
-        signer_of(&alone, passphrases, Duration::ZERO, self.now)
+        signer_of(&current, passphrases, Duration::ZERO, self.now)
     }
 
     fn urls(&self, root: &[u8]) -> Vec<String> {
-        external_urls(&self.wanted.external_cas, &self.stored.ca_cert, root)
+        external_urls(&self.config.external_cas, &self.stored.ca_cert, root)
     }
 
-    /// Makes sure that an authority outside answers for a root.
-    async fn reach(&self, name: &'static str, root: &[u8]) -> Result<(), ChangeError> {
+    /// Checks that an external CA for `root` is reachable.
+    async fn probe_external(&self, name: &'static str, root: &[u8]) -> Result<(), ChangeError> {
         let unreachable = |failures| ChangeError::Unreachable {
             root: name,
             failures,
@@ -248,17 +250,17 @@ impl Decision<'_> {
         authority.reach().await.map_err(unreachable)
     }
 
-    /// Begins a rotation to another root, in place of a running one.
-    async fn begin(&self, root: &RootCa, key: &[u8]) -> Result<Stored, ChangeError> {
+    /// Starts a rotation to `root`, replacing any rotation in progress.
+    async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
         let failed = |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
         let cross_signed = if !self.stored.ca_key.is_empty() {
-            let present = self.present_root().map_err(|error| failed(&error))?;
-            let made = present.cross_sign(root.roots_pem());
-            made.map_err(|error| failed(&error))?
+            let current = self.current_signer().map_err(|error| failed(&error))?;
+            let signed = current.cross_sign(root.roots_pem());
+            signed.map_err(|error| failed(&error))?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);
         } else {
-            self.cross_sign_outside(root).await?
+            self.cross_sign_externally(root).await?
         };
         let rotation = RootRotation {
             ca_cert: normalize_bundle(root.roots_pem()),
@@ -268,36 +270,36 @@ impl Decision<'_> {
         Ok(self.with_rotation(Some(rotation)))
     }
 
-    /// Has the authority of the present root vouch for the next one.
-    async fn cross_sign_outside(&self, root: &RootCa) -> Result<Vec<u8>, ChangeError> {
+    /// Asks the current root's external CA to cross-sign `root`.
+    async fn cross_sign_externally(&self, root: &RootCa) -> Result<Vec<u8>, ChangeError> {
         let failed = |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
-        let present = &self.stored.ca_cert;
-        let urls = self.urls(present);
+        let current = &self.stored.ca_cert;
+        let urls = self.urls(current);
         if urls.is_empty() {
             return Err(ChangeError::NoExternalForCurrent);
         }
-        let authority = external_ca(&[present], urls, self.security);
+        let authority = external_ca(&[current], urls, self.security);
         let authority = authority.map_err(|error| failed(&error))?;
         let request = root.ca_request().map_err(|error| failed(&error))?;
         let certificate = root.roots().certificates().first();
         let certificate = certificate.ok_or_else(|| failed(&RootCaError::NoRoots))?;
-        let made = authority.sign_root(certificate, &request).await;
-        let made = made.map_err(|error| failed(&error))?;
-        // Nodes that trust the present root are to accept what the next one signs.
+        let signed = authority.sign_root(certificate, &request).await;
+        let signed = signed.map_err(|error| failed(&error))?;
+        // Check that nodes that trust the current root will accept the new signer.
         let parts = RootCaParts {
-            roots: present,
-            intermediates: &made,
-            signing: root.signing_pem().map(|(_, key)| (made.as_slice(), key)),
+            roots: current,
+            intermediates: &signed,
+            signing: root.signing_pem().map(|(_, key)| (signed.as_slice(), key)),
             ..RootCaParts::default()
         };
-        // It was made after the decision began, perhaps in the next second.
+        // Reread the clock: the certificate's validity may start after `self.now`.
         let now = self.security.clock().now();
         RootCa::new(parts, now).map_err(|error| {
             failed(&format!(
-                "what the external CA made is not a certificate of the new CA: {error}; its profile `CA` must allow \
-                 CA certificates and the extension 2.5.29.19"
+                "the external CA returned an invalid CA certificate: {error}; its `CA` \
+                 profile must allow CA certificates and extension 2.5.29.19"
             ))
         })?;
-        Ok(made)
+        Ok(signed)
     }
 }

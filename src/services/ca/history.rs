@@ -2,8 +2,8 @@
 
 use crate::api::time;
 use crate::api::types::{Node, Resource};
-use crate::identity::enroll::token::{same_digest, sha256};
-use crate::identity::pki::cert::Certificate;
+use crate::identity::enroll::token::same_digest;
+use crate::identity::pki::cert::{Certificate, sha256};
 use crate::identity::pki::pem;
 use crate::services::records::{self, Record};
 use crate::storage::{StoreError, Tx};

@@ -1,9 +1,10 @@
-//! Taking a request for a certificate: renewals, and new nodes by token.
+//! `IssueNodeCertificate`: renewals by members, and admission of new nodes by join token.
 
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::history::History;
+use super::tokens::AdmissionError;
 use super::{Shared, store_status, tokens};
 use crate::api::ids::new_id;
 use crate::api::time;
@@ -17,30 +18,13 @@ use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
 use crate::storage::{StoreError, Tx};
 
-/// IDs that are tried for a new node before the store's error is returned.
+/// Attempts to generate an unused node ID.
 const ID_ATTEMPTS: usize = 4;
 /// SwarmKit's error text for a wrong token.
 const INVALID_TOKEN: &str = "A valid join token is necessary to join this cluster";
 
-/// Why a request was not taken.
-pub(super) enum AdmissionError {
-    Store(StoreError),
-    UnknownNode,
-    WrongToken,
-    /// The token was a right one once. What is told about it.
-    EndedToken(String),
-    NoCluster,
-}
-
-impl From<StoreError> for AdmissionError {
-    fn from(error: StoreError) -> AdmissionError {
-        AdmissionError::Store(error)
-    }
-}
-
 impl Shared {
-    /// A member's request for a new certificate. Its role is the one the cluster has on record, whatever
-    /// the request says.
+    /// Records a member's renewal request. The role comes from the store, not from the request.
     pub(super) async fn renew(
         &self,
         node_id: String,
@@ -53,11 +37,11 @@ impl Shared {
                 node_id,
                 node_membership,
             }),
-            Err(refusal) => Err(refusal_status(refusal, &node_id)),
+            Err(error) => Err(admission_status(error, &node_id)),
         }
     }
 
-    /// A stranger's request: creates a node if the token is right.
+    /// Creates a node for an unauthenticated caller with a valid token.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -66,7 +50,7 @@ impl Shared {
         let address = caller.remote_addr.map(|address| address.ip());
         if !self.attempts.lock().allowed(address, Instant::now()) {
             return Err(Status::resource_exhausted(
-                "too many wrong join tokens from this address; wait a minute",
+                "too many invalid join tokens from this address; retry in a minute",
             ));
         }
         let cluster_id = self.cluster_id();
@@ -77,40 +61,40 @@ impl Shared {
             .await;
         match admission {
             Ok((node_id, token)) => {
-                let token = token.as_deref().unwrap_or("of the cluster");
-                tracing::info!(node_id, token, from = ?caller.remote_addr, "a node joins");
+                let token = token.as_deref().unwrap_or("cluster");
+                tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
                 Ok(IssueNodeCertificateResponse {
                     node_id,
                     node_membership: Membership::Accepted as i32,
                 })
             }
-            Err(refusal) => {
-                match &refusal {
-                    AdmissionError::WrongToken => {
+            Err(error) => {
+                match &error {
+                    AdmissionError::InvalidToken => {
                         self.attempts.lock().failed(address, Instant::now());
-                        tracing::warn!(from = ?caller.remote_addr, "a wrong join token was refused");
+                        tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
                     }
-                    // Whoever knows a secret does not guess.
-                    AdmissionError::EndedToken(text) => {
-                        tracing::info!(from = ?caller.remote_addr, "refused to join: {text}");
+                    // The caller knew a real secret, so this does not count as guessing.
+                    AdmissionError::UnusableToken(text) => {
+                        tracing::info!(from = ?caller.remote_addr, "rejected join: {text}");
                     }
                     _ => {}
                 }
-                Err(refusal_status(refusal, ""))
+                Err(admission_status(error, ""))
             }
         }
     }
 }
 
-fn refusal_status(refusal: AdmissionError, node_id: &str) -> Status {
-    match refusal {
+fn admission_status(error: AdmissionError, node_id: &str) -> Status {
+    match error {
         AdmissionError::Store(error) => store_status(error),
         AdmissionError::UnknownNode => Status::not_found(format!(
             "node {node_id} not found when attempting to renew certificate"
         )),
-        AdmissionError::WrongToken => Status::invalid_argument(INVALID_TOKEN),
-        AdmissionError::EndedToken(text) => Status::invalid_argument(text),
-        AdmissionError::NoCluster => Status::unavailable("the cluster is not known yet"),
+        AdmissionError::InvalidToken => Status::invalid_argument(INVALID_TOKEN),
+        AdmissionError::UnusableToken(text) => Status::invalid_argument(text),
+        AdmissionError::NoCluster => Status::unavailable("cluster is not initialized yet"),
     }
 }
 
@@ -132,7 +116,7 @@ fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError
     Ok(membership)
 }
 
-/// Creates a node; returns its ID, and that of the token if it was not one of the cluster's own.
+/// Creates a node. Returns its ID, and the token's ID if it was a scoped token.
 fn admit(
     tx: &mut Tx,
     cluster_id: &str,
@@ -147,7 +131,7 @@ fn admit(
         Some(role) => (role, None),
         None => {
             if let Some(at) = History::load(tx)?.rotated_at(&request.token) {
-                return Err(AdmissionError::EndedToken(format!(
+                return Err(AdmissionError::UnusableToken(format!(
                     "{INVALID_TOKEN}: this one was replaced at {}; see `swarmctl cluster tokens`",
                     time::rfc3339_secs(at)
                 )));
@@ -192,8 +176,7 @@ fn admit(
     Ok((node.id, token.transpose()?))
 }
 
-/// The role that a token admits to. Both tokens are always compared, so that the time taken tells
-/// nothing.
+/// Returns the role that a cluster token grants. Compares both tokens to avoid a timing leak.
 fn role_of_token(cluster: &Cluster, token: &str) -> Option<NodeRole> {
     let tokens = cluster.root_ca.as_ref()?.join_tokens.as_ref()?;
     let manager = same_token(token, &tokens.manager);

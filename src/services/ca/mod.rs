@@ -1,19 +1,18 @@
-//! The certificate authority: services `CA` and `NodeCA`, and the loop that signs.
+//! The certificate authority: the `CA` and `NodeCA` gRPC services and the signing loop.
 //!
-//! A node asks for a certificate and gets its ID at once; the signing loop, which runs on the leader
-//! only, then issues the certificate, and the node polls or waits for it. The state of
-//! a request is the node object itself, so a leader that takes over finds all of it in the store.
+//! Issuance is asynchronous. A request is recorded in the node object and returns the node ID. The
+//! leader's signing loop then issues the certificate while the node polls for it. All state is in
+//! the store, so a new leader resumes pending requests.
 //!
-//! - [`issue`]: who may ask for what, inside the transaction that grants it
-//! - [`signing`]: the loop; [`signer`]: who signs, the cluster itself or an authority outside
-//! - [`change`]: what a changed configuration means for the root; [`rotation`]: replacing it, node by node;
-//!   [`progress`]: how far that is
-//! - [`tokens`]: join tokens with an end, a number of uses and labels; [`attempts`]: the limit on guessing
+//! - `issue`: admission of requests.
+//! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
+//! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
+//! - [`tokens`], [`attempts`]: scoped join tokens, and rate limiting of token guesses.
 //!
-//! Guarantees: a token is compared with the stored one in the transaction that creates the node, so a
-//! replaced token stops at once; nothing but the public key of a request is trusted; neither tokens nor
-//! keys are logged. Open to strangers, this room bounds what they can hold: the size of a request, the
-//! failures per address, the waits at a time.
+//! A token is checked in the transaction that creates the node, so rotating it takes effect
+//! immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged. The
+//! services accept unauthenticated clients, so request size, failures per address and concurrent
+//! waiters are all bounded.
 
 pub mod attempts;
 pub mod change;
@@ -53,15 +52,14 @@ use crate::identity::{Caller, Clock, SecurityConfig};
 use crate::storage::{Action, Interest, RecvError, Store, StoreError, StoreObject, Table};
 use attempts::Attempts;
 
-/// Largest certificate request. Real ones are below 1 KiB.
+/// Maximum CSR size. Real ones are under 1 KiB.
 const CSR_BYTES_MAX: usize = 16 * 1024;
-/// Callers that may wait for a certificate at a time.
-const WAITS_MAX: usize = 16_384;
-/// A waiting call is answered this much before its deadline, so that the caller learns from us that
-/// nothing happened instead of guessing why the connection was silent.
+/// Maximum concurrent `NodeCertificateStatus` calls.
+const WAITERS_MAX: usize = 16_384;
+/// A long poll returns this long before its deadline, so the client gets an explicit status.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
-/// The certificate authority of one manager. Cheap to clone; all clones are one.
+/// The CA service of a manager. Clones share their state.
 #[derive(Clone)]
 pub struct CaService {
     shared: Arc<Shared>,
@@ -70,28 +68,28 @@ pub struct CaService {
 struct Shared {
     store: Store,
     security: Arc<SecurityConfig>,
-    /// Present while this manager signs.
+    /// Set while this manager runs the signing loop.
     running: ArcSwapOption<Running>,
     attempts: Mutex<Attempts>,
-    waits: Semaphore,
+    waiters: Semaphore,
 }
 
-/// One run of the signing loop, which lasts as long as a term of leadership.
+/// The state of the signing loop for one leadership term.
 struct Running {
-    /// Fires when the run ends.
+    /// Cancelled when the loop stops.
     ended: CancellationToken,
     signer: ArcSwapOption<SignerState>,
 }
 
-/// What the cluster object says about the signer. Absent until it was read.
+/// The result of loading the signer from the cluster object.
 enum SignerState {
     Loaded,
-    /// The root in the cluster object cannot be used.
+    /// The stored root is unusable.
     Broken(String),
 }
 
 impl CaService {
-    /// The authority over the cluster of these credentials.
+    /// Creates the service. It signs only while it runs as a [`LeaderService`].
     pub fn new(store: Store, security: Arc<SecurityConfig>) -> CaService {
         CaService {
             shared: Arc::new(Shared {
@@ -99,17 +97,17 @@ impl CaService {
                 security,
                 running: ArcSwapOption::empty(),
                 attempts: Mutex::new(Attempts::new()),
-                waits: Semaphore::new(WAITS_MAX),
+                waiters: Semaphore::new(WAITERS_MAX),
             }),
         }
     }
 
-    /// The gRPC service `CA`.
+    /// Returns the `CA` gRPC service.
     pub fn ca_server(&self) -> CaServer<CaService> {
         CaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// The gRPC service `NodeCA`.
+    /// Returns the `NodeCA` gRPC service.
     pub fn node_ca_server(&self) -> NodeCaServer<CaService> {
         NodeCaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -131,7 +129,6 @@ impl Shared {
         self.security.clock()
     }
 
-    /// The present run, or why there is none.
     fn running(&self) -> Result<Arc<Running>, Status> {
         self.running
             .load_full()
@@ -144,7 +141,7 @@ impl Shared {
             None => Err(Status::aborted("CA signer is still starting")),
             Some(SignerState::Loaded) => Ok(()),
             Some(SignerState::Broken(reason)) => Err(Status::unavailable(format!(
-                "the root CA of the cluster cannot be used: {reason}"
+                "cluster root CA is unusable: {reason}"
             ))),
         }
     }
@@ -152,7 +149,7 @@ impl Shared {
 
 #[tonic::async_trait]
 impl Ca for CaService {
-    /// The trusted roots; works whether or not this manager signs.
+    /// Returns the trusted roots, on leaders and followers alike.
     async fn get_root_ca_certificate(
         &self,
         _request: Request<GetRootCaCertificateRequest>,
@@ -168,15 +165,16 @@ impl Ca for CaService {
         Ok(Response::new(GetRootCaCertificateResponse { certificate }))
     }
 
-    /// The key that managers encrypt their key files with; empty unless the cluster is locked. Read at
-    /// this moment, because a joining manager depends on the latest.
+    /// Returns the manager KEK, which is empty without autolock. It is read from the store on each
+    /// call, because a joining manager needs the latest.
     async fn get_unlock_key(
         &self,
         _request: Request<GetUnlockKeyRequest>,
     ) -> Result<Response<GetUnlockKeyResponse>, Status> {
-        let cluster = self.shared.cluster()?.ok_or_else(|| {
-            Status::unavailable("the cluster is not known yet; ask again in a moment")
-        })?;
+        let cluster = self
+            .shared
+            .cluster()?
+            .ok_or_else(|| Status::unavailable("cluster is not initialized yet; retry shortly"))?;
         let key = autolock::current(&cluster);
         Ok(Response::new(GetUnlockKeyResponse {
             unlock_key: key.map_or_else(Vec::new, |key| key.as_bytes().to_vec()),
@@ -189,7 +187,7 @@ impl Ca for CaService {
 
 #[tonic::async_trait]
 impl NodeCa for CaService {
-    /// Takes a request for a certificate: a renewal for a member, a new node for a token.
+    /// Records a renewal for a member, or creates a node for a join token.
     async fn issue_node_certificate(
         &self,
         request: Request<IssueNodeCertificateRequest>,
@@ -198,25 +196,25 @@ impl NodeCa for CaService {
         let request = request.into_inner();
         if request.csr.is_empty() {
             return Err(Status::invalid_argument(
-                "a certificate signing request is missing",
+                "certificate signing request is missing",
             ));
         }
         if request.csr.len() > CSR_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
-                "the certificate signing request has {} bytes, at most {CSR_BYTES_MAX} are accepted",
+                "certificate signing request is {} bytes, at most {CSR_BYTES_MAX} are allowed",
                 request.csr.len()
             )));
         }
         self.shared.check_ready()?;
-        let answer = if caller.role.is_some() {
+        let response = if caller.role.is_some() {
             self.shared.renew(caller.node_id, request.csr).await
         } else {
             self.shared.admit(&caller, request).await
         };
-        answer.map(Response::new)
+        response.map(Response::new)
     }
 
-    /// The state of a request; waits until it is settled.
+    /// Waits until the node's certificate request reaches a final state.
     async fn node_certificate_status(
         &self,
         request: Request<NodeCertificateStatusRequest>,
@@ -224,26 +222,28 @@ impl NodeCa for CaService {
         let deadline = deadline_of(&request);
         let node_id = request.into_inner().node_id;
         if node_id.is_empty() {
-            return Err(Status::invalid_argument("a node ID is missing"));
+            return Err(Status::invalid_argument("node ID is missing"));
         }
         let running = self.shared.running()?;
-        let _place = self.shared.waits.try_acquire().map_err(|_| {
-            Status::resource_exhausted("too many callers wait for their certificates; try again")
+        let _permit = self.shared.waiters.try_acquire().map_err(|_| {
+            Status::resource_exhausted("too many pending certificate status calls; try again")
         })?;
         tokio::select! {
-            answer = self.shared.settled(&node_id) => answer.map(Response::new),
+            response = self.shared.wait_for_final_status(&node_id) => response.map(Response::new),
             () = running.ended.cancelled() => Err(Status::cancelled("CA signer is stopped")),
             () = sleep_until(deadline) => Err(Status::deadline_exceeded(format!(
-                "the certificate of node {node_id} is not issued yet"
+                "certificate of node {node_id} has not been issued yet"
             ))),
         }
     }
 }
 
 impl Shared {
-    /// The answer about a node's certificate, as soon as its state is final. Reading and watching begin
-    /// at the same state of the store, so no change is missed.
-    async fn settled(&self, node_id: &str) -> Result<NodeCertificateStatusResponse, Status> {
+    /// Waits for a final status. The read and the watch start at one index, so no change is missed.
+    async fn wait_for_final_status(
+        &self,
+        node_id: &str,
+    ) -> Result<NodeCertificateStatusResponse, Status> {
         let unknown = || Status::not_found(format!("node {node_id} not found"));
         loop {
             let interest = Interest::Object(Table::Node, node_id.to_owned());
@@ -251,13 +251,13 @@ impl Shared {
                 .store
                 .view_and_watch(&[interest], |view| view.get::<Node>(node_id));
             let node = node.map_err(store_status)?.ok_or_else(unknown)?;
-            if let Some(answer) = final_status(&node) {
-                return Ok(answer);
+            if let Some(response) = final_status(&node) {
+                return Ok(response);
             }
             loop {
                 let batch = match changes.recv().await {
                     Ok(batch) => batch,
-                    // Missed something: look again.
+                    // Events were dropped: read the node again.
                     Err(RecvError::Lagged(_)) => break,
                     Err(RecvError::Closed) => return Err(store_status(StoreError::Closed)),
                 };
@@ -268,8 +268,8 @@ impl Shared {
                     if change.action == Action::Remove {
                         return Err(unknown());
                     }
-                    if let Some(answer) = final_status(node) {
-                        return Ok(answer);
+                    if let Some(response) = final_status(node) {
+                        return Ok(response);
                     }
                 }
             }
@@ -285,35 +285,35 @@ impl LeaderService for CaService {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
         let shared = self.shared.clone();
         Box::pin(async move {
-            let run = Run::start(shared)?;
-            let machine = signing::SigningLoop::new(run.shared.clone(), run.running.clone());
-            drive(term, ready, machine).await
+            let run = RunGuard::start(shared)?;
+            let reconciler = signing::SigningLoop::new(run.shared.clone(), run.running.clone());
+            drive(term, ready, reconciler).await
         })
     }
 }
 
-/// Marks the authority as running; ends the run when dropped.
-struct Run {
+/// A guard that marks the signing loop as running.
+struct RunGuard {
     shared: Arc<Shared>,
     running: Arc<Running>,
 }
 
-impl Run {
-    fn start(shared: Arc<Shared>) -> anyhow::Result<Run> {
+impl RunGuard {
+    fn start(shared: Arc<Shared>) -> anyhow::Result<RunGuard> {
         let running = Arc::new(Running {
             ended: CancellationToken::new(),
             signer: ArcSwapOption::empty(),
         });
-        let nobody: Option<Arc<Running>> = None;
+        let stopped: Option<Arc<Running>> = None;
         let before = shared
             .running
-            .compare_and_swap(&nobody, Some(running.clone()));
+            .compare_and_swap(&stopped, Some(running.clone()));
         anyhow::ensure!(before.is_none(), "CA signer is already running");
-        Ok(Run { shared, running })
+        Ok(RunGuard { shared, running })
     }
 }
 
-impl Drop for Run {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         self.shared.running.store(None);
         self.running.ended.cancel();
@@ -332,7 +332,7 @@ fn final_status(node: &Node) -> Option<NodeCertificateStatusResponse> {
     }
 }
 
-/// What a failure of the store means to a caller.
+/// Maps a store error to a gRPC status.
 pub(super) fn store_status(error: StoreError) -> Status {
     match error {
         StoreError::Propose(error) => Status::unavailable(error.to_string()),
@@ -341,15 +341,15 @@ pub(super) fn store_status(error: StoreError) -> Status {
     }
 }
 
-/// When a waiting call should be answered, if its caller has a deadline: a little before it.
+/// Returns the request's deadline minus [`DEADLINE_MARGIN`], if it has one.
 fn deadline_of<T>(request: &Request<T>) -> Option<tokio::time::Instant> {
     let text = request.metadata().get("grpc-timeout")?.to_str().ok()?;
     let timeout = parse_timeout(text)?;
-    let answer_after = timeout.checked_sub(DEADLINE_MARGIN)?;
-    tokio::time::Instant::now().checked_add(answer_after)
+    let remaining = timeout.checked_sub(DEADLINE_MARGIN)?;
+    tokio::time::Instant::now().checked_add(remaining)
 }
 
-/// The value of the header `grpc-timeout`: up to eight digits and a unit.
+/// Parses a `grpc-timeout` header: up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let unit_at = text.len().checked_sub(1)?;
     let (digits, unit) = text.split_at_checked(unit_at)?;

@@ -1,21 +1,23 @@
-//! How far the replacement of a root is, and what each node that has not gone over waits for.
+//! Progress reporting for root rotations.
 
 use super::rotation::Issuer;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, IssuanceStatus, Node};
 
-/// A rotation under way.
+/// The progress of a root rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Nodes of the cluster.
+    /// Total number of nodes.
     pub nodes: usize,
-    /// Those that still have a certificate of another root. The rotation ends when there are none.
+    /// Nodes whose certificate is not from the new root. The rotation ends when none remain.
+    //@ pending
     pub left: Vec<Left>,
 }
 
-/// A node that has not gone over to the next root.
+/// A node that has not switched to the new root.
 #[derive(Debug, Clone, PartialEq, Eq)]
+//@ PendingNode
 pub struct Left {
     pub node_id: String,
     pub hostname: String,
@@ -23,7 +25,7 @@ pub struct Left {
 }
 
 impl Progress {
-    /// The progress of the rotation that a cluster is in; `None` if it is in none.
+    /// Returns the progress of the cluster's rotation, if one is running.
     pub fn of(cluster: &Cluster, nodes: &[Node]) -> Option<Progress> {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
@@ -35,13 +37,15 @@ impl Progress {
         })
     }
 
+    //@ rotated
     pub fn gone_over(&self) -> usize {
         self.nodes - self.left.len()
     }
 }
 
-/// Whether a node runs an engine from before roots could be replaced: it never says who issued its certificate, and
-/// is cut off when a rotation ends.
+/// Returns whether the node's Engine predates root rotation. Such a node never reports its issuer
+/// and loses access when a rotation ends.
+//@ lacks_rotation_support
 pub fn cannot_follow(node: &Node) -> bool {
     let description = node.description.as_ref();
     description.is_some_and(|description| description.tls_info.is_none())
@@ -58,29 +62,29 @@ impl Left {
     }
 }
 
-/// Why a node has not gone over, and what helps if it does not come by itself.
+/// Explains why a node is pending, with a remedy if it needs one.
 fn reason(node: &Node) -> String {
     let status = node.status.as_ref();
     let state = status.map_or(NodeState::Unknown, |status| status.state());
     if node.description.is_none() {
-        return "has never registered; remove it if it will not".to_owned();
+        return "has never registered; remove it if it is gone".to_owned();
     }
     if state != NodeState::Ready {
         let state = state.as_str_name();
         return format!("is {state}; start it, or remove it if it will not come back");
     }
     if cannot_follow(node) {
-        return "does not tell who issued its certificate: its engine is too old".to_owned();
+        return "does not report its certificate issuer: its engine is too old".to_owned();
     }
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     match status.map_or(State::Unknown, IssuanceStatus::state) {
-        State::Rotate => "was told to renew its certificate".to_owned(),
-        State::Renew | State::Pending => "waits for its certificate to be signed".to_owned(),
+        State::Rotate => "was asked to renew its certificate".to_owned(),
+        State::Renew | State::Pending => "is waiting for its certificate to be signed".to_owned(),
         State::Failed => {
             let error = status.map_or("", |status| status.err.as_str());
-            format!("was refused a certificate: {error}")
+            format!("failed to renew its certificate: {error}")
         }
-        State::Unknown | State::Issued => "waits for its turn".to_owned(),
+        State::Unknown | State::Issued => "is queued for renewal".to_owned(),
     }
 }

@@ -1,14 +1,13 @@
-//! Replacing the root of a cluster, node by node, while everything goes on.
+//! Online rotation of the root CA.
 //!
-//! A rotation is part of the cluster object. While there is one, the next root's key signs, and a certificate by
-//! which the old root vouches for the next one goes along with every certificate. This service tells the nodes,
-//! some at a time, to renew theirs, and watches who their issuers are; when the last one has gone over, the next
-//! root becomes the root, and the join tokens, which name it, are made anew.
+//! A rotation is recorded in the cluster object (see [`super::change`]). While it runs, the new key
+//! signs and every certificate is bundled with the cross-signed new root. This service asks nodes
+//! to renew in batches and tracks the issuer that each reports. Once all use the new root, it
+//! replaces the old one and the join tokens, which embed its digest, are regenerated.
 //!
-//! Guarantees: everything is decided from what is stored, so another leader goes on where this one was; a node
-//! that is away holds up the end, and nobody else; the end is checked against all nodes in the transaction that
-//! makes it, so none is left behind. Never does: touch a node that has gone over already, or begin a rotation. It
-//! reminds of one when the root is about to expire, which no certificate of the cluster would outlive.
+//! All decisions derive from the store, so a new leader resumes the rotation. An offline node
+//! delays completion but not other nodes. The completing transaction rechecks every node. The
+//! service never starts a rotation itself, but warns when the root is about to expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,9 +19,9 @@ use tokio::time::Instant;
 use super::signer::{wanted_root, without_tokens};
 use super::tokens::forget_outlived;
 use crate::api::types::issuance_status::State;
-use crate::api::types::{Cluster, IssuanceStatus, JoinTokens, Node, RootCa as Stored};
-use crate::identity::enroll::token::{Digest, sha256};
-use crate::identity::pki::cert::Certificate as Parsed;
+use crate::api::types::{Cluster, IssuanceStatus, JoinTokens, Node, RootCa as StoredRoot};
+use crate::identity::pki::cert::Certificate;
+use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
 use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches};
 use crate::services::leader::{LeaderService, Ready, Term};
@@ -30,18 +29,17 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 
-/// Between two looks at the nodes that have not gone over.
+/// Interval between renewal batches.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Nodes that are told to renew their certificates at a time.
-const TOLD_MAX: usize = 30;
+/// Maximum nodes per renewal batch.
+const BATCH_MAX: usize = 30;
 
-/// Life left to the root below which operators are reminded to replace it: time to do it at leisure.
+/// Remaining root lifetime below which the leader logs a warning.
 const REMINDER_SECS: i64 = 90 * DAY_SECS;
 const DAY_SECS: i64 = 24 * 3600;
-/// Between two reminders.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(DAY_SECS as u64);
 
-/// The service of a leader that carries rotations out.
+/// The leader service that drives root rotations.
 pub struct RootRotation(pub Arc<SecurityConfig>);
 
 impl LeaderService for RootRotation {
@@ -50,12 +48,12 @@ impl LeaderService for RootRotation {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let machine = Rotation::new(term.cluster_id.clone(), self.0.clock().clone(), INTERVAL);
-        Box::pin(drive(term, ready, machine))
+        let reconciler = Rotation::new(term.cluster_id.clone(), self.0.clock().clone(), INTERVAL);
+        Box::pin(drive(term, ready, reconciler))
     }
 }
 
-/// Who issued a certificate: a digest of the issuer's name and public key, byte for byte.
+/// A certificate issuer, identified by a digest of its raw subject and public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Issuer(Digest);
 
@@ -65,14 +63,15 @@ impl Issuer {
         Issuer(sha256(&parts.concat()))
     }
 
-    /// The root from which nodes are to have their certificates; `None` if it cannot be read.
-    pub fn wanted(root: &Stored) -> Option<Issuer> {
-        let bundle = Parsed::parse_bundle(wanted_root(root)).ok()?;
+    /// Returns the issuer that nodes should have, or `None` if its certificate is invalid.
+    //@ desired
+    pub fn wanted(root: &StoredRoot) -> Option<Issuer> {
+        let bundle = Certificate::parse_bundle(wanted_root(root)).ok()?;
         let root = bundle.first()?;
         Some(Issuer::new(&root.subject, &root.public_key_info))
     }
 
-    /// Who issued a node's certificate, as the node says. `None` if it has not said anything.
+    /// Returns the issuer that the node reports, if any.
     pub fn of(node: &Node) -> Option<Issuer> {
         let info = node.description.as_ref()?.tls_info.as_ref()?;
         let (subject, key) = (&info.cert_issuer_subject, &info.cert_issuer_public_key);
@@ -80,43 +79,43 @@ impl Issuer {
     }
 }
 
-/// What matters of a node.
+/// The rotation-related state of a node.
 #[derive(Clone, Copy)]
-struct Seen {
+struct NodeState {
     issuer: Option<Issuer>,
-    may_be_told: bool,
+    is_idle: bool,
 }
 
-/// The rotation under way.
+/// The rotation in progress.
 struct Target {
-    /// Join tokens aside.
-    root: Stored,
+    /// The stored root without its join tokens.
+    root: StoredRoot,
     issuer: Issuer,
 }
 
-/// What the service knows. Bounded by the number of nodes.
+/// The rotation reconciler. Its memory is proportional to the number of nodes.
 pub(super) struct Rotation {
     cluster_id: String,
     clock: Clock,
     interval: Duration,
     target: Option<Target>,
-    nodes: BTreeMap<String, Seen>,
-    /// Nodes that have not gone over.
-    left: BTreeSet<String>,
-    next_look: Instant,
-    /// End of the present root, in seconds since 1970.
+    nodes: BTreeMap<String, NodeState>,
+    /// Nodes that do not use the new root yet.
+    pending: BTreeSet<String>,
+    next_batch: Instant,
+    /// Expiry of the current root, in Unix seconds.
     expires: Option<i64>,
     next_reminder: Instant,
 }
 
-/// What one look at the nodes leads to.
+/// The next step of a rotation.
 pub(super) enum Work {
-    /// These are to renew their certificates.
-    Tell(Vec<String>),
-    /// All have gone over: the rotation with this root ends.
+    /// Ask these nodes to renew their certificates.
+    Renew(Vec<String>),
+    /// All nodes use the new root: complete the rotation.
     Finish {
         cluster_id: String,
-        root: Box<Stored>,
+        root: Box<StoredRoot>,
         clock: Clock,
     },
 }
@@ -129,22 +128,22 @@ impl Rotation {
             interval,
             target: None,
             nodes: BTreeMap::new(),
-            left: BTreeSet::new(),
-            next_look: Instant::now(),
+            pending: BTreeSet::new(),
+            next_batch: Instant::now(),
             expires: None,
             next_reminder: Instant::now(),
         }
     }
 
-    /// Follows the cluster object: any change of the root, tokens aside, is another rotation.
-    fn follow(&mut self, cluster: &Cluster, now: Now) {
+    /// Applies a cluster update. Any root change other than to the tokens restarts the tracking.
+    fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
         let root = without_tokens(cluster.root_ca.as_ref());
         self.expires = expiry_of(&root.ca_cert);
         if root.root_rotation.is_none() {
             if self.target.take().is_some() {
-                tracing::info!("the rotation of the root CA has ended");
+                tracing::info!("root CA rotation ended");
             }
-            self.left.clear();
+            self.pending.clear();
             return;
         }
         if self
@@ -155,43 +154,41 @@ impl Rotation {
             return;
         }
         let Some(issuer) = Issuer::wanted(&root) else {
-            tracing::error!(
-                "the next root CA in the cluster object cannot be read; abort the rotation"
-            );
+            tracing::error!("cannot parse the new root CA; abort the rotation");
             self.target = None;
             return;
         };
         let nodes = self.nodes.iter();
-        let left = nodes.filter(|(_, node)| node.issuer != Some(issuer));
-        self.left = left.map(|(id, _)| id.clone()).collect();
+        let pending = nodes.filter(|(_, node)| node.issuer != Some(issuer));
+        self.pending = pending.map(|(id, _)| id.clone()).collect();
         tracing::info!(
             nodes = self.nodes.len(),
-            left = self.left.len(),
-            "the root CA is being replaced"
+            pending = self.pending.len(),
+            "root CA rotation in progress"
         );
         self.target = Some(Target { root, issuer });
-        self.next_look = now.instant;
+        self.next_batch = now.instant;
     }
 
-    fn note(&mut self, node: &Node, now: Now) {
-        let seen = Seen {
+    fn update_node(&mut self, node: &Node, now: Now) {
+        let state = NodeState {
             issuer: Issuer::of(node),
-            may_be_told: may_be_told(node),
+            is_idle: is_idle(node),
         };
-        self.nodes.insert(node.id.clone(), seen);
+        self.nodes.insert(node.id.clone(), state);
         match &self.target {
-            Some(target) if seen.issuer == Some(target.issuer) => self.went_over(&node.id, now),
+            Some(target) if state.issuer == Some(target.issuer) => self.mark_rotated(&node.id, now),
             Some(_) => {
-                self.left.insert(node.id.clone());
+                self.pending.insert(node.id.clone());
             }
             None => {}
         }
     }
 
-    /// Days that are left to a root which should be replaced, and is not being replaced.
+    /// Returns the days until the root expires, if that is soon and no rotation is running.
     pub(super) fn days_left(&self) -> Option<i64> {
-        let left = self.expires? - self.clock.unix_secs();
-        (self.target.is_none() && left < REMINDER_SECS).then_some(left / DAY_SECS)
+        let remaining = self.expires? - self.clock.unix_secs();
+        (self.target.is_none() && remaining < REMINDER_SECS).then_some(remaining / DAY_SECS)
     }
 
     fn remind(&mut self, now: Now) {
@@ -202,16 +199,16 @@ impl Rotation {
         if let Some(days) = self.days_left() {
             tracing::warn!(
                 days,
-                "the root CA is about to expire, and with it every certificate of the cluster; replace it with \
-                 `swarmctl ca rotate`"
+                "root CA expires soon, invalidating all node certificates; run `swarmctl ca \
+                 rotate`"
             );
         }
     }
 
-    /// After the last one there is nothing to wait for.
-    fn went_over(&mut self, id: &str, now: Now) {
-        if self.left.remove(id) && self.left.is_empty() {
-            self.next_look = now.instant;
+    /// Marks a node as rotated. The last one schedules completion immediately.
+    fn mark_rotated(&mut self, id: &str, now: Now) {
+        if self.pending.remove(id) && self.pending.is_empty() {
+            self.next_batch = now.instant;
         }
     }
 }
@@ -236,10 +233,10 @@ impl Reconciler for Rotation {
         self.target = None;
         self.nodes.clear();
         for node in view.find::<Node>(By::All)? {
-            self.note(&node, now);
+            self.update_node(&node, now);
         }
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
-            self.follow(&cluster, now);
+            self.update_cluster(&cluster, now);
         }
         Ok(())
     }
@@ -248,47 +245,47 @@ impl Reconciler for Rotation {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
-                    self.follow(cluster, now);
+                    self.update_cluster(cluster, now);
                 }
                 (AnyObject::Node(node), Action::Remove) => {
                     self.nodes.remove(&node.id);
-                    self.went_over(&node.id, now);
+                    self.mark_rotated(&node.id, now);
                 }
-                (AnyObject::Node(node), _) => self.note(node, now),
+                (AnyObject::Node(node), _) => self.update_node(node, now),
                 _ => {}
             }
         }
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let looks = self.target.as_ref().map(|_| self.next_look);
-        looks.into_iter().chain([self.next_reminder]).min()
+        let next_batch = self.target.as_ref().map(|_| self.next_batch);
+        next_batch.into_iter().chain([self.next_reminder]).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
         self.remind(now);
         let target = self.target.as_ref()?;
-        if now.instant < self.next_look {
+        if now.instant < self.next_batch {
             return None;
         }
-        self.next_look = now.instant + self.interval;
-        if self.left.is_empty() {
+        self.next_batch = now.instant + self.interval;
+        if self.pending.is_empty() {
             return Some(Work::Finish {
                 cluster_id: self.cluster_id.clone(),
                 root: Box::new(target.root.clone()),
                 clock: self.clock.clone(),
             });
         }
-        let may_be_told = |id: &&String| self.nodes.get(*id).is_some_and(|node| node.may_be_told);
-        let told = self.left.iter().filter(may_be_told).take(TOLD_MAX);
-        let told: Vec<String> = told.cloned().collect();
-        (!told.is_empty()).then_some(Work::Tell(told))
+        let is_idle = |id: &&String| self.nodes.get(*id).is_some_and(|node| node.is_idle);
+        let batch = self.pending.iter().filter(is_idle).take(BATCH_MAX);
+        let batch: Vec<String> = batch.cloned().collect();
+        (!batch.is_empty()).then_some(Work::Renew(batch))
     }
 
     fn perform(store: Store, work: Work) -> BoxFuture<'static, Result<(), StoreError>> {
         Box::pin(async move {
             match work {
-                Work::Tell(nodes) => tell(store, nodes).await,
+                Work::Renew(nodes) => request_renewals(store, nodes).await,
                 Work::Finish {
                     cluster_id,
                     root,
@@ -301,14 +298,14 @@ impl Reconciler for Rotation {
     fn settle(&mut self, _outcome: (), _now: Now) {}
 }
 
-/// When the first certificate of a bundle to end does so.
+/// Returns the earliest expiry in a bundle.
 fn expiry_of(roots: &[u8]) -> Option<i64> {
-    let roots = Parsed::parse_bundle(roots).ok()?;
+    let roots = Certificate::parse_bundle(roots).ok()?;
     roots.iter().map(|root| root.not_after).min()
 }
 
-/// Whether a node is neither renewing its certificate nor told to.
-fn may_be_told(node: &Node) -> bool {
+/// Returns whether the node is not already renewing or asked to renew.
+fn is_idle(node: &Node) -> bool {
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     !matches!(
@@ -317,19 +314,20 @@ fn may_be_told(node: &Node) -> bool {
     )
 }
 
-async fn tell(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
-    let asked = each_in_batches(&store, nodes, "ask for another certificate", |tx, id| {
+async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
+    let requested = each_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
         ask_for_certificate(tx, id)
     });
-    asked.await.map(drop)
+    requested.await.map(drop)
 }
 
-/// Has a node renew its certificate, unless it is about to. Says whether there is such a node.
+/// Asks a node to renew its certificate unless it already is. Returns whether the node exists.
+//@ request_renewal
 pub fn ask_for_certificate(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(false);
     };
-    if may_be_told(&stored) {
+    if is_idle(&stored) {
         let mut node = Node::clone(&stored);
         let certificate = node.certificate.get_or_insert_default();
         certificate.status.get_or_insert_default().state = State::Rotate as i32;
@@ -338,51 +336,51 @@ pub fn ask_for_certificate(tx: &mut Tx, node_id: &str) -> Result<bool, StoreErro
     Ok(true)
 }
 
-/// Makes the next root the root.
+/// Replaces the root with the rotation's target.
 async fn finish(
     store: Store,
     cluster_id: String,
-    root: Stored,
+    root: StoredRoot,
     clock: Clock,
 ) -> Result<(), StoreError> {
     let Some(next) = &root.root_rotation else {
         return Ok(());
     };
-    // One that has expired meanwhile would lock everybody out.
+    // A root that has expired since the rotation began would lock out every node.
     let next = RootCa::trusting(&next.ca_cert, clock.now()).map_err(|error| {
-        tracing::error!(%error, "the next root CA cannot be used; rotate to another one or abort");
-        StoreError::Rule("the next root CA cannot be used")
+        tracing::error!(%error, "new root CA is unusable; rotate to another one or abort");
+        StoreError::Rule("the new root CA is unusable")
     })?;
     forget_outlived(&store, &root.ca_cert_hash).await?;
-    let finishing = |tx: &mut Tx| finish_now(tx, &cluster_id, &root, &next);
+    let finishing = |tx: &mut Tx| finish_in_tx(tx, &cluster_id, &root, &next);
     store.update(finishing).await
 }
 
-/// Does it if the rotation is still the same and every node has gone over.
-fn finish_now(
+/// Completes the rotation if it is unchanged and every node uses the new root.
+fn finish_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
-    root: &Stored,
+    root: &StoredRoot,
     trusted: &RootCa,
 ) -> Result<(), StoreError> {
     let (Some(stored), Some(next)) = (tx.get::<Cluster>(cluster_id)?, &root.root_rotation) else {
         return Ok(());
     };
-    let wanted = Issuer::wanted(root);
+    let desired = Issuer::wanted(root);
     if without_tokens(stored.root_ca.as_ref()) != *root
         || tx
             .find::<Node>(By::All)?
             .iter()
-            .any(|node| Issuer::of(node) != wanted)
+            .any(|node| Issuer::of(node) != desired)
     {
         return Ok(());
     }
     let token = || match JoinToken::generate(trusted.digest(), stored.fips) {
         Ok(token) => Ok(token.as_str().to_owned()),
-        Err(_) => Err(StoreError::Rule("no join tokens could be drawn")),
+        Err(_) => Err(StoreError::Rule("cannot generate join tokens")),
     };
     let mut cluster = Cluster::clone(&stored);
-    cluster.root_ca = Some(Stored {
+    cluster.root_ca = Some(StoredRoot {
         ca_cert: next.ca_cert.clone(),
         ca_key: next.ca_key.clone(),
         ca_cert_hash: trusted.digest_text(),

@@ -1,29 +1,42 @@
-//! Who signs for the nodes of a cluster, as the cluster object says.
+//! The signer that the cluster object describes.
 //!
-//! Authorities outside of the cluster that stand for the wanted root come first; without one the cluster's own
-//! key signs. What an outside authority returns is looked at before it is handed on: a certificate that the
-//! node would refuse waits, with the reason in the log, until the authority has been set right.
+//! External CAs for the desired root take precedence over the cluster's own key. Their certificates
+//! are verified before use. If a node would reject one, the reason is logged and the request stays
+//! pending until the CA is fixed.
 
 use std::time::{Duration, Instant, SystemTime};
 
-use super::signing::signer_of;
 use crate::api::time::to_std_or_zero;
 use crate::api::types::external_ca::CaProtocol;
-use crate::api::types::{Certificate, Cluster, ExternalCa as Listed, RootCa as Stored};
+use crate::api::types::{Certificate, Cluster, ExternalCa as ExternalCaSpec, RootCa as StoredRoot};
+use crate::identity::CaPassphrases;
 use crate::identity::SecurityConfig;
-use crate::identity::pki::cert::{Certificate as Parsed, Roots};
-use crate::identity::pki::external_ca::{ExternalCa, is_usable_url};
+use crate::identity::external_ca::{ExternalCa, is_usable_url};
+use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::pki::cert::{Certificate as X509, Roots};
 use crate::identity::pki::issue::{self, NodeNames};
 use crate::identity::pki::pem::normalize_bundle;
-use crate::identity::pki::root_ca::{RootCa, RootCaError};
+use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
+use crate::identity::tls::TlsError;
 
-/// What a signer is made from: a change of any part asks for another one.
+/// An error building a signer from the cluster object.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Root(#[from] RootCaError),
+    #[error(transparent)]
+    CaKey(#[from] CaKeyError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// The inputs of a [`Signer`], which is rebuilt when they change.
 #[derive(Clone, PartialEq)]
 pub struct SignerConfig {
-    /// Without join tokens, which have nothing to do with it.
-    root: Stored,
+    /// The stored root without its join tokens.
+    root: StoredRoot,
     node_lifetime: Duration,
-    external: Vec<Listed>,
+    external: Vec<ExternalCaSpec>,
 }
 
 impl SignerConfig {
@@ -40,76 +53,78 @@ impl SignerConfig {
     }
 }
 
-/// What the store says of the root, join tokens aside.
-pub fn without_tokens(root: Option<&Stored>) -> Stored {
-    Stored {
+/// Returns a copy of the stored root without its join tokens.
+pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
+    StoredRoot {
         join_tokens: None,
         ..root.cloned().unwrap_or_default()
     }
 }
 
-/// All keys in what the store says of the root: the present one, and the next one while there is a rotation.
-pub fn keys_of(root: &mut Stored) -> impl Iterator<Item = &mut Vec<u8>> {
+/// Returns the current CA key and, during a rotation, the new one.
+pub fn keys_of(root: &mut StoredRoot) -> impl Iterator<Item = &mut Vec<u8>> {
     let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
     [Some(&mut root.ca_key), next].into_iter().flatten()
 }
 
-/// The root that nodes are to have their certificates from: the next one while there is a rotation. PEM.
-pub fn wanted_root(root: &Stored) -> &[u8] {
+/// Returns the PEM root that should issue node certificates: the new one during a rotation.
+//@ desired_root
+pub fn wanted_root(root: &StoredRoot) -> &[u8] {
     match &root.root_rotation {
         Some(next) => &next.ca_cert,
         None => &root.ca_cert,
     }
 }
 
-/// Addresses of the outside authorities that stand for a root. An entry that names no root stands for the
-/// current one.
-pub fn external_urls(listed: &[Listed], current: &[u8], root: &[u8]) -> Vec<String> {
+/// Returns the external CA URLs for `root`. An entry without a certificate refers to `current`.
+pub fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> Vec<String> {
     let root = normalize_bundle(root);
-    let stands_for_root = |listed: &&Listed| {
-        let of = match listed.ca_cert.as_slice() {
+    let is_for_root = |spec: &&ExternalCaSpec| {
+        let issuer = match spec.ca_cert.as_slice() {
             [] => current,
             named => named,
         };
-        listed.protocol == CaProtocol::Cfssl as i32 && normalize_bundle(of) == root
+        spec.protocol == CaProtocol::Cfssl as i32 && normalize_bundle(issuer) == root
     };
-    let listed = listed.iter().filter(stands_for_root);
-    let urls = listed.map(|listed| listed.url.clone());
+    let specs = specs.iter().filter(is_for_root);
+    let urls = specs.map(|spec| spec.url.clone());
     urls.filter(|url| is_usable_url(url)).collect()
 }
 
-/// Signs requests of nodes.
+/// A local or external signer of node certificates.
 pub struct Signer {
     root: RootCa,
     external: Option<ExternalCa>,
 }
 
-/// Why a request was not signed.
+/// A signing failure.
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
-    /// The same request can be signed later.
+    /// The request may succeed on retry.
     #[error("{0}")]
+    //@ Transient
     Later(String),
     #[error("{0}")]
+    //@ Rejected
     Refused(String),
 }
 
 impl Signer {
-    pub fn load(recipe: &SignerConfig, security: &SecurityConfig) -> Result<Signer, RootCaError> {
+    pub fn load(config: &SignerConfig, security: &SecurityConfig) -> Result<Signer, LoadError> {
         let now = security.clock().now();
         let root = signer_of(
-            &recipe.root,
+            &config.root,
             security.ca_passphrases(),
-            recipe.node_lifetime,
+            config.node_lifetime,
             now,
         )?;
-        let wanted = wanted_root(&recipe.root);
-        let urls = external_urls(&recipe.external, &recipe.root.ca_cert, wanted);
+        let desired = wanted_root(&config.root);
+        let urls = external_urls(&config.external, &config.root.ca_cert, desired);
         let external = match urls.is_empty() {
             true => None,
-            // While the root is being replaced, the authority may still have its own certificate from the old one.
+            // During a rotation, the CA's server certificate may still be from the old root.
             false => Some(external_ca(
-                &[wanted, &recipe.root.ca_cert],
+                &[desired, &config.root.ca_cert],
                 urls,
                 security,
             )?),
@@ -117,44 +132,45 @@ impl Signer {
         Ok(Signer { root, external })
     }
 
-    /// Whether an authority outside of the cluster signs.
+    /// Returns whether an external CA signs.
     pub fn is_external(&self) -> bool {
         self.external.is_some()
     }
 
-    /// A certificate for a node's request, with everything that goes along with it. PEM.
+    /// Signs a node's request. Returns the PEM certificate followed by any intermediates.
     pub async fn sign(
         &self,
-        wanted: &Certificate,
+        request: &Certificate,
         names: NodeNames<'_>,
         now: SystemTime,
     ) -> Result<Vec<u8>, SignError> {
         let Some(external) = &self.external else {
             return self
                 .root
-                .issue(&wanted.csr, names, now)
+                .issue(&request.csr, names, now)
                 .map_err(|error| match error {
                     RootCaError::NoSigner => SignError::Later(error.to_string()),
                     error => SignError::Refused(error.to_string()),
                 });
         };
-        // An unreadable request is refused here, where the reason is known.
-        let public_key = issue::public_key_of_request(&wanted.csr)
+        // Reject a malformed CSR locally, where the reason is known.
+        let public_key = issue::public_key_of_request(&request.csr)
             .map_err(|error| SignError::Refused(error.to_string()))?;
-        let asked = Instant::now();
-        let made = external.sign(&wanted.csr, names).await.map_err(|failure| {
-            match failure.problem.may_pass() {
+        let start = Instant::now();
+        let issued = external
+            .sign(&request.csr, names)
+            .await
+            .map_err(|failure| match failure.problem.may_pass() {
                 true => SignError::Later(failure.to_string()),
                 false => SignError::Refused(failure.to_string()),
-            }
-        })?;
-        let bundle = [&normalize_bundle(&made), self.root.intermediates_pem()].concat();
-        // It is valid from when it was made, perhaps in the next second.
-        self.check(&bundle, &public_key, names, now + asked.elapsed())
+            })?;
+        let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
+        // The certificate's validity may start after `now`.
+        self.check(&bundle, &public_key, names, now + start.elapsed())
             .map_err(|reason| {
                 SignError::Later(format!(
-                    "the external CA made a certificate that node {} would refuse: {reason}; set its signing \
-                     profile right",
+                    "external CA issued an invalid certificate for node {}: {reason}; fix \
+                     its signing profile",
                     names.node_id
                 ))
             })?;
@@ -170,9 +186,9 @@ impl Signer {
     ) -> Result<(), String> {
         let verified = self.root.verify(bundle, now, false);
         let verified = verified.map_err(|error| error.to_string())?;
-        let leaf = verified.leaf().ok_or("it is empty")?;
+        let leaf = verified.leaf().ok_or("empty bundle")?;
         if !leaf.matches_key(public_key) {
-            return Err("it is for another key".to_owned());
+            return Err("public key mismatch".to_owned());
         }
         let subject = leaf.node_subject().map_err(|error| error.to_string())?;
         if subject.node_id != names.node_id
@@ -180,26 +196,56 @@ impl Signer {
             || subject.role != Some(names.role)
         {
             return Err(format!(
-                "its subject is CN={}, O={}, OU={}",
+                "unexpected subject CN={}, O={}, OU={}",
                 subject.node_id,
                 subject.organization,
                 subject.units.join(",")
             ));
         }
-        match leaf.dns_names.iter().any(|name| name == names.role.unit()) {
-            true => Ok(()),
-            false => Err(format!("it lacks the DNS name {}", names.role.unit())),
+        if leaf.dns_names.iter().any(|name| name == names.role.unit()) {
+            Ok(())
+        } else {
+            Err(format!("missing DNS name {}", names.role.unit()))
         }
     }
 }
 
-/// The client of an outside authority whose own certificate comes from one of these roots (PEM).
+/// Creates a client for an external CA whose server certificate chains to one of the PEM `roots`.
 pub fn external_ca(
     roots: &[&[u8]],
     urls: Vec<String>,
     security: &SecurityConfig,
-) -> Result<ExternalCa, RootCaError> {
-    let trusted = Parsed::parse_bundle(&roots.concat()).map_err(RootCaError::InvalidRoots)?;
+) -> Result<ExternalCa, LoadError> {
+    let trusted = X509::parse_bundle(&roots.concat()).map_err(RootCaError::InvalidRoots)?;
     let trusted = Roots::new(trusted).map_err(RootCaError::InvalidRoots)?;
     Ok(ExternalCa::new(security, urls, &trusted)?)
+}
+
+/// Loads the local signer from the stored root. During a rotation the new key signs, and its
+/// cross-signed certificate is the intermediate.
+pub fn signer_of(
+    root: &StoredRoot,
+    passphrases: &CaPassphrases,
+    node_lifetime: Duration,
+    now: SystemTime,
+) -> Result<RootCa, LoadError> {
+    let (certificate, key, intermediates) = match &root.root_rotation {
+        Some(next) => (
+            next.cross_signed_ca_cert.as_slice(),
+            next.ca_key.as_slice(),
+            next.cross_signed_ca_cert.as_slice(),
+        ),
+        None => (root.ca_cert.as_slice(), root.ca_key.as_slice(), &[][..]),
+    };
+    let key = match key {
+        [] => None,
+        key => Some(passphrases.open(key)?),
+    };
+    let parts = RootCaParts {
+        roots: &root.ca_cert,
+        signing: key.as_ref().map(|key| (certificate, key.as_slice())),
+        intermediates,
+        node_lifetime,
+    };
+    Ok(RootCa::new(parts, now)?)
 }

@@ -1,15 +1,14 @@
-//! The signing loop: issues the certificates that nodes have asked for.
+//! The signing loop, which issues pending node certificates.
 //!
-//! Level-triggered: it starts with all nodes that wait for a certificate and hears of later ones. What
-//! cannot be signed at the moment (no key is known, an authority outside does not answer) waits for the next
-//! tick or for another root; what can never be signed (an unreadable request) is marked as failed with the
-//! reason. Before a certificate is stored the node is looked at again: if it has meanwhile sent another request
-//! or changed its role, the certificate is dropped and the new request is signed instead.
+//! After a transient failure (no key, or an unreachable external CA) a request is retried on a
+//! timer or when the signer changes. After a permanent one (a malformed CSR) it is marked as
+//! failed. A certificate is discarded if the node's request or role changed while it was being
+//! signed.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
@@ -20,10 +19,9 @@ use super::{Running, Shared, SignerState};
 use crate::api::roles::Role;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
-use crate::api::types::{Certificate, Cluster, IssuanceStatus, Node, NodeRole, RootCa as Stored};
+use crate::api::types::{Certificate, Cluster, IssuanceStatus, Node, NodeRole};
+use crate::identity::Clock;
 use crate::identity::pki::issue::NodeNames;
-use crate::identity::pki::root_ca::{RootCaError, RootCaParts};
-use crate::identity::{CaPassphrases, Clock, RootCa};
 use crate::services::leader::reconcile::{Now, Reconciler, item, read};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
@@ -31,36 +29,35 @@ use crate::storage::{
 
 pub const NAME: &str = "ca";
 
-/// How often requests that could not be signed are tried again.
+/// Delay before retrying after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Certificates signed in one piece of work: some milliseconds.
+/// Batch size for local signing, which takes a few milliseconds.
 const SIGN_MAX: usize = 64;
-/// The same for an authority outside of the cluster, which is asked for all of them at once.
+/// Batch size and concurrency for an external CA.
 const SIGN_EXTERNAL_MAX: usize = 16;
 
-/// What the loop knows. Bounded by the number of nodes.
+/// The signing reconciler. Its memory is proportional to the number of nodes.
 pub(super) struct SigningLoop {
     shared: Arc<Shared>,
     running: Arc<Running>,
     cluster_id: String,
-    /// The cluster object's parts the signer was made from.
-    made_from: Option<SignerConfig>,
+    /// The configuration of `signer`.
+    config: Option<SignerConfig>,
     signer: Option<Arc<Signer>>,
-    /// What the cluster object says, if no signer could be made from it. A passphrase or the clock may be set right.
+    /// A configuration that failed to load. It is retried in case a passphrase or clock is fixed.
     unusable: Option<SignerConfig>,
-    /// Nodes that wait for a certificate.
+    /// Nodes with a pending request.
     waiting: BTreeSet<String>,
-    /// The node that was taken up last: others come first the next time, so that one which fails again and
-    /// again holds nobody up.
+    /// Round-robin cursor, so that a repeatedly failing node cannot starve the others.
     last: String,
-    /// Nodes that have to wait for the next tick.
+    /// Nodes deferred until `retry_at`.
     postponed: BTreeSet<String>,
     retry_at: Option<Instant>,
-    /// A moment in the past: work is due since then.
+    /// A past instant, returned when work is due immediately.
     created: Instant,
 }
 
-/// Nodes to sign for, and by whom.
+/// A batch of nodes to sign for.
 pub(super) struct Work {
     nodes: BTreeSet<String>,
     signer: Arc<Signer>,
@@ -68,10 +65,10 @@ pub(super) struct Work {
     cluster_id: String,
 }
 
-/// Nodes that could not be signed for at the moment, and by whom.
+/// The nodes of a batch that failed transiently.
 pub(super) struct Postponed {
     nodes: BTreeSet<String>,
-    /// Not one could be signed for: the others would fare the same.
+    /// Whether the entire batch failed, in which case the other requests are deferred too.
     all: bool,
     signer: Arc<Signer>,
 }
@@ -82,7 +79,7 @@ impl SigningLoop {
             cluster_id: shared.cluster_id(),
             shared,
             running,
-            made_from: None,
+            config: None,
             signer: None,
             unusable: None,
             waiting: BTreeSet::new(),
@@ -93,44 +90,43 @@ impl SigningLoop {
         }
     }
 
-    /// Makes the signer anew if the cluster object's root, the authorities outside or the life of certificates
-    /// have changed.
-    fn follow(&mut self, cluster: &Cluster, now: Now) {
-        let recipe = SignerConfig::of(cluster);
+    /// Reloads the signer if its configuration has changed.
+    fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
+        let config = SignerConfig::of(cluster);
         self.unusable = None;
-        if self.made_from.as_ref() != Some(&recipe) {
-            self.make_signer(recipe, now);
+        if self.config.as_ref() != Some(&config) {
+            self.load_signer(config, now);
         }
     }
 
-    /// A root that cannot be used is reported and tried again with the next tick; the previous one, if any, stays.
-    fn make_signer(&mut self, recipe: SignerConfig, now: Now) {
-        match Signer::load(&recipe, &self.shared.security) {
+    /// Loads the signer. On failure, keeps the previous one and schedules a retry.
+    fn load_signer(&mut self, config: SignerConfig, now: Now) {
+        match Signer::load(&config, &self.shared.security) {
             Ok(signer) => {
                 let state = SignerState::Loaded;
                 self.running.signer.store(Some(Arc::new(state)));
                 self.signer = Some(Arc::new(signer));
-                self.made_from = Some(recipe);
+                self.config = Some(config);
                 self.waiting.append(&mut self.postponed);
             }
             Err(error) => {
-                tracing::error!(%error, "the root CA in the cluster object cannot be used");
+                tracing::error!(%error, "failed to load root CA from the cluster object");
                 if self.signer.is_none() {
                     let state = SignerState::Broken(error.to_string());
                     self.running.signer.store(Some(Arc::new(state)));
                 }
-                self.unusable = Some(recipe);
+                self.unusable = Some(config);
                 self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
             }
         }
     }
 
-    /// The next nodes to sign for, no more than this.
+    /// Dequeues up to `count` nodes in round-robin order.
     fn take(&mut self, count: usize) -> BTreeSet<String> {
         let after = (Bound::Excluded(&self.last), Bound::Unbounded::<&String>);
         let later = self.waiting.range::<String, _>(after);
-        let in_turn = later.chain(self.waiting.range::<String, _>(..=&self.last));
-        let taken: Vec<String> = in_turn.take(count).cloned().collect();
+        let ordered = later.chain(self.waiting.range::<String, _>(..=&self.last));
+        let taken: Vec<String> = ordered.take(count).cloned().collect();
         for node in &taken {
             self.waiting.remove(node);
         }
@@ -140,7 +136,7 @@ impl SigningLoop {
         taken.into_iter().collect()
     }
 
-    fn note(&mut self, node: &Node) {
+    fn update_node(&mut self, node: &Node) {
         if needs_certificate(node) {
             self.postponed.remove(&node.id);
             self.waiting.insert(node.id.clone());
@@ -168,10 +164,10 @@ impl Reconciler for SigningLoop {
         self.waiting.clear();
         self.postponed.clear();
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
-            self.follow(&cluster, now);
+            self.update_cluster(&cluster, now);
         }
         for node in view.find::<Node>(By::All)? {
-            self.note(&node);
+            self.update_node(&node);
         }
         Ok(())
     }
@@ -180,13 +176,13 @@ impl Reconciler for SigningLoop {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
-                    self.follow(cluster, now);
+                    self.update_cluster(cluster, now);
                 }
                 (AnyObject::Node(node), Action::Remove) => {
                     self.waiting.remove(&node.id);
                     self.postponed.remove(&node.id);
                 }
-                (AnyObject::Node(node), _) => self.note(node),
+                (AnyObject::Node(node), _) => self.update_node(node),
                 _ => {}
             }
         }
@@ -207,14 +203,15 @@ impl Reconciler for SigningLoop {
         {
             self.retry_at = None;
             self.waiting.append(&mut self.postponed);
-            if let Some(recipe) = self.unusable.take() {
-                self.make_signer(recipe, now);
+            if let Some(config) = self.unusable.take() {
+                self.load_signer(config, now);
             }
         }
         let signer = self.signer.clone()?;
-        let nodes = self.take(match signer.is_external() {
-            true => SIGN_EXTERNAL_MAX,
-            false => SIGN_MAX,
+        let nodes = self.take(if signer.is_external() {
+            SIGN_EXTERNAL_MAX
+        } else {
+            SIGN_MAX
         });
         if nodes.is_empty() {
             return None;
@@ -236,9 +233,9 @@ impl Reconciler for SigningLoop {
         let current = self
             .signer
             .as_ref()
-            .is_some_and(|now| Arc::ptr_eq(now, &signer));
+            .is_some_and(|current| Arc::ptr_eq(current, &signer));
         if !current {
-            // Another signer has come meanwhile, and may be able to.
+            // The signer has been replaced, so retry immediately.
             self.waiting.extend(nodes);
         } else if !nodes.is_empty() {
             self.postponed.extend(nodes);
@@ -250,7 +247,6 @@ impl Reconciler for SigningLoop {
     }
 }
 
-/// Whether a certificate is to be made for a node.
 fn needs_certificate(node: &Node) -> bool {
     let accepted = node
         .spec
@@ -265,42 +261,13 @@ fn needs_certificate(node: &Node) -> bool {
     }
 }
 
-/// The signer that the cluster object describes. While a root is being replaced, the new key signs and
-/// its certificate, signed by the old root, goes along with every certificate.
-pub fn signer_of(
-    root: &Stored,
-    passphrases: &CaPassphrases,
-    node_lifetime: Duration,
-    now: SystemTime,
-) -> Result<RootCa, RootCaError> {
-    let (certificate, key, intermediates) = match &root.root_rotation {
-        Some(next) => (
-            next.cross_signed_ca_cert.as_slice(),
-            next.ca_key.as_slice(),
-            next.cross_signed_ca_cert.as_slice(),
-        ),
-        None => (root.ca_cert.as_slice(), root.ca_key.as_slice(), &[][..]),
-    };
-    let key = match key {
-        [] => None,
-        key => Some(passphrases.open(key)?),
-    };
-    let parts = RootCaParts {
-        roots: &root.ca_cert,
-        signing: key.as_ref().map(|key| (certificate, key.as_slice())),
-        intermediates,
-        node_lifetime,
-    };
-    RootCa::new(parts, now)
-}
-
-/// What came of one signature.
+/// The outcome of one request.
 enum Signed {
     Done(Certificate),
-    /// Cannot be done now.
+    /// Transient failure.
     Later,
-    /// The node's record makes no sense, or it wants nothing any more.
-    Nothing,
+    /// The request is invalid or no longer pending.
+    Skipped,
 }
 
 async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
@@ -309,19 +276,20 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
         ids.iter().map(|id| view.get::<Node>(id)).collect()
     });
     let nodes: Vec<Option<Arc<Node>>> = nodes.await?;
-    let at_once = match work.signer.is_external() {
-        true => SIGN_EXTERNAL_MAX,
-        false => 1,
+    let concurrency = if work.signer.is_external() {
+        SIGN_EXTERNAL_MAX
+    } else {
+        1
     };
     let signing = nodes.into_iter().flatten().map(|node| sign(node, &work));
-    let mut signing = stream::iter(signing).buffered(at_once);
+    let mut signing = stream::iter(signing).buffered(concurrency);
     let (mut postponed, mut done) = (BTreeSet::new(), 0);
     let mut batch = store.batch();
     while let Some((node, signed)) = signing.next().await {
         match (signed, &node.certificate) {
-            (Signed::Done(made), Some(wanted)) => {
+            (Signed::Done(issued), Some(request)) => {
                 done += 1;
-                let change = |tx: &mut Tx| store_certificate(tx, &node.id, wanted, made);
+                let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, issued);
                 item(&mut batch, "store the certificate", &node.id, change).await?;
             }
             (Signed::Later, _) => {
@@ -339,23 +307,22 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
     })
 }
 
-/// Signs the request of one node.
 async fn sign(node: Arc<Node>, work: &Work) -> (Arc<Node>, Signed) {
     let signed = match &node.certificate {
-        Some(wanted) if needs_certificate(&node) => sign_request(wanted, work).await,
-        _ => Signed::Nothing,
+        Some(request) if needs_certificate(&node) => sign_request(request, work).await,
+        _ => Signed::Skipped,
     };
     (node, signed)
 }
 
-async fn sign_request(wanted: &Certificate, work: &Work) -> Signed {
-    let node_id = &wanted.cn;
-    let role = match NodeRole::try_from(wanted.role) {
+async fn sign_request(request: &Certificate, work: &Work) -> Signed {
+    let node_id = &request.cn;
+    let role = match NodeRole::try_from(request.role) {
         Ok(NodeRole::Worker) => Role::Worker,
         Ok(NodeRole::Manager) => Role::Manager,
         Err(_) => {
-            tracing::error!(node_id, role = wanted.role, "unknown role; not signing");
-            return Signed::Nothing;
+            tracing::error!(node_id, role = request.role, "unknown role; not signing");
+            return Signed::Skipped;
         }
     };
     let names = NodeNames {
@@ -363,15 +330,15 @@ async fn sign_request(wanted: &Certificate, work: &Work) -> Signed {
         role,
         organization: &work.cluster_id,
     };
-    let signing = work.signer.sign(wanted, names, work.clock.now());
+    let signing = work.signer.sign(request, names, work.clock.now());
     let (state, err, certificate) = match signing.await {
         Ok(certificate) => (State::Issued, String::new(), certificate),
         Err(SignError::Later(reason)) => {
-            tracing::warn!(node_id, reason, "a certificate request has to wait");
+            tracing::warn!(node_id, reason, "certificate request deferred");
             return Signed::Later;
         }
         Err(SignError::Refused(err)) => {
-            tracing::warn!(node_id, reason = err, "a certificate request was refused");
+            tracing::warn!(node_id, reason = err, "certificate request rejected");
             (State::Failed, err, Vec::new())
         }
     };
@@ -381,25 +348,25 @@ async fn sign_request(wanted: &Certificate, work: &Work) -> Signed {
             err,
         }),
         certificate,
-        ..wanted.clone()
+        ..request.clone()
     })
 }
 
-/// Stores a result unless the node has moved on since it was signed for.
+/// Stores the result unless the node's request has changed.
 fn store_certificate(
     tx: &mut Tx,
     node_id: &str,
-    wanted: &Certificate,
-    made: Certificate,
+    request: &Certificate,
+    issued: Certificate,
 ) -> Result<(), StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(());
     };
-    if stored.certificate.as_ref() != Some(wanted) || !needs_certificate(&stored) {
+    if stored.certificate.as_ref() != Some(request) || !needs_certificate(&stored) {
         return Ok(());
     }
     let mut node = Node::clone(&stored);
-    node.certificate = Some(made);
+    node.certificate = Some(issued);
     tx.update(node)?;
     Ok(())
 }

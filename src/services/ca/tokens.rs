@@ -1,19 +1,18 @@
-//! Join tokens beside the two of the cluster: for a time, for a number of nodes, with labels for them.
+//! Scoped join tokens: tokens with an expiry, a use limit and node labels.
 //!
-//! Each is a resource of a kind of its own, so Docker Engines among the managers replicate it like anything
-//! else; its payload is a [`StoredJoinToken`]. The text has the usual form, because to a joining
-//! node only the digest in it means something. The cluster keeps a digest of the secret, from which the ID
-//! follows as well, so a wrong token costs one look-up however many there are.
+//! Each token is a resource with a [`StoredJoinToken`] payload, so Docker Engine managers replicate
+//! it like any other object. Its text has the standard format, of which a joining node interprets
+//! only the root digest. The store keeps a hash of the secret and derives the resource ID from it,
+//! so checking a token is one lookup.
 //!
-//! Guarantees: a use is taken in the transaction that creates the node, so no more nodes join than may; a
-//! token ends with the root CA that its text names. Never does: store or log a secret.
+//! A use is counted in the transaction that creates the node, so the limit is exact. Tokens become
+//! invalid when the root CA is rotated. Secrets are never stored or logged.
 
 use std::sync::Arc;
 
 use prost_types::Any;
 
-use super::issue::AdmissionError;
-use crate::api::admin::{JoinToken as About, JoinedNode, StoredJoinToken};
+use crate::api::admin::{JoinToken as TokenInfo, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
 use crate::identity::JoinToken;
@@ -22,39 +21,57 @@ use crate::services::leader::reconcile::each_in_batches;
 use crate::services::records::{self, Record};
 use crate::storage::{By, Store, StoreError, Tx};
 
-/// The extension that all of them belong to. Reserved for this.
+/// The reserved resource kind of scoped tokens.
 pub const KIND: &str = "swarmmanager.join-token";
-/// Nodes that a token remembers by name.
+/// Maximum number of joined nodes recorded per token.
 const JOINED_MAX: usize = 50;
 
 impl Record for StoredJoinToken {
     const KIND: &'static str = KIND;
     const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredJoinToken";
-    const DESCRIPTION: &'static str = "join tokens with an end, a number of uses and labels";
+    const DESCRIPTION: &'static str = "join tokens with an expiry, a use limit and node labels";
 }
 
-/// Whether a token is good for something.
+/// A rejected certificate request.
+#[derive(Debug)]
+pub(super) enum AdmissionError {
+    Store(StoreError),
+    UnknownNode,
+    InvalidToken,
+    /// The token is no longer valid. Holds the message for the client.
+    UnusableToken(String),
+    NoCluster,
+}
+
+impl From<StoreError> for AdmissionError {
+    fn from(error: StoreError) -> AdmissionError {
+        AdmissionError::Store(error)
+    }
+}
+
+/// The validity of a scoped token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Usable,
     UsedUp,
     Expired,
     Revoked,
-    /// The root CA that it names is not in force any more.
+    /// The root CA has been rotated since the token was created.
+    //@ RootRotated
     Outlived,
 }
 
 impl State {
-    /// The state of a token in a cluster with this root CA.
+    /// Returns the token's state, given the hash of the current root CA.
     pub fn of(stored: &StoredJoinToken, root: &str, now_unix_s: i64) -> State {
-        let about = stored.token.clone().unwrap_or_default();
-        if about.revoked_unix_seconds != 0 {
+        let info = stored.token.clone().unwrap_or_default();
+        if info.revoked_unix_seconds != 0 {
             State::Revoked
         } else if stored.root != root {
             State::Outlived
-        } else if now_unix_s >= about.expires_unix_seconds {
+        } else if now_unix_s >= info.expires_unix_seconds {
             State::Expired
-        } else if about.uses_max != 0 && about.uses >= about.uses_max {
+        } else if info.uses_max != 0 && info.uses >= info.uses_max {
             State::UsedUp
         } else {
             State::Usable
@@ -70,43 +87,44 @@ impl State {
         }
     }
 
-    /// What is told to whoever comes with a token that has ended.
-    fn refusal(self, about: &About) -> String {
+    /// Returns the error message for a node that presents a token in this state.
+    fn error_message(self, info: &TokenInfo) -> String {
         let at = time::rfc3339_secs;
         let reason = match self {
             State::Usable => return String::new(),
-            State::UsedUp => format!("is used up: {} nodes have joined with it", about.uses),
-            State::Expired => format!("expired at {}", at(about.expires_unix_seconds)),
-            State::Revoked => format!("was revoked at {}", at(about.revoked_unix_seconds)),
-            State::Outlived => "ended with the root CA that it names".to_owned(),
+            State::UsedUp => format!("is used up: {} nodes have joined with it", info.uses),
+            State::Expired => format!("expired at {}", at(info.expires_unix_seconds)),
+            State::Revoked => format!("was revoked at {}", at(info.revoked_unix_seconds)),
+            State::Outlived => "was invalidated by a root CA rotation".to_owned(),
         };
-        format!("the join token {reason}; ask for another one (swarmctl token create)")
+        format!("the join token {reason}; create a new one with `swarmctl token create`")
     }
 }
 
-/// The token in a resource, if there is one in it.
+/// Decodes the token in a resource, if it holds one.
 pub fn read(resource: &Resource) -> Option<StoredJoinToken> {
     records::read(resource).filter(|stored: &StoredJoinToken| stored.token.is_some())
 }
 
-/// A resource for a new token.
+/// Builds the resource for a new token.
 pub fn resource(stored: &StoredJoinToken) -> Resource {
     let id = stored.token.as_ref().map_or("", |token| &token.id);
     records::resource(id, stored)
 }
 
-/// What a resource holds of a token.
+/// Encodes a token as a resource payload.
 pub fn payload(stored: &StoredJoinToken) -> Option<Any> {
     records::payload(stored)
 }
 
-/// The root CA of a cluster, as tokens remember it.
+/// Returns the root CA hash that tokens are bound to.
 pub fn root_of(cluster: &Cluster) -> &str {
     let root = cluster.root_ca.as_ref();
     root.map_or("", |root| &root.ca_cert_hash)
 }
 
-/// A token that somebody came with and that may be used now.
+/// A presented token that is currently valid.
+//@ ValidToken
 pub(super) struct Found {
     resource: Arc<Resource>,
     stored: StoredJoinToken,
@@ -114,37 +132,38 @@ pub(super) struct Found {
 
 impl Found {
     pub fn role(&self) -> NodeRole {
-        match self.about().role.as_str() {
+        match self.info().role.as_str() {
             "manager" => NodeRole::Manager,
             _ => NodeRole::Worker,
         }
     }
 
-    /// For the node that comes with it.
+    /// Returns the annotations for the joining node.
     pub fn annotations(&self) -> Annotations {
         Annotations {
-            labels: self.about().labels,
+            labels: self.info().labels,
             ..Default::default()
         }
     }
 
-    fn about(&self) -> About {
+    fn info(&self) -> TokenInfo {
         self.stored.token.clone().unwrap_or_default()
     }
 
-    /// Takes one use of it for a node; returns the token's ID.
+    /// Records one use by `node_id` and returns the token's ID.
+    //@ consume
     pub fn take(
         mut self,
         tx: &mut Tx,
         node_id: &str,
         now_unix_s: i64,
     ) -> Result<String, AdmissionError> {
-        let about = self.stored.token.get_or_insert_default();
-        about.uses = about.uses.saturating_add(1);
-        if about.joined.len() >= JOINED_MAX {
-            about.joined.remove(0);
+        let info = self.stored.token.get_or_insert_default();
+        info.uses = info.uses.saturating_add(1);
+        if info.joined.len() >= JOINED_MAX {
+            info.joined.remove(0);
         }
-        about.joined.push(JoinedNode {
+        info.joined.push(JoinedNode {
             node_id: node_id.to_owned(),
             joined_unix_seconds: now_unix_s,
         });
@@ -154,42 +173,45 @@ impl Found {
     }
 }
 
-/// The token with this text, if it exists and has not ended.
+/// Looks up a token by its text. Fails unless it exists and is usable.
 pub(super) fn find(
     tx: &Tx,
     cluster: &Cluster,
     text: &str,
     now_unix_s: i64,
 ) -> Result<Found, AdmissionError> {
-    let token = JoinToken::parse(text).map_err(|_| AdmissionError::WrongToken)?;
+    let token = JoinToken::parse(text).map_err(|_| AdmissionError::InvalidToken)?;
     let digest = token.secret_digest();
     let resource = tx.get::<Resource>(&id_of(&digest))?;
     let found = resource.and_then(|resource| Some((read(&resource)?, resource)));
     let Some((stored, resource)) =
         found.filter(|(stored, _)| same_digest(&digest, &stored.secret_sha256))
     else {
-        return Err(AdmissionError::WrongToken);
+        return Err(AdmissionError::InvalidToken);
     };
     match State::of(&stored, root_of(cluster), now_unix_s) {
         State::Usable => Ok(Found { resource, stored }),
         state => {
-            let about = stored.token.unwrap_or_default();
-            Err(AdmissionError::EndedToken(state.refusal(&about)))
+            let info = stored.token.unwrap_or_default();
+            Err(AdmissionError::UnusableToken(state.error_message(&info)))
         }
     }
 }
 
-/// Removes the tokens of all roots but the present one. A root that was replaced may come back one day; they
-/// must not.
+/// Deletes the tokens of earlier roots, so that rotating back to one cannot revive them.
+//@ delete_stale
 pub(super) async fn forget_outlived(store: &Store, root: &str) -> Result<(), StoreError> {
     let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
-    let outlived =
+    let is_stale =
         |resource: &&Arc<Resource>| read(resource).is_none_or(|token| token.root != root);
-    let ids = all.iter().filter(outlived).map(|one| one.id.clone());
+    let ids = all
+        .iter()
+        .filter(is_stale)
+        .map(|resource| resource.id.clone());
     let removed = each_in_batches(
         store,
         ids.collect(),
-        "remove an old join token",
+        "remove stale join token",
         |tx, id| match tx.delete::<Resource>(id) {
             Err(StoreError::NotExist) => Ok(()),
             result => result,

@@ -1,16 +1,11 @@
-//! Keeps this manager's own keys under the unlock key of the cluster.
+//! Autolock: rotation of the KEK that encrypts this manager's key file.
 //!
-//! Every manager, leader or not, follows the cluster object: when the managers are to be locked, or get another
-//! unlock key, the node key file is written anew in one step ([`KeyFile::follow_kek`]). Level-triggered: it looks
-//! once at the start, after each change, and again after a failure. A manager that was down catches up when it is
-//! back, and until then opens with the key it had.
+//! The KEK is the unlock key in the cluster object. Every manager watches it and atomically
+//! re-encrypts its key file when it changes ([`KeyFile::follow_kek`]). A manager that was offline
+//! needs its old key to start, and then catches up.
 //!
-//! When a manager gets locked, its keys have lain on the disk in clear before. So the data key is exchanged, and
-//! the node gets a new certificate with a new key; both go on in the background.
-//!
-//! The unlock key of managers inside the cluster object.
-//!
-//! One entry of the object's list belongs to the managers; entries of other subsystems are never touched.
+//! When autolock is first enabled, the manager's keys have been on disk in plaintext. It therefore
+//! rotates its DEK and renews its certificate with a new key, both in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +21,10 @@ use crate::identity::keys::unlock_key::UnlockKeyError;
 use crate::identity::{Kek, KeyFile, SecurityConfig, UnlockKey};
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 
-/// Pause before a key file is tried again that could not be written.
+/// Delay before retrying after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What it works with.
+/// The background task that keeps the key file encrypted with the cluster's unlock key.
 pub struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
@@ -38,31 +33,28 @@ pub struct Autolock {
 }
 
 impl Autolock {
-    /// Follows the cluster object until `stop` fires.
+    /// Runs until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.follow()).await;
+        stop.run_until_cancelled(self.watch()).await;
     }
 
-    async fn follow(&self) {
+    async fn watch(&self) {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let interest = [Interest::Object(Table::Cluster, cluster_id.clone())];
         loop {
             let (cluster, mut changes) = self
                 .store
                 .view_and_watch(&interest, |view| view.get::<Cluster>(&cluster_id));
-            let settled = match cluster {
-                Ok(Some(cluster)) => self.settle(&cluster).await,
+            let done = match cluster {
+                Ok(Some(cluster)) => self.reconcile(&cluster).await,
                 Ok(None) => true,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot look up the unlock key of the cluster");
+                    tracing::warn!(%error, "failed to read the cluster's unlock key");
                     false
                 }
             };
-            let retry_after = match settled {
-                true => Duration::MAX,
-                false => RETRY_AFTER,
-            };
-            // Whatever comes, or was missed, is read with the next view.
+            let retry_after = if done { Duration::MAX } else { RETRY_AFTER };
+            // The event's content is irrelevant: the next iteration rereads the cluster.
             if let Ok(Err(RecvError::Closed)) =
                 tokio::time::timeout(retry_after, changes.recv()).await
             {
@@ -71,9 +63,9 @@ impl Autolock {
         }
     }
 
-    /// Brings the key file in line; false if that is to be tried again.
-    async fn settle(&self, cluster: &Cluster) -> bool {
-        // A demoted manager's key file is in clear, and stays so.
+    /// Applies the cluster's unlock key to the key file. Returns false if a retry is needed.
+    async fn reconcile(&self, cluster: &Cluster) -> bool {
+        // A demoted manager's key file stays unencrypted.
         if self.security.current().role() != Role::Manager {
             return true;
         }
@@ -83,26 +75,25 @@ impl Autolock {
             cluster.version(),
         );
         let keys = self.security.key_file().clone();
-        match follow(keys, kek).await {
+        match apply_kek(keys, kek).await {
             Ok(KekChange::Kept) => {}
             Ok(KekChange::Locked) => {
-                tracing::info!(
-                    "this manager is locked from now on: its next start needs the unlock key"
-                );
+                tracing::info!("autolock enabled; restarting this manager requires the unlock key");
                 self.rekey.wake();
                 self.renew.request();
             }
             Ok(KekChange::Replaced) => {
-                tracing::info!("the next start of this manager needs the new unlock key");
+                tracing::info!("unlock key rotated; restarting this manager requires the new key");
             }
-            Ok(KekChange::Unlocked) => tracing::info!("this manager is not locked any more"),
+            Ok(KekChange::Unlocked) => tracing::info!("autolock disabled"),
             Err(error @ KeyFileError::KekConflict(_)) => {
-                tracing::error!(%error, "the unlock key of the cluster is not taken over");
+                tracing::error!(%error, "ignoring conflicting unlock key");
             }
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "this manager still opens with its former unlock key; trying again"
+                    "failed to apply the new unlock key; the previous one is still \
+                     required; will retry"
                 );
                 return false;
             }
@@ -111,19 +102,18 @@ impl Autolock {
     }
 }
 
-/// Writing a file blocks.
-async fn follow(keys: Arc<KeyFile>, kek: Kek) -> Result<KekChange, KeyFileError> {
+async fn apply_kek(keys: Arc<KeyFile>, kek: Kek) -> Result<KekChange, KeyFileError> {
     match tokio::task::spawn_blocking(move || keys.follow_kek(kek)).await {
         Ok(result) => result,
-        // The process is ending; the next start looks again.
+        // The process is shutting down. The next start applies the key.
         Err(_) => Ok(KekChange::Kept),
     }
 }
 
-/// Whose entry it is.
+/// Subsystem of the manager entry in `Cluster.unlock_keys`. Other entries are left untouched.
 const SUBSYSTEM: &str = "swarm-manager";
 
-/// The entry that holds a key.
+/// Builds the `Cluster.unlock_keys` entry for `key`.
 pub fn entry(key: &UnlockKey) -> EncryptionKey {
     EncryptionKey {
         subsystem: SUBSYSTEM.to_owned(),
@@ -132,27 +122,26 @@ pub fn entry(key: &UnlockKey) -> EncryptionKey {
     }
 }
 
-/// Whether the managers of a cluster are to be locked.
+/// Returns whether autolock is enabled.
 pub fn is_locked(cluster: &Cluster) -> bool {
     let spec = cluster.spec.as_ref();
     let config = spec.and_then(|spec| spec.encryption_config.as_ref());
     config.is_some_and(|config| config.auto_lock_managers)
 }
 
-/// The key that opens the managers of a cluster; none if they are not locked.
+/// Returns the cluster's unlock key if autolock is enabled.
 pub fn current(cluster: &Cluster) -> Option<UnlockKey> {
     let mut entries = cluster.unlock_keys.iter();
     let entry = entries.find(|entry| entry.subsystem == SUBSYSTEM)?;
     UnlockKey::from_bytes(&entry.key).filter(|_| is_locked(cluster))
 }
 
-/// Brings the entry in line with the cluster's spec: a key when managers are to be locked, another one if it is
-/// to be replaced, none when they are not.
-pub fn update(cluster: &mut Cluster, replace: bool) -> Result<(), UnlockKeyError> {
+/// Adds or removes the unlock key to match the cluster's spec. `rotate` replaces an existing key.
+pub fn update(cluster: &mut Cluster, rotate: bool) -> Result<(), UnlockKeyError> {
     let is_locked = is_locked(cluster);
     let entries = &mut cluster.unlock_keys;
-    let is_there = entries.iter().any(|entry| entry.subsystem == SUBSYSTEM);
-    if is_locked && is_there && !replace {
+    let exists = entries.iter().any(|entry| entry.subsystem == SUBSYSTEM);
+    if is_locked && exists && !rotate {
         return Ok(());
     }
     entries.retain(|entry| entry.subsystem != SUBSYSTEM);

@@ -1,9 +1,8 @@
-//! Exchanges this manager's data key when that is due, whoever leads.
+//! Background rotation of this manager's data encryption key (DEK), independent of leadership.
 //!
-//! What is due stands in the node key file: a mark, or a pending key that an earlier run of the program
-//! left. The thread of this room looks there when it is woken and every few seconds, and works until
-//! nothing is due. A failure is logged and tried again; the pending key stays in the key file until
-//! everything is under it.
+//! The node key file records that a rotation is due, as a flag or as a pending key left by an
+//! interrupted run. A dedicated thread checks it periodically and when woken, and retries failures.
+//! The pending key stays in the file until all data has been re-encrypted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,12 +19,12 @@ use crate::storage::Store;
 use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::rotation::{self, Phase, RotationError, RotationProgress};
 
-/// Time between two looks into the key file's state, and before a failed exchange is tried again.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Time between two lines of progress in the log.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Interval between checks, and between retries of a failed rotation.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between progress log lines.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The exchange of this manager's data key. Cheap to clone.
+/// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Rekey {
     shared: Arc<Shared>,
@@ -34,14 +33,14 @@ pub struct Rekey {
 
 struct Shared {
     keys: Arc<KeyFile>,
-    /// Sealed with the old key as well.
+    /// Checkpoints, which are also sealed with the old key.
     checkpoints: Arc<Checkpoints>,
     progress: watch::Sender<RotationProgress>,
     stopped: AtomicBool,
 }
 
 impl Rekey {
-    /// Starts to look after the data key. Without a thread to do so, what is due waits for a restart.
+    /// Starts the thread. If it cannot be spawned, rotations wait until the next restart.
     pub fn start(
         keys: Arc<KeyFile>,
         store: Store,
@@ -61,34 +60,33 @@ impl Rekey {
         let thread = match spawned {
             Ok(handle) => Some(handle.thread().clone()),
             Err(error) => {
-                tracing::error!(%error, "no thread to exchange the data key with");
+                tracing::error!(%error, "failed to start data key rotation thread");
                 None
             }
         };
         Rekey { shared, thread }
     }
 
-    /// Notes durably that the data key is to be exchanged, and begins. An exchange that is under way is
-    /// followed by another one.
+    /// Durably requests a rotation. If one is in progress, another follows it.
     pub fn request(&self) -> Result<(), KeyFileError> {
         self.shared.keys.request_rotation()?;
         self.wake();
         Ok(())
     }
 
-    /// Has the key file looked at now; for whoever has changed it.
+    /// Wakes the thread after a change to the key file.
     pub fn wake(&self) {
         if let Some(thread) = &self.thread {
             thread.unpark();
         }
     }
 
-    /// How far the present exchange is, or how the last one ended.
+    /// Subscribes to the progress of the current or last rotation.
     pub fn progress(&self) -> watch::Receiver<RotationProgress> {
         self.shared.progress.subscribe()
     }
 
-    /// Ends the thread after the step under way. What is not finished goes on at the next start.
+    /// Stops the thread after its current step. An unfinished rotation resumes at the next start.
     pub fn stop(&self) {
         self.shared.stopped.store(true, Ordering::Release);
         self.wake();
@@ -99,27 +97,27 @@ impl Shared {
     fn run(&self, store: &Store, member: &Handle) {
         while !self.is_stopped() {
             if !self.keys.deks().rotation_due() {
-                thread::park_timeout(LOOK_EVERY);
+                thread::park_timeout(POLL_INTERVAL);
                 continue;
             }
-            match self.exchange(store, member) {
+            match self.rotate(store, member) {
                 Ok(()) => {}
                 Err(RotationError::Interrupted) if self.is_stopped() => {
-                    tracing::info!("the exchange of the data key goes on at the next start");
+                    tracing::info!("data key rotation interrupted; will resume at next start");
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the data key is not exchanged yet; trying again");
-                    thread::park_timeout(LOOK_EVERY);
+                    tracing::error!(%error, "data key rotation failed; will retry");
+                    thread::park_timeout(POLL_INTERVAL);
                 }
             }
         }
     }
 
-    /// Earlier states go with the key that opens them. False if they cannot be removed: then it stays.
+    /// Deletes the checkpoints sealed with the old key. On failure, returns false to keep the key.
     fn drop_checkpoints(&self) -> bool {
         let removed = self.checkpoints.keep_newest(0);
         if let Err(error) = &removed {
-            tracing::error!(%error, "checkpoints under the old data key are in the way of its end");
+            tracing::error!(%error, "failed to remove checkpoints sealed with the old data key");
         }
         removed.is_ok()
     }
@@ -128,20 +126,21 @@ impl Shared {
         self.stopped.load(Ordering::Acquire)
     }
 
-    fn exchange(&self, store: &Store, member: &Handle) -> Result<(), RotationError> {
+    fn rotate(&self, store: &Store, member: &Handle) -> Result<(), RotationError> {
         let started = Instant::now();
         let mut reported = started;
         let mut observe = |progress: &RotationProgress| {
-            if progress.phase == Phase::Pending || reported.elapsed() >= REPORT_EVERY {
+            if progress.phase == Phase::Pending || reported.elapsed() >= REPORT_INTERVAL {
                 reported = Instant::now();
                 report(progress);
             }
             self.progress.send_replace(progress.clone());
-            // Those that are made from here on hold nothing under the old key.
-            let outdated = progress.phase == Phase::Finishing && !self.drop_checkpoints();
-            match self.is_stopped() || outdated {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            // Checkpoints taken from this phase on use only the new key.
+            let blocked = progress.phase == Phase::Finishing && !self.drop_checkpoints();
+            if self.is_stopped() || blocked {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         };
         let done = rotation::rotate(&*self.keys, store, member, &mut observe)?;
@@ -149,9 +148,9 @@ impl Shared {
             key = done.key.map(tracing::field::display),
             rows = done.rows_resealed,
             entries = done.entries,
-            damaged = done.damaged,
+            corrupt = done.damaged,
             seconds = started.elapsed().as_secs_f32(),
-            "the data key is exchanged"
+            "data key rotated"
         );
         Ok(())
     }
@@ -163,6 +162,6 @@ fn report(progress: &RotationProgress) {
         key = progress.key.map(tracing::field::display),
         rows_seen = progress.rows_seen,
         objects = progress.rows_total,
-        "exchanging the data key"
+        "rotating data key"
     );
 }

@@ -1,13 +1,12 @@
-//! Keeps the key of the root CA in the cluster object under the passphrase that the managers were given.
+//! Rotation of the root CA KEK: the passphrase that encrypts the CA key in the cluster object.
 //!
-//! Every new leader does it before its services start, and `RootKey.Protect` does it by hand: one transaction
-//! reads the key, applies the table of spec 02 section 16 ([`CaPassphrases::protect`]) and writes the key
-//! back, so that a change of the root that happens at the same time is never undone. The key of a root that is
-//! about to replace the present one is covered too.
+//! It runs at the start of each leadership term and on `RootKey.Protect`. A single transaction
+//! reads the key, applies [`CaPassphrases::protect`] and writes it back, so it cannot undo a
+//! concurrent root change. The new key of a root rotation is covered too.
 //!
-//! A Docker Engine that is a manager could not sign with an encrypted key when it leads. So a key in clear is
-//! left in clear while one is a member. A node shows what it is in its description; admission lets in our own
-//! managers only, so one that has not described itself yet is ours.
+//! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
+//! while an Engine is a manager. Engines are recognized by their node description. A manager
+//! without one counts as `swarmd`, because raft admission accepts no others.
 
 use std::sync::Arc;
 
@@ -23,7 +22,7 @@ use crate::services::ca::signer::keys_of;
 use crate::services::ca::store_status;
 use crate::storage::{By, Store, StoreError, Tx};
 
-/// Why the key stays as it is.
+/// An error re-encrypting the CA key, which is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RootKeyError {
     #[error("cluster not found: {0}")]
@@ -34,15 +33,15 @@ pub enum RootKeyError {
         source: CaKeyError,
     },
     #[error(
-        "manager {0} is a Docker Engine, which could not sign with an encrypted key when it leads; demote it, \
-         then run `swarmctl cluster rotate-kek`"
+        "manager {0} is a Docker Engine, which cannot sign with an encrypted key; demote \
+         it, then run `swarmctl cluster rotate-kek`"
     )]
     Engine(String),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Looks after the key of the root CA. Cheap to clone.
+/// The `RootKey` gRPC service. Cheap to clone.
 #[derive(Clone)]
 pub struct RootKeyService {
     store: Store,
@@ -58,11 +57,12 @@ impl RootKeyService {
         RootKeyServer::new(self.clone())
     }
 
-    /// Brings the key under this manager's passphrases; says whether that changed it. Only the leader can.
+    /// Re-encrypts the key with this manager's passphrase and returns whether it changed. Must run
+    /// on the leader.
     pub async fn protect(&self) -> Result<bool, RootKeyError> {
         let passphrases = self.security.ca_passphrases().clone();
         if let Err(error) = passphrases.reload() {
-            tracing::warn!(%error, "going on with the passphrases that are known");
+            tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
         }
         if !passphrases.is_set() && !passphrases.has_previous() {
             return Ok(false);
@@ -72,12 +72,12 @@ impl RootKeyService {
         let changed = self.store.update(change).await?;
         if changed {
             let protection = self.state().protection;
-            tracing::info!(protection, "the key of the root CA was encrypted anew");
+            tracing::info!(protection, "re-encrypted root CA key");
         }
         Ok(changed)
     }
 
-    /// How this manager sees the key.
+    /// Returns the key's encryption state, relative to this manager's passphrases.
     pub fn state(&self) -> RootKeyState {
         let credentials = self.security.current();
         let passphrases = self.security.ca_passphrases();
@@ -109,10 +109,7 @@ impl RootKey for RootKeyService {
         request: Request<ProtectRootKeyRequest>,
     ) -> Result<Response<RootKeyState>, Status> {
         let caller = Caller::of(&request)?;
-        tracing::info!(
-            by = caller.node_id,
-            "the key of the root CA is to be protected"
-        );
+        tracing::info!(by = caller.node_id, "root CA KEK rotation requested");
         let changed = RootKeyService::protect(self)
             .await
             .map_err(|error| match error {
@@ -126,7 +123,7 @@ impl RootKey for RootKeyService {
     }
 }
 
-/// The transaction: both keys of the root, or none.
+/// Re-encrypts the current and the rotation key atomically.
 fn protect(
     tx: &mut Tx,
     cluster_id: &str,
@@ -141,7 +138,7 @@ fn protect(
     let mut cluster = Cluster::clone(&stored);
     let root = cluster.root_ca.get_or_insert_default();
     if root.ca_key.is_empty() {
-        tracing::warn!("there is a passphrase for the key of the root CA, but the CA is external");
+        tracing::warn!("root CA passphrase is set, but the CA is external");
     }
     let (mut changed, mut was_plain) = (false, false);
     for key in keys_of(root).filter(|key| !key.is_empty()) {
@@ -177,34 +174,34 @@ mod tests {
     use crate::identity::testutil::{TestCluster, TestNode};
     use crate::storage::testutil::TestStore;
 
-    struct Bed {
+    struct Fixture {
         cluster: TestCluster,
         node: TestNode,
         store: TestStore,
     }
 
-    impl Bed {
-        async fn new() -> Bed {
-            let bed = Bed {
+    impl Fixture {
+        async fn new() -> Fixture {
+            let fixture = Fixture {
                 cluster: TestCluster::new(),
                 node: TestCluster::new().node("unused", Role::Worker),
                 store: TestStore::new(),
             };
-            let node = bed.cluster.node("manager", Role::Manager);
+            let node = fixture.cluster.node("manager", Role::Manager);
             let object = Cluster {
-                id: bed.cluster.id.clone(),
+                id: fixture.cluster.id.clone(),
                 root_ca: Some(RootCa {
-                    ca_cert: bed.cluster.root.roots_pem().to_vec(),
-                    ca_key: bed.key(),
+                    ca_cert: fixture.cluster.root.roots_pem().to_vec(),
+                    ca_key: fixture.key(),
                     ..Default::default()
                 }),
                 ..Default::default()
             };
-            bed.store.update(|tx| tx.create(object)).await.unwrap();
-            Bed { node, ..bed }
+            fixture.store.update(|tx| tx.create(object)).await.unwrap();
+            Fixture { node, ..fixture }
         }
 
-        /// The key in clear.
+        /// Returns the plaintext CA key.
         fn key(&self) -> Vec<u8> {
             self.cluster.root.signing_pem().unwrap().1.to_vec()
         }
@@ -225,7 +222,7 @@ mod tests {
             self.store.update(update).await.unwrap();
         }
 
-        /// A manager with these passphrases.
+        /// Creates the service of a manager with these passphrases.
         fn service(&self, current: &str, previous: &str) -> RootKeyService {
             let passphrases = CaPassphrases::new(current.as_bytes(), previous.as_bytes());
             let pair = self.node.security.key_file().read().unwrap();
@@ -242,10 +239,9 @@ mod tests {
         }
     }
 
-    // One leader after the other, each with other passphrases.
     #[tokio::test]
     async fn each_leader_applies_its_passphrases() {
-        let bed = Bed::new().await;
+        let fixture = Fixture::new().await;
         for (current, previous, changes, protection) in [
             ("", "", false, "plain"),
             ("a", "", true, "current"),
@@ -255,78 +251,82 @@ mod tests {
             ("", "b", true, "plain"),
             ("", "b", false, "plain"),
         ] {
-            let service = bed.service(current, previous);
-            let before = bed.root();
+            let service = fixture.service(current, previous);
+            let before = fixture.root();
             assert_eq!(
                 service.protect().await.unwrap(),
                 changes,
                 "{current:?} {previous:?}"
             );
-            assert_eq!(bed.root() != before, changes);
+            assert_eq!(fixture.root() != before, changes);
             assert_eq!(service.state().protection, protection);
             let opened = service
                 .security
                 .ca_passphrases()
-                .open(&bed.root().ca_key)
+                .open(&fixture.root().ca_key)
                 .unwrap();
-            assert_eq!(opened.as_slice(), bed.key());
+            assert_eq!(opened.as_slice(), fixture.key());
         }
     }
 
-    // Neither is right.
     #[tokio::test]
-    async fn a_key_that_nothing_opens_stays() {
-        let bed = Bed::new().await;
-        bed.service("a", "").protect().await.unwrap();
-        let before = bed.root();
-        let stranger = bed.service("x", "y");
-        let error = stranger.protect().await.unwrap_err().to_string();
-        assert!(error.contains("passphrases do not open it"), "{error}");
-        assert_eq!(stranger.state().protection, "unknown");
-        assert_eq!(bed.service("", "").state().protection, "unknown");
-        assert_eq!(bed.root(), before);
+    async fn undecryptable_key_is_left_unchanged() {
+        let fixture = Fixture::new().await;
+        fixture.service("a", "").protect().await.unwrap();
+        let before = fixture.root();
+        let service = fixture.service("x", "y");
+        let error = service.protect().await.unwrap_err().to_string();
+        assert!(error.contains("cannot decrypt the root CA key"), "{error}");
+        assert_eq!(service.state().protection, "unknown");
+        assert_eq!(fixture.service("", "").state().protection, "unknown");
+        assert_eq!(fixture.root(), before);
 
-        bed.change(|root| root.ca_key = b"garbage".to_vec()).await;
-        let error = stranger.protect().await.unwrap_err().to_string();
-        let id = &bed.cluster.id;
+        fixture
+            .change(|root| root.ca_key = b"garbage".to_vec())
+            .await;
+        let error = service.protect().await.unwrap_err().to_string();
+        let id = &fixture.cluster.id;
         let expected = format!("invalid PEM-encoded private key inside of cluster {id}");
         assert_eq!(error, expected);
-        assert_eq!(stranger.state().protection, "unusable");
-        bed.change(|root| root.ca_key.clear()).await;
-        assert!(!stranger.protect().await.unwrap());
-        assert_eq!(stranger.state().protection, "none");
-        let id = bed.cluster.id.clone();
+        assert_eq!(service.state().protection, "unusable");
+        fixture.change(|root| root.ca_key.clear()).await;
+        assert!(!service.protect().await.unwrap());
+        assert_eq!(service.state().protection, "none");
+        let id = fixture.cluster.id.clone();
         let delete = move |tx: &mut Tx| tx.delete::<Cluster>(&id);
-        bed.store.update(delete).await.unwrap();
-        let error = stranger.protect().await.unwrap_err().to_string();
-        assert_eq!(error, format!("cluster not found: {}", bed.cluster.id));
+        fixture.store.update(delete).await.unwrap();
+        let error = service.protect().await.unwrap_err().to_string();
+        assert_eq!(error, format!("cluster not found: {}", fixture.cluster.id));
     }
 
     #[tokio::test]
-    async fn the_key_of_the_next_root_is_covered_or_none_is() {
-        let bed = Bed::new().await;
-        let key = bed.key();
+    async fn current_and_rotation_keys_change_atomically() {
+        let fixture = Fixture::new().await;
+        let key = fixture.key();
         let rotation = RootRotation {
             ca_key: key.clone(),
             ..Default::default()
         };
-        bed.change(|root| root.root_rotation = Some(rotation)).await;
-        let service = bed.service("a", "");
+        fixture
+            .change(|root| root.root_rotation = Some(rotation))
+            .await;
+        let service = fixture.service("a", "");
         assert!(service.protect().await.unwrap());
-        let next = bed.root().root_rotation.unwrap().ca_key;
+        let next = fixture.root().root_rotation.unwrap().ca_key;
         let passphrases = service.security.ca_passphrases();
         assert_eq!(passphrases.protection(&next), Ok(Protection::Current));
 
-        bed.change(|root| root.root_rotation.as_mut().unwrap().ca_key = b"garbage".to_vec())
+        fixture
+            .change(|root| root.root_rotation.as_mut().unwrap().ca_key = b"garbage".to_vec())
             .await;
-        let before = bed.root();
-        assert!(bed.service("b", "a").protect().await.is_err());
-        assert_eq!(bed.root(), before);
+        let before = fixture.root();
+        assert!(fixture.service("b", "a").protect().await.is_err());
+        assert_eq!(fixture.root(), before);
     }
 
     #[tokio::test]
-    async fn refused_while_a_docker_engine_is_a_manager() {
-        let bed = Bed::new().await;
+    async fn encryption_is_rejected_while_engine_is_manager() {
+        let fixture = Fixture::new().await;
         let node = |id: &str, role: NodeRole, version: &str| Node {
             id: id.into(),
             role: role as i32,
@@ -349,19 +349,19 @@ mod tests {
                 .into_iter()
                 .try_for_each(|node| tx.create(node).map(drop))
         };
-        bed.store.update(create).await.unwrap();
-        let service = bed.service("a", "");
+        fixture.store.update(create).await.unwrap();
+        let service = fixture.service("a", "");
         assert!(service.protect().await.unwrap());
-        assert!(bed.service("", "a").protect().await.unwrap());
+        assert!(fixture.service("", "a").protect().await.unwrap());
 
         let engine = node("theirs", NodeRole::Manager, "20.10.24");
-        bed.store.update(|tx| tx.create(engine)).await.unwrap();
-        let before = bed.root();
+        fixture.store.update(|tx| tx.create(engine)).await.unwrap();
+        let before = fixture.root();
         let error = service.protect().await.unwrap_err().to_string();
         assert!(
             error.contains("manager theirs is a Docker Engine"),
             "{error}"
         );
-        assert_eq!(bed.root(), before);
+        assert_eq!(fixture.root(), before);
     }
 }

@@ -1,8 +1,8 @@
-//! What a cluster consists of at its beginning: the default cluster object, the first manager's node, the
-//! ingress network and the first network keys.
+//! The initial objects of a cluster: the cluster object with its network keys, the first manager's
+//! node and the ingress network.
 //!
-//! Every leader runs [`found`] at the start of its term. It creates what is absent, in one transaction, and
-//! changes nothing that is there; its failure ends the term.
+//! Every leader runs [`found`] at the start of its term. It creates the missing objects in one
+//! transaction. Its failure ends the term.
 
 use std::sync::Arc;
 
@@ -26,51 +26,55 @@ pub const DEFAULT_CLUSTER: &str = "default";
 const TASK_HISTORY: i64 = 5;
 /// Heartbeat period of nodes.
 const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
-/// Life of node certificates: 90 days.
+/// Lifetime of node certificates: 90 days.
 const CERTIFICATE_EXPIRY_SECONDS: i64 = 2160 * 3600;
 /// Log entries between compactions, and entries kept for slow followers.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const SLOW_FOLLOWER_ENTRIES: u64 = 500;
 
-/// What the first leader of a cluster writes into it.
+/// The settings of a new cluster.
+//@ BootstrapConfig
 pub struct Founder {
-    /// Of this node, with the CA key if it founds the cluster.
+    /// This node's credentials, which include the CA key on the first manager.
     pub credentials: Arc<Credentials>,
     pub availability: Availability,
     pub network: NetworkConfig,
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
-    /// The CA key enters the store under the current one.
+    /// Passphrases that encrypt the CA key in the store.
     pub ca_passphrases: Arc<CaPassphrases>,
-    /// A new cluster locks its managers with this key.
+    /// Enables autolock with this key.
     pub unlock_key: Option<UnlockKey>,
 }
 
-/// Why a cluster could not be founded.
+/// An error creating the initial objects.
 #[derive(Debug, thiserror::Error)]
+//@ BootstrapError
 pub enum FoundingError {
-    #[error("cannot write the first objects of the cluster: {0}")]
+    #[error("cannot create the initial cluster objects: {0}")]
     Store(#[from] StoreError),
-    #[error("cannot make the join tokens of the cluster: {0}")]
+    #[error("cannot generate join tokens: {0}")]
     Token(#[from] TokenError),
-    #[error("cannot protect the key of the root CA: {0}")]
+    #[error("cannot encrypt the root CA key: {0}")]
     CaKey(#[from] CaKeyError),
 }
 
-/// The cluster object, if there is exactly one.
+/// Returns the cluster object, if there is exactly one.
 pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
     let mut found = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
     let only = found.pop();
     Ok(only.filter(|_| found.is_empty()))
 }
 
-/// Creates the cluster, this node and, with a new cluster, the ingress network, unless they exist. Says
-/// whether the cluster is new.
-pub async fn found(store: &Store, founder: &Founder) -> Result<bool, FoundingError> {
-    store.update(|tx| founder.found(tx)).await
+/// Creates the cluster object and this node if missing, and the ingress network of a new cluster.
+/// Returns whether the cluster is new.
+//@ ensure_initial_objects
+pub async fn found(store: &Store, config: &Founder) -> Result<bool, FoundingError> {
+    store.update(|tx| config.found(tx)).await
 }
 
 impl Founder {
+    //@ apply
     fn found(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
         let is_new = self.ensure_cluster(tx)?;
         if is_new {
@@ -160,8 +164,8 @@ impl Founder {
         })
     }
 
-    /// The role is written as *manager* at once: with *worker* the first renewal, before anything
-    /// reconciles roles, would turn this manager into a worker.
+    /// Creates this node with the manager role already set. Otherwise a renewal before the role
+    /// manager's first pass would issue a worker certificate.
     fn ensure_node(&self, tx: &mut Tx) -> Result<(), FoundingError> {
         let node_id = self.credentials.node_id();
         if tx.get::<Node>(node_id)?.is_some() {
@@ -256,11 +260,11 @@ mod tests {
     use crate::storage::testutil::TestStore;
 
     #[tokio::test]
-    async fn a_cluster_is_founded_once() {
+    async fn bootstrap_is_idempotent() {
         let cluster = TestCluster::new();
         let store = TestStore::new();
         let key = UnlockKey::generate().unwrap();
-        let founder = |node_id: &str| Founder {
+        let config = |node_id: &str| Founder {
             credentials: cluster.node(node_id, Role::Manager).security.current(),
             availability: Availability::Active,
             network: Default::default(),
@@ -269,7 +273,7 @@ mod tests {
             ca_passphrases: Arc::default(),
             unlock_key: Some(key.clone()),
         };
-        assert!(found(&store.store(), &founder("first")).await.unwrap());
+        assert!(found(&store.store(), &config("first")).await.unwrap());
         let applied = store.store().applied();
         let objects = || {
             let read = store.store().view(|tx| -> Result<_, StoreError> {
@@ -282,7 +286,6 @@ mod tests {
         let (clusters, networks, nodes) = objects();
         assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 3, 1));
         assert_eq!(nodes[0].role, NodeRole::Manager as i32);
-        // Exactly the key that was given.
         let [entry] = clusters[0].unlock_keys.as_slice() else {
             panic!("{:?}", clusters[0].unlock_keys.len());
         };
@@ -290,11 +293,11 @@ mod tests {
         assert_eq!(entry.key, key.as_bytes());
         assert_eq!(autolock::current(&clusters[0]), Some(key.clone()));
 
-        // Its next term changes nothing; another leader adds itself at most.
-        assert!(!found(&store.store(), &founder("first")).await.unwrap());
+        // A later term changes nothing, except that another leader adds its own node.
+        assert!(!found(&store.store(), &config("first")).await.unwrap());
         assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
         assert_eq!(store.store().applied(), applied);
-        assert!(!found(&store.store(), &founder("second")).await.unwrap());
+        assert!(!found(&store.store(), &config("second")).await.unwrap());
         let (clusters_now, networks_now, nodes) = objects();
         assert_eq!((clusters_now, networks_now), (clusters, networks));
         assert_eq!(nodes.len(), 2);

@@ -1,9 +1,11 @@
-//! Starts, supervises and ends all leader-gated services of a term.
+//! Supervision of the services that run only on the leader.
 //!
-//! A [`Term`] is created when leadership is won and ended as a whole when it is lost; the next term
-//! starts only after every task of the old one has ended. The services of a term are data: one ordered
-//! list, started front to back, each only after the one before it has loaded its state, and ended back
-//! to front. A service that fails, panics or returns early ends the term: there is never half a leader.
+//! A [`Term`] lasts from winning leadership until losing it, and the next one starts only after all
+//! its services have stopped. Services start in list order, each after the previous one has loaded
+//! its state, and stop in reverse order. A service that fails, panics or returns early ends the
+//! term, so a leader never runs with only some of its services.
+//!
+//! Most services are built on [`reconcile`].
 
 pub mod bootstrap;
 pub mod reconcile;
@@ -21,16 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::Store;
 
-/// How long one service may take to load its state before the term is given up. Loading reads the
-/// store's indexes and digests, seconds at a million tasks; with more it hangs, and another manager is to lead
-/// within half a minute.
+/// Time allowed for a service to load its state. Loading takes seconds with a million tasks, so
+/// longer means a hang, and another manager should take over within 30 seconds.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a service may take to return after its cancellation before its task is dropped. An orderly
-/// stop of the whole manager has ten seconds.
+/// Time allowed for a cancelled service to return, within the manager's ten-second shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The scope of one leadership: everything a leader-gated service may use, and the signal that ends it.
+/// The context of one period of leadership.
 #[derive(Clone)]
 pub struct Term {
     /// Raft term of this leadership.
@@ -39,37 +39,37 @@ pub struct Term {
     pub cluster_id: String,
     /// This node's ID.
     pub node_id: String,
-    /// Fires when leadership is lost or the manager stops; services return soon after.
+    /// Cancelled on leadership loss or shutdown. Services must then return promptly.
     pub cancel: CancellationToken,
 }
 
-/// Tells the supervisor that a service has loaded its state and may be relied on; dropped = failed.
+/// A service's readiness signal. Dropping it unused means that loading failed.
 pub struct Ready(pub tokio::sync::oneshot::Sender<()>);
 
 impl Ready {
-    /// Reports that the service has restored everything it needs before it answers.
+    /// Reports that the service has loaded its state and can serve.
     pub fn loaded(self) {
-        // The supervisor may already have given up on this term; then nobody listens.
+        // The supervisor may have abandoned the term already.
         let _ = self.0.send(());
     }
 }
 
 /// A service that runs only on the leader.
 pub trait LeaderService: Send + Sync {
-    /// Short name for logs, such as `scheduler`.
+    /// Returns a short name for logs, such as `scheduler`.
     fn name(&self) -> &'static str;
 
-    /// Runs until `term.cancel` fires (returns `Ok`) or the service cannot go on (returns `Err`, which
-    /// ends the term). Calls `ready.loaded()` once its state is complete.
+    /// Runs until `term.cancel` is cancelled, calling `ready.loaded()` once the state is loaded. An
+    /// error ends the term.
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
 }
 
-/// How a term ended.
+/// The reason a term ended.
 #[derive(Debug)]
 pub enum TermEnd {
-    /// `term.cancel` fired: leadership was lost or the manager stops.
+    /// Leadership was lost or the manager is shutting down.
     Cancelled,
-    /// A service could not go on; leadership should be handed over.
+    /// A service failed, and leadership should be transferred.
     Failed {
         service: &'static str,
         reason: String,
@@ -83,7 +83,7 @@ struct Running {
     task: JoinHandle<anyhow::Result<()>>,
 }
 
-/// Runs all `services` for the length of `term`. Returns only after every one of them has ended.
+/// Runs `services` until the term ends, and returns once all have stopped.
 pub async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -> TermEnd {
     let mut running = Vec::with_capacity(services.len());
     let end = match start_all(term, services, &mut running).await {
@@ -120,11 +120,11 @@ async fn start_all(
         tokio::select! {
             biased;
             _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
-            end = first_end(running) => return Err(end),
+            end = first_exit(running) => return Err(end),
             outcome = tokio::time::timeout(LOAD_TIMEOUT, loaded) => match outcome {
                 Ok(Ok(())) => tracing::debug!(service = name, "loaded"),
-                // The sender was dropped: the service is ending, its own result says why.
-                Ok(Err(_)) => return Err(first_end(running).await),
+                // The service dropped `Ready`, and its result has the reason.
+                Ok(Err(_)) => return Err(first_exit(running).await),
                 Err(_) => return Err(TermEnd::Failed {
                     service: name,
                     reason: format!("did not load its state within {} s", LOAD_TIMEOUT.as_secs()),
@@ -135,17 +135,17 @@ async fn start_all(
     Ok(())
 }
 
-/// Waits for the end of the term: its cancellation, or the first service that ends by itself.
+/// Waits until the term is cancelled or a service exits.
 async fn supervise(term: &Term, running: &mut [Running]) -> TermEnd {
     tokio::select! {
         biased;
         _ = term.cancel.cancelled() => TermEnd::Cancelled,
-        end = first_end(running) => end,
+        end = first_exit(running) => end,
     }
 }
 
-/// The first service of `running` to end, as the reason to end the term. Never returns while all run.
-async fn first_end(running: &mut [Running]) -> TermEnd {
+/// Waits for the first service to exit and returns that as a failure.
+async fn first_exit(running: &mut [Running]) -> TermEnd {
     let tasks = running.iter_mut().map(|service| {
         let name = service.name;
         (&mut service.task)
@@ -154,14 +154,14 @@ async fn first_end(running: &mut [Running]) -> TermEnd {
     });
     let ((service, outcome), _, _) = futures::future::select_all(tasks).await;
     let reason = match outcome {
-        Ok(Ok(())) => "ended before its term did".to_string(),
+        Ok(Ok(())) => "exited before the end of its term".to_string(),
         Ok(Err(error)) => format!("{error:#}"),
         Err(join) => panic_text(join),
     };
     TermEnd::Failed { service, reason }
 }
 
-/// Ends all services in reverse order of their start.
+/// Stops the services in reverse order.
 async fn stop_all(running: Vec<Running>) {
     for Running { name, cancel, task } in running.into_iter().rev() {
         cancel.cancel();
@@ -175,28 +175,31 @@ async fn stop_all(running: Vec<Running>) {
                 tracing::warn!(
                     service = name,
                     error = format!("{error:#}"),
-                    "ended with an error"
+                    "leader service failed during shutdown"
                 )
             }
             Ok(Err(join)) => {
                 tracing::error!(
                     service = name,
                     error = panic_text(join),
-                    "panicked while ending"
+                    "leader service panicked during shutdown"
                 )
             }
             Err(_) => {
-                tracing::error!(service = name, "did not end in time and was dropped");
+                tracing::error!(
+                    service = name,
+                    "leader service did not stop in time; aborting it"
+                );
                 abort.abort();
             }
         }
     }
 }
 
-/// What a task that did not return left behind, in words.
+/// Describes a panicked or aborted task.
 fn panic_text(join: tokio::task::JoinError) -> String {
     if !join.is_panic() {
-        return "was cancelled from outside".to_string();
+        return "was aborted".to_string();
     }
     let payload = join.into_panic();
     let text = payload

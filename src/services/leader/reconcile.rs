@@ -1,25 +1,25 @@
-//! The loop that level-triggered leader services share.
+//! The control loop shared by level-triggered leader services.
 //!
-//! A service that turns the store's state into decisions is written as a [`Reconciler`]: a state machine
-//! that is loaded from one consistent view, hears of every later change in log order, and from time to
-//! time takes what it has found to be wrong as a piece of work. The work is done in transactions that
-//! read again what they depend on, so a decision taken on old knowledge does no harm. [`drive`] brings
-//! the machine together with the store, the clock and the end of the term.
+//! A [`Reconciler`] is a state machine that loads from a consistent view, observes later changes in
+//! log order, and plans work for the discrepancies it finds. The work runs in transactions that
+//! reread their inputs, so stale decisions are harmless. [`drive`] connects a reconciler to the
+//! store, the clock and the term.
 //!
-//! Guarantees: at most one piece of work is under way, and changes are heard meanwhile, so that writing
-//! a great many objects does not make the subscription fall behind. A missed event, a full queue or a
-//! failed write costs a fresh [`Reconciler::load`], never correctness. Nothing is written once the term
-//! has ended, except what was proposed before.
+//! At most one unit of work is in flight. Events are consumed meanwhile, so large writes do not
+//! make the subscription lag. Missed events and failed writes cause a [`Reconciler::load`], which
+//! costs time but not correctness. Nothing is proposed after the term ends.
 //!
-//! The machines never see a clock or a store on their own: time and views are arguments. That is what lets
-//! tests tell their stories in virtual time.
+//! Reconcilers receive the time and store views as arguments, so tests can run them in virtual
+//! time.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use backon::{BackoffBuilder, ExponentialBuilder};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
+use std::ops::ControlFlow;
 use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
@@ -31,17 +31,17 @@ use crate::storage::{
     Tx,
 };
 
-/// One moment, as both clocks show it.
+/// A reading of both the monotonic and the wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     /// For delays and deadlines.
     pub instant: Instant,
-    /// For what is written into objects, and for comparisons with what others wrote there.
+    /// For timestamps stored in objects.
     pub wall: Timestamp,
 }
 
 impl Now {
-    /// The present.
+    /// Reads the system clocks.
     pub fn system() -> Now {
         Now {
             instant: Instant::now(),
@@ -50,35 +50,36 @@ impl Now {
     }
 }
 
-/// A level-triggered state machine; see the module's comment.
+/// A level-triggered state machine, run by [`drive`].
 pub trait Reconciler: Send + 'static {
-    /// What one pass is going to do.
+    /// The plan for one pass.
     type Work: Send + 'static;
-    /// What came of it.
+    /// The result of one pass.
     type Outcome: Send + 'static;
-    /// Its work may wait for others than the store: other managers, an external CA.
+    /// Whether work may wait on other managers or an external CA. Disables stall detection.
+    //@ WAITS_ON_NETWORK
     const WAITS_OUTSIDE: bool = false;
 
-    /// Short name for logs.
+    /// Returns a short name for logs.
     fn name(&self) -> &'static str;
 
-    /// The changes it has to hear of.
+    /// Returns the changes to subscribe to.
     fn interests(&self) -> Vec<Interest>;
 
-    /// Forgets what it knows of the store and learns it anew from a view. Called at the start of a term
-    /// and whenever events or writes were lost; whatever the view shows to be wrong becomes work.
+    /// Rebuilds all state from `view` and schedules work for every discrepancy. Called at the start
+    /// of a term and after lost events or failed writes.
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError>;
 
-    /// Hears what one committed entry changed.
+    /// Applies the changes of one committed entry.
     fn observe(&mut self, batch: &EventBatch, now: Now);
 
-    /// When [`Reconciler::plan`] should be asked next; a moment in the past means at once.
+    /// Returns when to call [`Reconciler::plan`] next. A past instant means immediately.
     fn next_due(&self) -> Option<Instant>;
 
-    /// Takes the work that is due.
+    /// Dequeues the work that is due.
     fn plan(&mut self, now: Now) -> Option<Self::Work>;
 
-    /// Does it. An error means that an unknown part of it was done.
+    /// Performs the work. After an error, any part of it may have been committed.
     fn perform(
         store: Store,
         work: Self::Work,
@@ -89,20 +90,20 @@ pub trait Reconciler: Send + 'static {
     fn settle(&mut self, outcome: Self::Outcome, now: Now);
 }
 
-/// Pause before the first fresh start after a failed write; doubles up to [`RETRY_MAX`].
+/// Initial delay before reloading after a failed write. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// Longest pause between two attempts: a full disk or an overloaded group is looked at once a minute.
+/// Maximum retry delay, reached on a full disk or an overloaded group.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Entries kept while the state is loaded: a minute's worth on a fast disk.
+/// Maximum event batches buffered during a load: about a minute of writes on a fast disk.
 const MISSED_BATCHES_MAX: usize = 100_000;
 
-/// How long a service that was refused as "not leader" waits for its term to be ended.
+/// Time to wait for the term to end after a write fails for lack of leadership.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Why the inner loop ended.
-enum Pause {
+/// The reason the event loop returned.
+enum LoopExit {
     /// The term is over.
     Ended,
     /// Events were missed.
@@ -111,94 +112,101 @@ enum Pause {
     Failed(StoreError),
 }
 
-/// Runs a state machine until the term ends.
-pub async fn drive<R: Reconciler>(term: Term, ready: Ready, mut machine: R) -> anyhow::Result<()> {
+/// Runs a reconciler until the term ends.
+pub async fn drive<R: Reconciler>(
+    term: Term,
+    ready: Ready,
+    mut reconciler: R,
+) -> anyhow::Result<()> {
     let mut ready = Some(ready);
-    let mut retry = RETRY_MIN;
+    let backoff = ExponentialBuilder::new()
+        .with_min_delay(RETRY_MIN)
+        .with_max_delay(RETRY_MAX)
+        .without_max_times();
+    let mut delays = backoff.build();
     loop {
-        let loading = load(&term.store, machine);
+        let loading = load(&term.store, reconciler);
         let (loaded, mut events) = tokio::select! {
             biased;
             () = term.cancel.cancelled() => return Ok(()),
             loaded = loading => loaded?,
         };
-        machine = loaded;
+        reconciler = loaded;
         if let Some(ready) = ready.take() {
             ready.loaded();
         }
         let started = Instant::now();
-        match until_pause(&term, &mut machine, &mut events).await? {
-            Pause::Ended => return Ok(()),
-            Pause::Lagged => {
-                debug!(
-                    service = machine.name(),
-                    "events were missed; loading the state again"
-                );
+        match event_loop(&term, &mut reconciler, &mut events).await? {
+            LoopExit::Ended => return Ok(()),
+            LoopExit::Lagged => {
+                debug!(service = reconciler.name(), "missed events; reloading");
             }
-            Pause::Failed(failure) => {
+            LoopExit::Failed(failure) => {
                 if started.elapsed() > RETRY_MAX {
-                    retry = RETRY_MIN;
+                    delays = backoff.build();
                 }
-                if !wait_after_failure(&term, machine.name(), failure, retry).await? {
+                let delay = delays.next().unwrap_or(RETRY_MAX);
+                if wait_after_failure(&term, reconciler.name(), failure, delay)
+                    .await?
+                    .is_break()
+                {
                     return Ok(());
                 }
-                retry = (retry * 2).min(RETRY_MAX);
             }
         }
     }
 }
 
-/// Loads the machine from a view, and lets it hear what has changed since. Reading may take long on a large
-/// store, so it is done off the asynchronous threads; changes are taken in meanwhile, or a busy store would
-/// outrun the subscription again and again.
-async fn load<R: Reconciler>(store: &Store, mut machine: R) -> anyhow::Result<(R, News)> {
-    let name = machine.name();
+/// Loads the reconciler on the blocking pool, then replays the changes since its view. Events are
+/// buffered during the load; otherwise a busy store would overflow the subscription every time.
+async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result<(R, EventsSince)> {
+    let name = reconciler.name();
     loop {
-        let mut events = News {
-            events: store.watch(&machine.interests()),
+        let mut events = EventsSince {
+            events: store.watch(&reconciler.interests()),
             since: 0,
         };
         let view_store = store.clone();
         let mut loading = tokio::task::spawn_blocking(move || {
             let loaded = view_store.view(|view| {
-                machine.load(view, Now::system())?;
+                reconciler.load(view, Now::system())?;
                 Ok::<u64, StoreError>(view.applied())
             });
-            loaded.map(|applied| (machine, applied))
+            loaded.map(|applied| (reconciler, applied))
         });
         let mut missed = Ok(Vec::new());
         let loaded = loop {
             tokio::select! {
                 loaded = &mut loading => break loaded,
-                event = events.recv(), if missed.is_ok() => note(&mut missed, event),
+                event = events.recv(), if missed.is_ok() => buffer_event(&mut missed, event),
             }
         };
         let (loaded, applied) = loaded
-            .with_context(|| format!("{name}: loading the state was interrupted"))?
-            .with_context(|| format!("{name}: cannot load the state from the store"))?;
-        machine = loaded;
+            .with_context(|| format!("{name}: load was interrupted"))?
+            .with_context(|| format!("{name}: cannot load state from the store"))?;
+        reconciler = loaded;
         if let Err(RecvError::Closed) = missed {
-            bail!("{name}: the store was closed while the state was loaded");
+            bail!("{name}: store closed during load");
         }
         let Ok(missed) = missed else {
-            debug!(
-                service = name,
-                "too much has changed while the state was loaded; once more"
-            );
+            debug!(service = name, "too many changes during load; reloading");
             continue;
         };
         events.since = applied;
         for batch in missed {
             if batch.index > applied {
-                machine.observe(&batch, Now::system());
+                reconciler.observe(&batch, Now::system());
             }
         }
-        return Ok((machine, events));
+        return Ok((reconciler, events));
     }
 }
 
-/// Keeps a change that came while the state was loaded; gives up when there are too many.
-fn note(missed: &mut Result<Vec<EventBatch>, RecvError>, event: Result<EventBatch, RecvError>) {
+/// Buffers an event received during a load, or records that the buffer overflowed.
+fn buffer_event(
+    missed: &mut Result<Vec<EventBatch>, RecvError>,
+    event: Result<EventBatch, RecvError>,
+) {
     let Ok(batches) = missed else {
         return;
     };
@@ -209,20 +217,20 @@ fn note(missed: &mut Result<Vec<EventBatch>, RecvError>, event: Result<EventBatc
     }
 }
 
-/// A subscription without what a view has shown already.
-struct News {
+/// A subscription that skips the events already included in a view.
+struct EventsSince {
     events: Subscription,
-    /// Index that the view showed.
+    /// Applied index of the view.
     since: u64,
 }
 
-impl News {
+impl EventsSince {
     /// Delivers the queued changes up to log index `applied`. The store publishes a change before it
     /// acknowledges the write, so these include all completed writes.
-    fn catch_up(&mut self, machine: &mut impl Reconciler, applied: u64) -> Result<(), RecvError> {
+    fn catch_up(&mut self, reconciler: &mut impl Reconciler, applied: u64) -> Result<(), RecvError> {
         while let Some(batch) = self.events.try_recv()? {
             if batch.index > self.since {
-                machine.observe(&batch, Now::system());
+                reconciler.observe(&batch, Now::system());
             }
             if batch.index >= applied {
                 break;
@@ -241,74 +249,73 @@ impl News {
     }
 }
 
-/// Work that takes no longer than this is followed by no rest.
-const LITTLE_WORK: Duration = Duration::from_millis(5);
+/// Work that takes at most this long is followed by no cooldown.
+const COOLDOWN_THRESHOLD: Duration = Duration::from_millis(5);
 
-/// Longest rest after a piece of work.
-const REST_MAX: Duration = Duration::from_millis(50);
+const COOLDOWN_MAX: Duration = Duration::from_millis(50);
 
-/// How long to collect changes after a piece of work that took so long: the more there is to do, the more it is
-/// worth to do it together, in fewer and larger transactions.
-fn rest_after(took: Duration) -> Duration {
-    took.saturating_sub(LITTLE_WORK).min(REST_MAX)
+/// Returns how long to accumulate changes after a pass. Under load this yields fewer, larger
+/// transactions.
+fn cooldown(took: Duration) -> Duration {
+    took.saturating_sub(COOLDOWN_THRESHOLD).min(COOLDOWN_MAX)
 }
 
-/// Listens and works until something ends it.
-async fn until_pause<R: Reconciler>(
+/// Processes events and work until the term ends or a reload is needed.
+async fn event_loop<R: Reconciler>(
     term: &Term,
-    machine: &mut R,
-    events: &mut News,
-) -> anyhow::Result<Pause> {
-    type Working<O> = BoxFuture<'static, Result<O, StoreError>>;
-    let mut working: Option<Working<R::Outcome>> = None;
+    reconciler: &mut R,
+    events: &mut EventsSince,
+) -> anyhow::Result<LoopExit> {
+    type InFlight<O> = BoxFuture<'static, Result<O, StoreError>>;
+    let mut in_flight: Option<InFlight<R::Outcome>> = None;
     let mut started = Instant::now();
-    let mut rested = started;
+    let mut cooldown_end = started;
     loop {
-        if working.is_none() {
+        if in_flight.is_none() {
             let now = Now::system();
-            if machine
+            if reconciler
                 .next_due()
-                .is_some_and(|due| due.max(rested) <= now.instant)
+                .is_some_and(|due| due.max(cooldown_end) <= now.instant)
             {
                 started = now.instant;
-                working = machine
+                in_flight = reconciler
                     .plan(now)
                     .map(|work| R::perform(term.store.clone(), work));
             }
         }
-        let due = machine.next_due().filter(|_| working.is_none());
-        let due = due.map(|due| due.max(rested));
-        // Not biased: neither a flood of events nor a long piece of work may starve the other.
+        let due = reconciler.next_due().filter(|_| in_flight.is_none());
+        let due = due.map(|due| due.max(cooldown_end));
+        // Unbiased, so that neither events nor work can starve the other.
         tokio::select! {
-            () = term.cancel.cancelled() => return Ok(Pause::Ended),
+            () = term.cancel.cancelled() => return Ok(LoopExit::Ended),
             event = events.recv() => match event {
-                Ok(batch) => machine.observe(&batch, Now::system()),
-                Err(RecvError::Lagged(_)) => return finish(term, working).await,
-                Err(RecvError::Closed) => return Ok(Pause::Failed(StoreError::Closed)),
+                Ok(batch) => reconciler.observe(&batch, Now::system()),
+                Err(RecvError::Lagged(_)) => return drain(term, in_flight).await,
+                Err(RecvError::Closed) => return Ok(LoopExit::Failed(StoreError::Closed)),
             },
-            outcome = finished(&mut working) => {
-                working = None;
-                rested = Instant::now() + rest_after(started.elapsed());
+            outcome = finished(&mut in_flight) => {
+                in_flight = None;
+                cooldown_end = Instant::now() + cooldown(started.elapsed());
                 match outcome {
                     Ok(outcome) => {
-                        if events.catch_up(machine, term.store.applied()).is_err() {
-                            return Ok(Pause::Lagged);
+                        if events.catch_up(reconciler, term.store.applied()).is_err() {
+                            return Ok(LoopExit::Lagged);
                         }
-                        machine.settle(outcome, Now::system());
+                        reconciler.settle(outcome, Now::system());
                     }
-                    Err(failure) => return Ok(Pause::Failed(failure)),
+                    Err(failure) => return Ok(LoopExit::Failed(failure)),
                 }
             }
-            () = standstill(&term.store), if working.is_some() && !R::WAITS_OUTSIDE => {
-                bail!("{}: its work does not end, and nothing is written", machine.name());
+            () = stalled(&term.store), if in_flight.is_some() && !R::WAITS_OUTSIDE => {
+                bail!("{}: work is stalled and no entries are being applied", reconciler.name());
             }
-            () = reached(due) => {}
+            () = sleep_until(due) => {}
         }
     }
 }
 
-/// Returns when nothing has been applied for as long as a leader may hang.
-async fn standstill(store: &Store) {
+/// Waits until the applied index has not advanced for the wedge timeout.
+async fn stalled(store: &Store) {
     let mut applied = store.applied();
     loop {
         tokio::time::sleep(wedged_after()).await;
@@ -318,97 +325,95 @@ async fn standstill(store: &Store) {
     }
 }
 
-/// The outcome of the work under way; never, if there is none.
+/// Waits for the in-flight work, or forever if there is none.
 async fn finished<O>(
-    working: &mut Option<BoxFuture<'static, Result<O, StoreError>>>,
+    in_flight: &mut Option<BoxFuture<'static, Result<O, StoreError>>>,
 ) -> Result<O, StoreError> {
-    match working {
-        Some(working) => working.await,
+    match in_flight {
+        Some(in_flight) => in_flight.await,
         None => std::future::pending().await,
     }
 }
 
-/// Lets the work under way come to its end after events were missed. What it has proposed may not show
-/// in a view yet, and must not be done a second time.
-async fn finish<O>(
+/// Waits for in-flight work before a reload. Its proposals may not be visible in a view yet and
+/// must not be repeated.
+async fn drain<O>(
     term: &Term,
-    mut working: Option<BoxFuture<'static, Result<O, StoreError>>>,
-) -> anyhow::Result<Pause> {
-    if working.is_none() {
-        return Ok(Pause::Lagged);
+    mut in_flight: Option<BoxFuture<'static, Result<O, StoreError>>>,
+) -> anyhow::Result<LoopExit> {
+    if in_flight.is_none() {
+        return Ok(LoopExit::Lagged);
     }
     tokio::select! {
-        () = term.cancel.cancelled() => Ok(Pause::Ended),
-        outcome = finished(&mut working) => {
-            Ok(outcome.map_or_else(Pause::Failed, |_| Pause::Lagged))
+        () = term.cancel.cancelled() => Ok(LoopExit::Ended),
+        outcome = finished(&mut in_flight) => {
+            Ok(outcome.map_or_else(LoopExit::Failed, |_| LoopExit::Lagged))
         }
     }
 }
 
-/// Returns at a moment; never, if there is none.
-async fn reached(due: Option<Instant>) {
+/// Sleeps until `due`, or forever if it is `None`.
+async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
 }
 
-/// Decides what a failed write means. `Ok(true)`: load again and go on; `Ok(false)`: the term is over.
+/// Waits after a failed write. Returns `Continue` to reload, or `Break` if the term has ended.
 async fn wait_after_failure(
     term: &Term,
     service: &'static str,
     failure: StoreError,
     retry: Duration,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<ControlFlow<()>> {
     match failure {
         StoreError::Propose(
             ProposeError::LostLeadership | ProposeError::NotLeader | ProposeError::Stopped,
         )
         | StoreError::Closed => {
             let ended = tokio::time::timeout(TERM_END_WAIT_MAX, term.cancel.cancelled()).await;
-            ended.map(|()| false).with_context(|| {
-                format!("{service}: writes are refused ({failure}), yet the term goes on")
+            ended.map(ControlFlow::Break).with_context(|| {
+                format!("{service}: writes are rejected ({failure}), but the term has not ended")
             })
         }
-        StoreError::Disk(_) => {
-            Err(failure).with_context(|| format!("{service}: cannot use the store"))
-        }
+        StoreError::Disk(_) => Err(failure).with_context(|| format!("{service}: store failure")),
         _ => {
-            warn!(service, %failure, retry_s = retry.as_secs(), "a write failed; trying again later");
+            warn!(service, %failure, retry_s = retry.as_secs(), "write failed; will retry");
             tokio::select! {
-                () = term.cancel.cancelled() => Ok(false),
-                () = tokio::time::sleep(retry) => Ok(true),
+                () = term.cancel.cancelled() => Ok(ControlFlow::Break(())),
+                () = tokio::time::sleep(retry) => Ok(ControlFlow::Continue(())),
             }
         }
     }
 }
 
-/// Reads from a view off the asynchronous threads: what is read may be large.
+/// Runs a potentially large read on the blocking pool.
 pub async fn read<R: Send + 'static>(
     store: &Store,
     f: impl FnOnce(&ReadTx) -> Result<R, StoreError> + Send + 'static,
 ) -> Result<R, StoreError> {
     let store = store.clone();
     let reading = tokio::task::spawn_blocking(move || store.view(f));
-    reading.await.unwrap_or_else(|failure| {
-        Err(StoreError::Disk(format!(
-            "a read was interrupted: {failure}"
-        )))
-    })
+    reading
+        .await
+        .unwrap_or_else(|failure| Err(StoreError::Disk(format!("read was interrupted: {failure}"))))
 }
 
-/// One item of a batch. What is wrong with the item alone is logged and skips it (`Ok(None)`); only what
-/// concerns the batch as a whole is an error.
+/// Adds one change to a batch. An error specific to the object is logged and yields `Ok(None)`.
+/// Other errors fail the batch.
+//@ update_item
 pub async fn item<R: Send>(
     batch: &mut Batch,
     what: &'static str,
     id: &str,
     change: impl FnOnce(&mut Tx) -> Result<R, StoreError> + Send,
 ) -> Result<Option<R>, StoreError> {
-    settled(batch.update(change).await, what, id)
+    skip_object_error(batch.update(change).await, what, id)
 }
 
-/// The same for many items, which takes far fewer turns at writing: one result per item.
+/// Applies [`item`] to many items with fewer acquisitions of the writer lock.
+//@ update_items
 pub async fn items<I, R>(
     batch: &mut Batch,
     what: &'static str,
@@ -421,12 +426,12 @@ where
 {
     let results = batch.update_each(items, change).await?;
     let results = items.iter().zip(results);
-    let settled = results.map(|(item, result)| settled(result, what, item.as_ref()));
-    settled.collect()
+    let results = results.map(|(item, result)| skip_object_error(result, what, item.as_ref()));
+    results.collect()
 }
 
-/// What is wrong with an item alone is logged. The errors of a batch itself are none of that kind.
-fn settled<R>(
+/// Logs and skips errors that concern only one object.
+fn skip_object_error<R>(
     result: Result<R, StoreError>,
     what: &str,
     id: &str,
@@ -443,12 +448,11 @@ fn settled<R>(
 /// Items per batch in [`each_in_batches`]: the number of changes at which the store splits batches.
 const ITEMS_PER_BATCH: usize = 200;
 
-/// Batches of [`each_in_batches`] on their way at once.
+/// Maximum in-flight batches of [`each_in_batches`].
 const BATCHES_MAX: usize = 4;
 
-/// Runs one transaction per item, bundled into batches of which several are on their way at once, so that
-/// a large number of items does not wait for the disk after every two hundred. Yields each item with its
-/// result, `None` for those that were refused alone.
+/// Runs one transaction per item in pipelined batches, to avoid waiting for an fsync after each
+/// batch. Returns each item with its result, or `None` if that item alone failed.
 pub async fn each_in_batches<I, R>(
     store: &Store,
     items: Vec<I>,
@@ -487,7 +491,6 @@ where
     Ok(items.into_iter().zip(results).collect())
 }
 
-/// Whether an error of a transaction says something about the object that it wrote, not about the store.
 fn concerns_one_object(failure: &StoreError) -> bool {
     match failure {
         StoreError::Exist
@@ -504,7 +507,6 @@ fn concerns_one_object(failure: &StoreError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    //! The loop, with a machine that wants every service marked.
 
     use std::collections::BTreeSet;
     use std::sync::Arc;
@@ -526,7 +528,7 @@ mod tests {
         AnyObject, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
     };
 
-    /// Marks services by their `pending_delete`.
+    /// A reconciler that sets `pending_delete` on every service.
     #[derive(Default)]
     struct Marker {
         unmarked: BTreeSet<String>,
@@ -535,7 +537,7 @@ mod tests {
     }
 
     impl Marker {
-        fn note(&mut self, service: &Service, now: Now) {
+        fn track(&mut self, service: &Service, now: Now) {
             if !service.pending_delete {
                 self.unmarked.insert(service.id.clone());
                 self.due = Some(now.instant);
@@ -558,13 +560,13 @@ mod tests {
         fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
             self.loads.fetch_add(1, Ordering::Relaxed);
             self.unmarked.clear();
-            view.each::<Service>(By::All, |service| self.note(service, now))
+            view.each::<Service>(By::All, |service| self.track(service, now))
         }
 
         fn observe(&mut self, batch: &EventBatch, now: Now) {
             for change in &batch.changes {
                 if let AnyObject::Service(service) = &change.object {
-                    self.note(service, now);
+                    self.track(service, now);
                 }
             }
         }
@@ -628,7 +630,7 @@ mod tests {
         created.expect("create");
     }
 
-    struct Driven {
+    struct Fixture {
         store: TestStore,
         cancel: CancellationToken,
         ended: JoinHandle<anyhow::Result<()>>,
@@ -636,7 +638,7 @@ mod tests {
         loads: Arc<AtomicUsize>,
     }
 
-    fn start() -> Driven {
+    fn start() -> Fixture {
         let store = TestStore::new();
         let cancel = CancellationToken::new();
         let term = Term {
@@ -650,7 +652,7 @@ mod tests {
         let marker = Marker::default();
         let loads = Arc::clone(&marker.loads);
         let ended = tokio::spawn(drive(term, Ready(sender), marker));
-        Driven {
+        Fixture {
             store,
             cancel,
             ended,
@@ -659,10 +661,10 @@ mod tests {
         }
     }
 
-    impl Driven {
-        /// Waits until so many services are marked.
+    impl Fixture {
+        /// Waits until `count` services are marked.
         async fn marked(&self, count: usize) {
-            let mut news = self.store.watch(&[Interest::Table(Table::Service)]);
+            let mut events = self.store.watch(&[Interest::Table(Table::Service)]);
             loop {
                 let mut marked = 0;
                 self.store
@@ -675,8 +677,8 @@ mod tests {
                 if marked == count {
                     return;
                 }
-                if news.recv().await.is_err() {
-                    news = self.store.watch(&[Interest::Table(Table::Service)]);
+                if events.recv().await.is_err() {
+                    events = self.store.watch(&[Interest::Table(Table::Service)]);
                 }
             }
         }
@@ -688,90 +690,89 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn loads_listens_and_ends_with_the_term() {
-        let mut driven = start();
-        (&mut driven.loaded).await.expect("loaded");
-        create(&driven.store, (0..300).map(|n| format!("s{n}"))).await;
-        driven.marked(300).await;
-        driven.end().await.expect("an orderly end");
+    async fn reconciles_until_term_ends() {
+        let mut fixture = start();
+        (&mut fixture.loaded).await.expect("loaded");
+        create(&fixture.store, (0..300).map(|n| format!("s{n}"))).await;
+        fixture.marked(300).await;
+        fixture.end().await.expect("clean shutdown");
     }
 
-    /// The subscription overflows while the machine does not get a turn: the state is loaded again.
+    /// Overflows the subscription before the reconciler can run.
     #[tokio::test]
-    async fn missed_events_cost_no_change() {
-        let mut driven = start();
-        (&mut driven.loaded).await.expect("loaded");
-        driven.store.hold();
+    async fn reloads_after_missed_events() {
+        let mut fixture = start();
+        (&mut fixture.loaded).await.expect("loaded");
+        fixture.store.hold();
         let mut entries = Vec::new();
         for entry in 0..21 {
-            let store = driven.store.store();
+            let store = fixture.store.store();
             entries.push(tokio::spawn(async move {
                 create(&store, (0..500).map(|n| format!("s{entry}-{n}"))).await;
             }));
         }
-        while driven.store.proposer().waiting() < entries.len() {
+        while fixture.store.proposer().waiting() < entries.len() {
             tokio::task::yield_now().await;
         }
-        driven.store.release();
-        driven.marked(21 * 500).await;
-        assert!(driven.loads.load(Ordering::Relaxed) > 1);
-        driven.end().await.expect("an orderly end");
+        fixture.store.release();
+        fixture.marked(21 * 500).await;
+        assert!(fixture.loads.load(Ordering::Relaxed) > 1);
+        fixture.end().await.expect("clean shutdown");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refused_write_is_tried_again_later() {
-        let mut driven = start();
-        (&mut driven.loaded).await.expect("loaded");
-        let began = Instant::now();
-        create(&driven.store, std::iter::once("s".to_owned())).await;
-        driven.store.proposer().refuse(Some(ProposeError::Busy));
+    async fn rejected_write_is_retried() {
+        let mut fixture = start();
+        (&mut fixture.loaded).await.expect("loaded");
+        let started = Instant::now();
+        create(&fixture.store, std::iter::once("s".to_owned())).await;
+        fixture.store.proposer().refuse(Some(ProposeError::Busy));
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(!driven.ended.is_finished());
-        driven.store.proposer().refuse(None);
-        driven.marked(1).await;
-        assert!(began.elapsed() < Duration::from_secs(10));
-        driven.end().await.expect("an orderly end");
+        assert!(!fixture.ended.is_finished());
+        fixture.store.proposer().refuse(None);
+        fixture.marked(1).await;
+        assert!(started.elapsed() < Duration::from_secs(10));
+        fixture.end().await.expect("clean shutdown");
     }
 
-    // Somebody else is to lead when the work does not end.
     #[tokio::test(start_paused = true)]
-    async fn work_that_hangs_ends_the_term() {
-        let mut driven = start();
-        (&mut driven.loaded).await.expect("loaded");
-        driven.store.hold();
-        let store = driven.store.store();
+    async fn stalled_work_ends_term() {
+        let mut fixture = start();
+        (&mut fixture.loaded).await.expect("loaded");
+        fixture.store.hold();
+        let store = fixture.store.store();
         let created =
             tokio::spawn(async move { create(&store, std::iter::once("s".to_owned())).await });
-        while driven.store.proposer().waiting() == 0 {
+        while fixture.store.proposer().waiting() == 0 {
             tokio::task::yield_now().await;
         }
-        // What the machine writes about the new service is never committed.
-        driven.store.release();
-        driven.store.hold();
+        // The reconciler's write for the new service is never committed.
+        fixture.store.release();
+        fixture.store.hold();
         created.await.expect("created");
-        let ended = tokio::time::timeout(Duration::from_secs(60), driven.ended).await;
+        let ended = tokio::time::timeout(Duration::from_secs(60), fixture.ended).await;
         let error = ended.expect("an end").expect("no panic").unwrap_err();
         assert!(error.to_string().contains("marker: "), "{error}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn lost_leadership_waits_for_the_end_of_the_term() {
-        let mut driven = start();
-        (&mut driven.loaded).await.expect("loaded");
-        driven.store.hold();
-        let store = driven.store.store();
+        let mut fixture = start();
+        (&mut fixture.loaded).await.expect("loaded");
+        fixture.store.hold();
+        let store = fixture.store.store();
         let held =
             tokio::spawn(async move { create(&store, std::iter::once("s".to_owned())).await });
         tokio::task::yield_now().await;
-        driven.store.release();
+        fixture.store.release();
         held.await.expect("created");
-        driven.store.lose_leadership();
+        fixture.store.lose_leadership();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        driven.end().await.expect("an orderly end");
+        fixture.end().await.expect("clean shutdown");
     }
 
     #[tokio::test]
-    async fn one_bad_item_does_not_spoil_the_batch() {
+    async fn failed_item_does_not_fail_batch() {
         let store = TestStore::new();
         create(&store, std::iter::once("b".to_owned())).await;
         let ids: Vec<String> = ["a", "b", "c"].map(str::to_owned).to_vec();

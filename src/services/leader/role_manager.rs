@@ -1,15 +1,14 @@
-//! The role manager: makes the observed role of nodes follow the desired one, and the raft group the nodes.
+//! Reconciliation of node roles with their desired roles, and of raft membership with nodes.
 //!
-//! Promotion: the observed role becomes *manager*, the node gets a manager certificate and joins the raft
-//! group by itself. Demotion: the node is first taken out of the raft group, then its observed role becomes
-//! *worker*. A member whose node object is gone is taken out too, and so is a worker that has
-//! come into the group with a certificate from before its demotion.
+//! Promotion sets the observed role; the node then renews its certificate and joins the raft group
+//! itself. Demotion removes the raft member first and then sets the role. A member is also removed
+//! if its node object is gone, or if it is a worker that joined with a certificate from before its
+//! demotion.
 //!
-//! Guarantees: a member is removed only while enough others are reachable, unless somebody insists; the leader hands leadership over
-//! before it is removed; a role is written only if wish and role are still what the decision was made on.
-//! What cannot be done now is tried again, soon at first and then every [`RETRY_INTERVAL`], for as long as it is wanted.
-//!
-//! Never does: revoke or issue certificates. They follow the observed role.
+//! Unless forced, a member is removed only if a quorum of the rest is reachable. The leader
+//! transfers leadership before its own removal. A role is written only if it is still desired.
+//! Blocked changes are retried with backoff up to [`RETRY_INTERVAL`]. Certificates follow the
+//! observed role and are not handled here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,33 +27,34 @@ use crate::services::control::{self, Member};
 use crate::storage::{
     Action, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
 };
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
 const NAME: &str = "role-manager";
-/// Pause before something that could not be done is tried again.
+/// Maximum delay between retries of a blocked change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The same the first time; doubles up to the longest pause. A member that has just joined, or whose death is not
-/// noticed yet, is ready a moment later.
+/// Initial retry delay. It is short because reachability settles soon after a join or failure.
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait for one removal to be committed.
+/// Timeout for committing a removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nodes per pass, so that a pass stays short and new wishes are heard.
+/// Maximum nodes per pass, so that new changes are picked up promptly.
 const NODES_PER_PASS_MAX: usize = 64;
 
-/// What the role manager does to the raft group.
+/// The raft operations that the role manager needs.
 pub trait GroupControl: Send + Sync + 'static {
-    /// This manager's raft ID.
+    /// Returns this manager's raft ID.
     fn raft_id(&self) -> u64;
-    /// All members; `None` if this node is not (or no longer) one.
+    /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
-    /// Whether somebody insists on the removal of a member, quorum or not.
+    /// Returns whether an operator has forced the member's removal regardless of quorum.
+    //@ is_removal_forced
     fn is_insisted(&self, raft_id: u64) -> bool;
-    /// Removes a member; done when the change is applied here.
+    /// Removes a member. Completes when the change is applied locally.
     fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>>;
-    /// Hands leadership to another member; done when another leader is known.
+    /// Transfers leadership. Completes when another leader is known.
     fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
-/// The leader service.
+/// The leader service that promotes and demotes nodes.
 pub struct RoleManager {
     group: Arc<dyn GroupControl>,
 }
@@ -75,13 +75,13 @@ impl LeaderService for RoleManager {
     }
 }
 
-/// The nodes that are not yet what they should be. Bounded by the nodes and the members.
+/// The role reconciler. Its memory is proportional to the number of nodes and members.
 struct Roles {
     group: Arc<dyn GroupControl>,
-    /// When each is looked at next.
+    /// Time of the next attempt, by node ID.
     queue: BTreeMap<String, Instant>,
-    /// The last pause of those that were tried in vain.
-    pauses: BTreeMap<String, Duration>,
+    /// Retry backoff of blocked nodes.
+    backoffs: BTreeMap<String, ExponentialBackoff>,
 }
 
 impl Roles {
@@ -89,7 +89,7 @@ impl Roles {
         Roles {
             group,
             queue: BTreeMap::new(),
-            pauses: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
         }
     }
 }
@@ -102,7 +102,7 @@ struct Pass {
 
 impl Reconciler for Roles {
     type Work = Pass;
-    /// The nodes that have to be looked at again.
+    /// The nodes to retry.
     type Outcome = Vec<String>;
     const WAITS_OUTSIDE: bool = true;
 
@@ -117,7 +117,7 @@ impl Reconciler for Roles {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.queue.clear();
         for node in view.find::<Node>(By::All)? {
-            if wish(&node).is_some() {
+            if pending_role(&node).is_some() {
                 self.queue.insert(node.id.clone(), now.instant);
             }
         }
@@ -136,9 +136,9 @@ impl Reconciler for Roles {
             let Some(node) = change.get::<Node>() else {
                 continue;
             };
-            let is_out_of_place = desired(node) == Some(NodeRole::Worker)
+            let is_worker_member = desired(node) == Some(NodeRole::Worker)
                 && members.iter().any(|member| member.node_id == node.id);
-            if change.action == Action::Remove || wish(node).is_some() || is_out_of_place {
+            if change.action == Action::Remove || pending_role(node).is_some() || is_worker_member {
                 self.queue.entry(node.id.clone()).or_insert(now.instant);
             } else {
                 self.queue.remove(&node.id);
@@ -170,44 +170,46 @@ impl Reconciler for Roles {
 
     fn perform(store: Store, pass: Pass) -> BoxFuture<'static, Result<Vec<String>, StoreError>> {
         async move {
-            let mut later = Vec::new();
+            let mut retry = Vec::new();
             for id in pass.nodes {
                 if !reconcile(&store, &pass.group, &id).await? {
-                    later.push(id);
+                    retry.push(id);
                 }
             }
-            Ok(later)
+            Ok(retry)
         }
         .boxed()
     }
 
-    fn settle(&mut self, later: Vec<String>, now: Now) {
+    fn settle(&mut self, retry: Vec<String>, now: Now) {
         let waiting = &self.queue;
-        self.pauses
-            .retain(|id, _| later.contains(id) || waiting.contains_key(id));
-        for id in later {
-            let pause = match self.pauses.get(&id) {
-                Some(pause) => (*pause * 2).min(RETRY_INTERVAL),
-                None => FIRST_RETRY_INTERVAL,
-            };
-            self.queue.insert(id.clone(), now.instant + pause);
-            self.pauses.insert(id, pause);
+        self.backoffs
+            .retain(|id, _| retry.contains(id) || waiting.contains_key(id));
+        for id in retry {
+            let backoff = self.backoffs.entry(id.clone()).or_insert_with(|| {
+                ExponentialBuilder::new()
+                    .with_min_delay(FIRST_RETRY_INTERVAL)
+                    .with_max_delay(RETRY_INTERVAL)
+                    .without_max_times()
+                    .build()
+            });
+            let delay = backoff.next().unwrap_or(RETRY_INTERVAL);
+            self.queue.insert(id, now.instant + delay);
         }
     }
 }
 
-/// The role that a node should have.
 fn desired(node: &Node) -> Option<NodeRole> {
     let desired = node.spec.as_ref().map_or(0, |spec| spec.desired_role);
     NodeRole::try_from(desired).ok()
 }
 
-/// The role that a node should get, if it has another one.
-fn wish(node: &Node) -> Option<NodeRole> {
+/// Returns the desired role if it differs from the observed one.
+fn pending_role(node: &Node) -> Option<NodeRole> {
     desired(node).filter(|desired| *desired as i32 != node.role)
 }
 
-/// Does what is to be done about one node now; says whether that is all.
+/// Reconciles one node. Returns false if it must be retried.
 async fn reconcile(
     store: &Store,
     group: &Arc<dyn GroupControl>,
@@ -220,20 +222,20 @@ async fn reconcile(
     };
     match desired {
         None => return Ok(true),
-        // Membership is not touched: the node joins by itself once it has its certificate.
+        // The node joins the raft group itself once it has a manager certificate.
         Some(NodeRole::Manager) => return set_role(store, node_id, NodeRole::Manager).await,
         Some(NodeRole::Worker) => {}
     }
     let Some(members) = group.members() else {
         return Ok(false);
     };
-    // After a lost disk a node may be there under an old and a new raft ID.
+    // After a disk loss, a node may be a member under both an old and a new raft ID.
     let of_node = members.iter().filter(|member| member.node_id == node_id);
     for raft_id in of_node
         .map(|member| member.raft_id)
         .collect::<BTreeSet<_>>()
     {
-        if !take_out(group, &members, raft_id).await {
+        if !remove_member(group, &members, raft_id).await {
             return Ok(false);
         }
     }
@@ -243,14 +245,14 @@ async fn reconcile(
     }
 }
 
-/// Writes the role if it is still wished for.
+/// Sets the observed role if it is still desired.
 async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, StoreError> {
     let written = store
         .update(|tx: &mut Tx| -> Result<bool, StoreError> {
             let Some(node) = tx.get::<Node>(node_id)? else {
                 return Ok(false);
             };
-            if wish(&node) != Some(role) {
+            if pending_role(&node) != Some(role) {
                 return Ok(false);
             }
             let mut node = Arc::unwrap_or_clone(node);
@@ -267,17 +269,13 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
         })
         .await?;
     if written {
-        tracing::info!(
-            node_id,
-            role = role.as_str_name(),
-            "the node has another role"
-        );
+        tracing::info!(node_id, role = role.as_str_name(), "node role changed");
     }
     Ok(true)
 }
 
-/// Takes a member out of the raft group; says whether it is out.
-async fn take_out(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
+/// Removes a member from the raft group. Returns whether it is gone.
+async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
     let id = format!("{raft_id:x}");
     if !group.is_insisted(raft_id)
         && let Err(shortage) = control::check_removal(members, raft_id)
@@ -286,43 +284,42 @@ async fn take_out(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u6
             raft_id = id,
             reachable = shortage.reachable,
             needed = shortage.needed,
-            "a manager is to be demoted, but the others would have no quorum without it; trying \
-             again when more of them are reachable"
+            "demotion deferred: the remaining managers would have no quorum"
         );
         return false;
     }
     if raft_id == group.raft_id() {
-        // The term ends in the middle of this, so it must not end with the term.
+        // Spawned because the transfer ends the term, which cancels this future.
         let transfer = tokio::spawn(group.transfer());
         match transfer.await {
             Ok(Ok(())) => {
-                tracing::info!("handed leadership over; the next leader takes this manager out");
+                tracing::info!("transferred leadership; the next leader will remove this manager");
                 return false;
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "leadership could not be handed over; leaving as the leader");
+                tracing::warn!(%error, "failed to transfer leadership; removing this manager while it leads");
             }
             Err(error) => {
-                tracing::error!(%error, "handing leadership over ended badly");
+                tracing::error!(%error, "leadership transfer task failed");
                 return false;
             }
         }
     }
     match tokio::time::timeout(REMOVAL_TIMEOUT, group.remove(raft_id)).await {
         Ok(Ok(())) => {
-            tracing::info!(raft_id = id, "took a manager out of the raft group");
+            tracing::info!(raft_id = id, "removed raft member");
             true
         }
         Ok(Err(RaftError::IdRemoved | RaftError::IdNotFound)) => true,
         Ok(Err(error)) => {
-            tracing::warn!(raft_id = id, %error, "a manager could not be taken out of the raft group");
+            tracing::warn!(raft_id = id, %error, "failed to remove raft member");
             false
         }
         Err(_) => {
             tracing::warn!(
                 raft_id = id,
                 error = %ProposeError::Busy,
-                "taking a manager out of the raft group takes too long"
+                "timed out removing raft member"
             );
             false
         }
@@ -331,7 +328,6 @@ async fn take_out(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u6
 
 #[cfg(test)]
 mod tests {
-    //! Stories of promotions and demotions against a group that is what the test says.
 
     use parking_lot::Mutex;
     use tokio_util::sync::CancellationToken;
@@ -343,7 +339,7 @@ mod tests {
     const MANAGER: i32 = NodeRole::Manager as i32;
     const WORKER: i32 = NodeRole::Worker as i32;
 
-    /// Members by raft ID, and what was done to them.
+    /// A raft group that records the operations on it.
     #[derive(Default)]
     struct FakeGroup {
         members: Mutex<Vec<Member>>,
@@ -405,9 +401,10 @@ mod tests {
             let group = self.0.clone();
             async move {
                 group.done.lock().push("transfer".to_owned());
-                match group.transfer_fails {
-                    true => Err(RaftError::NoClusterLeader),
-                    false => Ok(()),
+                if group.transfer_fails {
+                    Err(RaftError::NoClusterLeader)
+                } else {
+                    Ok(())
                 }
             }
             .boxed()
@@ -426,14 +423,14 @@ mod tests {
         }
     }
 
-    struct World {
+    struct Fixture {
         store: TestStore,
         group: Arc<FakeGroup>,
         cancel: CancellationToken,
     }
 
-    impl World {
-        async fn new(group: FakeGroup, nodes: &[(&str, i32, i32)]) -> World {
+    impl Fixture {
+        async fn new(group: FakeGroup, nodes: &[(&str, i32, i32)]) -> Fixture {
             let store = TestStore::new();
             for (id, desired, role) in nodes {
                 let node = node(id, *desired, *role);
@@ -453,7 +450,7 @@ mod tests {
             let manager = RoleManager::new(Arc::new(Shared(group.clone())));
             tokio::spawn(manager.run(term, Ready(ready)));
             loaded.await.unwrap();
-            World {
+            Fixture {
                 store,
                 group,
                 cancel,
@@ -465,7 +462,7 @@ mod tests {
             node.unwrap().role
         }
 
-        async fn wish(&self, id: &str, desired: i32) {
+        async fn set_desired_role(&self, id: &str, desired: i32) {
             let id = id.to_owned();
             let update = move |tx: &mut Tx| -> Result<(), StoreError> {
                 let mut node = Arc::unwrap_or_clone(tx.get::<Node>(&id)?.unwrap());
@@ -483,7 +480,7 @@ mod tests {
             }
         }
 
-        /// Waits until this was done to the group.
+        /// Waits until exactly these operations have been recorded.
         async fn wait_done(&self, what: &[&str]) {
             while self.group.done() != what {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -491,9 +488,8 @@ mod tests {
         }
     }
 
-    // 03-A29, the leader's part.
     #[tokio::test]
-    async fn roles_follow_wishes() {
+    async fn observed_role_follows_desired_role() {
         let group = FakeGroup::new(&[true, true, true]);
         let nodes = [
             ("n1", MANAGER, MANAGER),
@@ -502,95 +498,95 @@ mod tests {
             ("n4", WORKER, WORKER),
             ("n5", MANAGER, WORKER),
         ];
-        let world = World::new(group, &nodes).await;
-        // What was wished for before the term.
-        world.wait_role("n5", MANAGER).await;
-        // A promotion: the group is not touched.
-        world.wish("n4", MANAGER).await;
-        world.wait_role("n4", MANAGER).await;
-        assert!(world.group.done().is_empty());
-        // A demotion: out of the group first.
-        world.wish("n3", WORKER).await;
-        world.wait_role("n3", WORKER).await;
-        assert_eq!(world.group.done(), ["remove 3"]);
-        // Not a member any more, or not yet: only the role.
-        world.wish("n4", WORKER).await;
-        world.wait_role("n4", WORKER).await;
-        assert_eq!(world.group.done(), ["remove 3"]);
-        world.cancel.cancel();
+        let fixture = Fixture::new(group, &nodes).await;
+        // A promotion requested before the term.
+        fixture.wait_role("n5", MANAGER).await;
+        // Promotion does not change the group.
+        fixture.set_desired_role("n4", MANAGER).await;
+        fixture.wait_role("n4", MANAGER).await;
+        assert!(fixture.group.done().is_empty());
+        // Demotion removes the member first.
+        fixture.set_desired_role("n3", WORKER).await;
+        fixture.wait_role("n3", WORKER).await;
+        assert_eq!(fixture.group.done(), ["remove 3"]);
+        // Demoting a non-member changes only the role.
+        fixture.set_desired_role("n4", WORKER).await;
+        fixture.wait_role("n4", WORKER).await;
+        assert_eq!(fixture.group.done(), ["remove 3"]);
+        fixture.cancel.cancel();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_demotion_waits_for_a_quorum() {
+    async fn demotion_waits_for_quorum() {
         let nodes = [
             ("n1", MANAGER, MANAGER),
             ("n2", WORKER, MANAGER),
             ("n3", MANAGER, MANAGER),
         ];
-        let world = World::new(FakeGroup::new(&[true, true, false]), &nodes).await;
+        let fixture = Fixture::new(FakeGroup::new(&[true, true, false]), &nodes).await;
         tokio::time::sleep(RETRY_INTERVAL * 3).await;
-        assert_eq!(world.role("n2"), MANAGER);
-        assert!(world.group.done().is_empty());
-        world.group.members.lock()[2].reachable = true;
-        let begin = Instant::now();
-        world.wait_role("n2", WORKER).await;
-        assert!(begin.elapsed() <= RETRY_INTERVAL + Duration::from_secs(1));
-        assert_eq!(world.group.done(), ["remove 2"]);
+        assert_eq!(fixture.role("n2"), MANAGER);
+        assert!(fixture.group.done().is_empty());
+        fixture.group.members.lock()[2].reachable = true;
+        let start = Instant::now();
+        fixture.wait_role("n2", WORKER).await;
+        assert!(start.elapsed() <= RETRY_INTERVAL + Duration::from_secs(1));
+        assert_eq!(fixture.group.done(), ["remove 2"]);
     }
 
     #[tokio::test]
-    async fn the_leader_hands_over_before_it_goes() {
+    async fn leader_transfers_leadership_before_removal() {
         let nodes = [("n1", WORKER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let world = World::new(FakeGroup::new(&[true, true]), &nodes).await;
-        world.wait_done(&["transfer"]).await;
-        assert_eq!(world.role("n1"), MANAGER, "the next leader does the rest");
+        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
+        fixture.wait_done(&["transfer"]).await;
+        assert_eq!(fixture.role("n1"), MANAGER, "the next leader does the rest");
 
         let group = FakeGroup {
             transfer_fails: true,
             ..FakeGroup::new(&[true, true])
         };
-        let world = World::new(group, &nodes).await;
-        world.wait_role("n1", WORKER).await;
-        assert_eq!(world.group.done(), ["transfer", "remove 1"]);
+        let fixture = Fixture::new(group, &nodes).await;
+        fixture.wait_role("n1", WORKER).await;
+        assert_eq!(fixture.group.done(), ["transfer", "remove 1"]);
     }
 
     #[tokio::test]
-    async fn the_only_manager_stays() {
-        let world = World::new(FakeGroup::new(&[true]), &[("n1", WORKER, MANAGER)]).await;
-        // Something later is done, so the wish was looked at.
-        world.wish("n1", MANAGER).await;
-        world.wish("n1", WORKER).await;
-        assert!(world.group.done().is_empty());
-        assert_eq!(world.role("n1"), MANAGER);
+    async fn last_manager_is_not_demoted() {
+        let fixture = Fixture::new(FakeGroup::new(&[true]), &[("n1", WORKER, MANAGER)]).await;
+        // Later writes give the reconciler time to see the request.
+        fixture.set_desired_role("n1", MANAGER).await;
+        fixture.set_desired_role("n1", WORKER).await;
+        assert!(fixture.group.done().is_empty());
+        assert_eq!(fixture.role("n1"), MANAGER);
     }
 
     #[tokio::test]
-    async fn members_without_a_node_are_taken_out() {
+    async fn members_without_node_are_removed() {
         let nodes = [("n1", MANAGER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let world = World::new(FakeGroup::new(&[true, true, true]), &nodes).await;
-        world.wait_done(&["remove 3"]).await;
+        let fixture = Fixture::new(FakeGroup::new(&[true, true, true]), &nodes).await;
+        fixture.wait_done(&["remove 3"]).await;
         let delete = |tx: &mut Tx| tx.delete::<Node>("n2");
-        world
+        fixture
             .store
             .update(delete)
             .await
             .map_err(|error: StoreError| error)
             .unwrap();
-        world.wait_done(&["remove 3", "remove 2"]).await;
+        fixture.wait_done(&["remove 3", "remove 2"]).await;
     }
 
-    // A node that was stopped right after its demotion has no raft data, but still a manager's certificate: it joins anew.
-    // Then it becomes a worker, and would be a member for ever that never answers.
+    // A node stopped right after demotion has a manager certificate but no raft data, so it
+    // rejoins. Once it becomes a worker, it would remain an unreachable member forever.
     #[tokio::test]
-    async fn a_worker_that_has_joined_the_group_is_taken_out() {
+    async fn worker_in_raft_group_is_removed() {
         let nodes = [
             ("n1", MANAGER, MANAGER),
             ("n2", WORKER, WORKER),
             ("n3", WORKER, WORKER),
         ];
-        let world = World::new(FakeGroup::new(&[true, true]), &nodes).await;
-        world.wait_done(&["remove 2"]).await;
-        // While this manager leads: the node registers right after it has joined.
+        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
+        fixture.wait_done(&["remove 2"]).await;
+        // The same during a term: the node registers right after joining.
         let joined = Member {
             raft_id: 3,
             node_id: "n3".into(),
@@ -599,15 +595,15 @@ mod tests {
             learner: false,
             reachable: true,
         };
-        world.group.members.lock().push(joined);
-        world.wish("n3", WORKER).await;
-        world.wait_done(&["remove 2", "remove 3"]).await;
-        assert_eq!(world.role("n3"), WORKER);
-        world.cancel.cancel();
+        fixture.group.members.lock().push(joined);
+        fixture.set_desired_role("n3", WORKER).await;
+        fixture.wait_done(&["remove 2", "remove 3"]).await;
+        assert_eq!(fixture.role("n3"), WORKER);
+        fixture.cancel.cancel();
     }
 
     #[tokio::test]
-    async fn a_role_is_written_only_if_it_is_still_wished_for() {
+    async fn role_is_written_only_if_still_desired() {
         let store = TestStore::new();
         let create = |tx: &mut Tx| tx.create(node("n1", WORKER, WORKER));
         store

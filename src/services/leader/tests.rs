@@ -1,4 +1,4 @@
-//! The supervisor starts in order, ends in reverse, and never leaves half a leader.
+//! Start order, stop order and failure handling of leader services.
 
 use parking_lot::Mutex;
 
@@ -75,7 +75,7 @@ fn term(store: Store) -> Term {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starts_in_order_and_ends_in_reverse() {
+async fn starts_in_order_and_stops_in_reverse() {
     let journal = Journal::default();
     let test = TestStore::new();
     let term = term(test.store());
@@ -92,7 +92,7 @@ async fn starts_in_order_and_ends_in_reverse() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_cannot_load_ends_the_term_before_later_ones_start() {
+async fn load_failure_ends_term_before_later_services_start() {
     let journal = Journal::default();
     let test = TestStore::new();
     let list = services(
@@ -113,7 +113,7 @@ async fn a_service_that_cannot_load_ends_the_term_before_later_ones_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_ends_the_term_and_is_named() {
+async fn panic_ends_term_and_is_reported() {
     let journal = Journal::default();
     let test = TestStore::new();
     let list = services(
@@ -130,7 +130,7 @@ async fn a_panic_ends_the_term_and_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_hangs_is_given_up() {
+async fn hanging_service_is_aborted() {
     let journal = Journal::default();
     let test = TestStore::new();
     let list = services(&journal, &[("a", Mode::NeverLoads)]);
@@ -152,9 +152,8 @@ async fn a_service_that_hangs_is_given_up() {
     assert!(matches!(end, TermEnd::Cancelled));
 }
 
-// Whoever stops leading stops everything, and starts everything when it leads again; nothing is left over.
 #[tokio::test(start_paused = true)]
-async fn a_hundred_terms_leave_nothing_behind() {
+async fn repeated_terms_leak_no_tasks() {
     let test = TestStore::new();
     let runtime = tokio::runtime::Handle::current();
     let before = runtime.metrics().num_alive_tasks();
@@ -174,25 +173,27 @@ async fn a_hundred_terms_leave_nothing_behind() {
             cancel.cancel();
         });
         assert!(matches!(end, TermEnd::Cancelled));
-        let wanted = ["start a", "start b", "start c", "end c", "end b", "end a"];
-        assert_eq!(*journal.lock(), wanted, "term {number}");
+        let expected = ["start a", "start b", "start c", "end c", "end b", "end a"];
+        assert_eq!(*journal.lock(), expected, "term {number}");
         assert_eq!(runtime.metrics().num_alive_tasks(), before, "term {number}");
     }
 }
 
-// Whichever service hangs while it loads, the term ends within half a minute and the service is named.
 #[tokio::test(start_paused = true)]
-async fn a_service_that_hangs_at_its_start_ends_the_term_in_time() {
+async fn hanging_load_ends_term_within_30_seconds() {
     let test = TestStore::new();
     let names = ["a", "b", "c", "d"];
     for hanging in names {
         let journal = Journal::default();
-        let modes = names.map(|name| match name == hanging {
-            true => (name, Mode::NeverLoads),
-            false => (name, Mode::Good),
+        let modes = names.map(|name| {
+            if name == hanging {
+                (name, Mode::NeverLoads)
+            } else {
+                (name, Mode::Good)
+            }
         });
         let list = services(&journal, &modes);
-        let begin = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         match run_term(&term(test.store()), &list).await {
             TermEnd::Failed { service, reason } => {
                 assert_eq!(service, hanging);
@@ -201,9 +202,9 @@ async fn a_service_that_hangs_at_its_start_ends_the_term_in_time() {
             other => panic!("{other:?}"),
         }
         assert!(
-            begin.elapsed() < Duration::from_secs(30),
+            start.elapsed() < Duration::from_secs(30),
             "{:?}",
-            begin.elapsed()
+            start.elapsed()
         );
         let last = journal.lock().last().cloned().unwrap_or_default();
         assert!(last == "end a" || hanging == "a", "{last}");

@@ -1,4 +1,4 @@
-//! The accept loops, and the limits on what strangers can hold open.
+//! The accept loop, with limits on handshakes and open connections.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,114 +20,114 @@ use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::{Connection, keep_alive};
 
-/// Longest preparation of a connection: TLS, or the first byte on the control socket.
+/// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections being prepared at a time; further ones wait in the system's queue.
+/// Maximum concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
-/// Of these, from one address; further ones are closed at once.
+/// Maximum concurrent handshakes per address. Further connections are closed.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
-/// Open connections with a certificate, and on the control socket.
-const MEMBERS_MAX: usize = 65_536;
-/// Open connections without one. Joining needs one for a few seconds.
-const STRANGERS_MAX: usize = 4096;
-/// Prepared connections that tonic has not yet taken.
-const PREPARED_MAX: usize = 64;
-/// Pause after an accept that failed, for instance for want of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum open connections that are authenticated or local.
+const AUTHENTICATED_MAX: usize = 65_536;
+/// Maximum open connections without a certificate. A joining node needs one briefly.
+const ANONYMOUS_MAX: usize = 4096;
+/// Capacity of the queue of established connections for tonic.
+const ESTABLISHED_MAX: usize = 64;
+/// Delay after a failed accept, for example when out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The first byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What the preparations of one listener share.
-struct Gate {
+/// The state shared by the handshakes of one listener.
+struct Acceptor {
     security: Arc<SecurityConfig>,
-    /// Cuts every connection.
-    cut: CancellationToken,
+    /// Closes every connection when cancelled.
+    close_all: CancellationToken,
     handshakes: Arc<Semaphore>,
     per_address: Mutex<HashMap<IpAddr, usize>>,
-    members: Arc<Quota>,
-    strangers: Arc<Quota>,
-    prepared: mpsc::Sender<io::Result<ServedStream>>,
+    authenticated: Arc<Quota>,
+    anonymous: Arc<Quota>,
+    established: mpsc::Sender<io::Result<ServedStream>>,
 }
 
-/// Accepts until `stop` fires; yields connections that are ready to be served. `cut` closes them all.
+/// Yields established connections until `stop` is cancelled. Cancelling `close_all` closes them.
 pub fn incoming(
     listener: Listener,
     security: Arc<SecurityConfig>,
-    cut: CancellationToken,
+    close_all: CancellationToken,
     stop: CancellationToken,
 ) -> ReceiverStream<io::Result<ServedStream>> {
-    let (prepared, receiver) = mpsc::channel(PREPARED_MAX);
-    let gate = Arc::new(Gate {
+    let (established, receiver) = mpsc::channel(ESTABLISHED_MAX);
+    let acceptor = Arc::new(Acceptor {
         security,
-        cut,
+        close_all,
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
         per_address: Mutex::default(),
-        members: Quota::new(MEMBERS_MAX),
-        strangers: Quota::new(STRANGERS_MAX),
-        prepared,
+        authenticated: Quota::new(AUTHENTICATED_MAX),
+        anonymous: Quota::new(ANONYMOUS_MAX),
+        established,
     });
     tokio::spawn(async move {
         tokio::select! {
-            () = accept_all(&listener, &gate) => {}
+            () = accept_all(&listener, &acceptor) => {}
             () = stop.cancelled() => {}
-            () = gate.prepared.closed() => {}
+            () = acceptor.established.closed() => {}
         }
     });
     ReceiverStream::new(receiver)
 }
 
-async fn accept_all(listener: &Listener, gate: &Arc<Gate>) {
+async fn accept_all(listener: &Listener, acceptor: &Arc<Acceptor>) {
     loop {
-        let Ok(turn) = gate.handshakes.clone().acquire_owned().await else {
+        let Ok(permit) = acceptor.handshakes.clone().acquire_owned().await else {
             return;
         };
         let accepted = match listener {
             Listener::Remote(listener) => listener
                 .accept()
                 .await
-                .map(|(stream, address)| gate.spawn_remote(stream, address, turn)),
+                .map(|(stream, address)| acceptor.spawn_remote(stream, address, permit)),
             Listener::Control(socket) => socket
                 .accept()
                 .await
-                .map(|stream| gate.spawn_control(stream, turn)),
+                .map(|stream| acceptor.spawn_control(stream, permit)),
         };
         if let Err(error) = accepted {
-            tracing::warn!(%error, "accepting a connection failed");
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tracing::warn!(%error, "failed to accept connection");
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     }
 }
 
-/// A share of the preparations that one address may have.
-struct Share {
-    gate: Arc<Gate>,
+/// A permit for one handshake from an address.
+struct AddressPermit {
+    acceptor: Arc<Acceptor>,
     address: IpAddr,
 }
 
-impl Drop for Share {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut shares = self.gate.per_address.lock();
-        if let Some(count) = shares.get_mut(&self.address) {
+        let mut counts = self.acceptor.per_address.lock();
+        if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
-                shares.remove(&self.address);
+                counts.remove(&self.address);
             }
         }
     }
 }
 
-impl Gate {
-    fn share(self: &Arc<Self>, address: IpAddr) -> Option<Share> {
-        let mut shares = self.per_address.lock();
-        let count = shares.entry(address).or_insert(0);
+impl Acceptor {
+    fn reserve_handshake(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
+        let mut counts = self.per_address.lock();
+        let count = counts.entry(address).or_insert(0);
         if *count >= HANDSHAKES_PER_ADDRESS_MAX {
             return None;
         }
         *count += 1;
-        drop(shares);
-        Some(Share {
-            gate: self.clone(),
+        drop(counts);
+        Some(AddressPermit {
+            acceptor: self.clone(),
             address,
         })
     }
@@ -136,92 +136,96 @@ impl Gate {
         self: &Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
-        turn: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
-        let Some(share) = self.share(address.ip()) else {
-            tracing::debug!(%address, "too many unfinished connections from this address");
+        let Some(address_permit) = self.reserve_handshake(address.ip()) else {
+            tracing::debug!(%address, "too many concurrent handshakes from this address");
             return;
         };
-        let gate = self.clone();
+        let acceptor = self.clone();
         tokio::spawn(async move {
-            let prepared = gate.bounded(gate.prepare_remote(stream, address)).await;
-            drop((share, turn));
-            gate.hand_over(prepared, &address).await;
+            let established = acceptor
+                .with_timeout(acceptor.handshake_remote(stream, address))
+                .await;
+            drop((address_permit, permit));
+            acceptor.enqueue(established, &address).await;
         });
     }
 
-    fn spawn_control(self: &Arc<Self>, stream: UnixStream, turn: OwnedSemaphorePermit) {
-        let gate = self.clone();
+    fn spawn_control(self: &Arc<Self>, stream: UnixStream, permit: OwnedSemaphorePermit) {
+        let acceptor = self.clone();
         tokio::spawn(async move {
-            let prepared = gate.bounded(gate.prepare_control(stream)).await;
-            drop(turn);
-            gate.hand_over(prepared, &"the control socket").await;
+            let established = acceptor
+                .with_timeout(acceptor.handshake_control(stream))
+                .await;
+            drop(permit);
+            acceptor.enqueue(established, &"the control socket").await;
         });
     }
 
-    async fn bounded(
+    async fn with_timeout(
         &self,
-        preparing: impl Future<Output = io::Result<ServedStream>>,
+        handshake: impl Future<Output = io::Result<ServedStream>>,
     ) -> io::Result<ServedStream> {
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, preparing) => {
+            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => {
                 done.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
             }
-            () = self.cut.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+            () = self.close_all.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
 
-    async fn hand_over(
+    async fn enqueue(
         &self,
-        prepared: io::Result<ServedStream>,
+        established: io::Result<ServedStream>,
         from: &(dyn std::fmt::Display + Sync),
     ) {
-        match prepared {
-            // If tonic has stopped taking connections, the stream is closed by dropping it.
-            Ok(stream) => drop(self.prepared.send(Ok(stream)).await),
+        match established {
+            // If tonic has stopped, dropping the stream closes it.
+            Ok(stream) => drop(self.established.send(Ok(stream)).await),
             Err(error) if handshake_error::note(&error, from) => {}
-            Err(error) => tracing::debug!(%from, %error, "a connection was not established"),
+            Err(error) => tracing::debug!(%from, %error, "handshake failed"),
         }
     }
 
-    async fn prepare_remote(
+    async fn handshake_remote(
         &self,
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<ServedStream> {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
-        let acceptor = TlsAcceptor::from(self.security.server_config());
-        let stream = acceptor.accept(stream).await?;
+        let tls = TlsAcceptor::from(self.security.server_config());
+        let stream = tls.accept(stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);
-        let connection =
-            Connection::remote(address, chain, self.cut.child_token()).map_err(io::Error::other)?;
-        let places = if connection.has_certificate() {
-            &self.members
+        let connection = Connection::remote(address, chain, self.close_all.child_token())
+            .map_err(io::Error::other)?;
+        let quota = if connection.has_certificate() {
+            &self.authenticated
         } else {
-            &self.strangers
+            &self.anonymous
         };
-        let place = take_place(places, Holder::of(&connection))?;
+        let permit = acquire(quota, Holder::of(&connection))?;
         let transport = Transport::Tcp(Box::new(stream));
-        Ok(ServedStream::new(transport, connection, place))
+        Ok(ServedStream::new(transport, connection, permit))
     }
 
-    async fn prepare_control(&self, mut stream: UnixStream) -> io::Result<ServedStream> {
-        let place = take_place(&self.members, None)?;
+    async fn handshake_control(&self, mut stream: UnixStream) -> io::Result<ServedStream> {
+        let permit = acquire(&self.authenticated, None)?;
         let first = stream.read_u8().await?;
         let stream = Peeked::new(first, stream);
         let transport = if first == TLS_HANDSHAKE {
-            let acceptor = TlsAcceptor::from(self.security.server_config());
-            Transport::UnixTls(Box::new(acceptor.accept(stream).await?))
+            let tls = TlsAcceptor::from(self.security.server_config());
+            Transport::UnixTls(Box::new(tls.accept(stream).await?))
         } else {
             Transport::Unix(stream)
         };
-        let connection = Connection::local(self.cut.child_token());
-        Ok(ServedStream::new(transport, connection, place))
+        let connection = Connection::local(self.close_all.child_token());
+        Ok(ServedStream::new(transport, connection, permit))
     }
 }
 
-fn take_place(places: &Arc<Quota>, holder: Option<Holder>) -> io::Result<Permit> {
-    let place = places.take(holder, 1);
-    place.ok_or_else(|| io::Error::other("too many open connections"))
+fn acquire(quota: &Arc<Quota>, holder: Option<Holder>) -> io::Result<Permit> {
+    let permit = quota.take(holder, 1);
+    permit.ok_or_else(|| io::Error::other("too many open connections"))
 }

@@ -1,8 +1,8 @@
-//! The control socket's file: created with its final mode, never stolen from a living process.
+//! The control socket file.
 //!
-//! Whoever can open the socket acts as this node, so its mode is the protection: 0600, or 0660 for a
-//! group that was named. Missing parents are created 0700, existing directories are left as they are.
-//! A socket file that is already there is replaced only if nobody answers on it.
+//! Any process that can open the socket acts as this node, so the file mode is the only access
+//! control: 0600, or 0660 with a group. Missing parents are created with mode 0700 and existing
+//! ones are left unchanged. An existing socket is replaced only if no process is listening on it.
 
 use std::fs::Permissions;
 use std::io;
@@ -15,22 +15,22 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::identity::files::{self, FileError};
 
-/// Longest path of a unix socket on Linux.
+/// Maximum length of a Unix socket path on Linux.
 const PATH_BYTES_MAX: usize = 107;
 
-/// Why the control socket cannot be used.
+/// An error binding the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlSocketError {
     #[error(
-        "the control socket {path} is in use: another process answers on it",
+        "control socket {path} is in use by another process",
         path = .0.display()
     )]
     InUse(PathBuf),
     #[error("{path} exists and is not a socket; choose another path for the control socket", path = .0.display())]
     NotASocket(PathBuf),
     #[error(
-        "the path of the control socket {path} is too long ({len} bytes, at most \
-         {PATH_BYTES_MAX}); choose a shorter one",
+        "control socket path {path} is too long ({len} bytes, at most {PATH_BYTES_MAX}); \
+         choose a shorter one",
         path = path.display()
     )]
     TooLong { path: PathBuf, len: usize },
@@ -54,14 +54,14 @@ pub struct ControlSocket {
 }
 
 impl ControlSocket {
-    /// Binds the socket; with a group (numeric ID), its members may use it as well.
+    /// Binds the socket and grants access to the numeric `group`, if given.
     pub fn bind(path: &Path, group: Option<u32>) -> Result<ControlSocket, ControlSocketError> {
         let directory = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
         files::ensure_dir(directory, files::PRIVATE_DIR)?;
-        refuse_if_alive(path)?;
+        ensure_unused(path)?;
         let failed = |action| {
             let path = path.to_owned();
             move |source| ControlSocketError::Io {
@@ -70,8 +70,8 @@ impl ControlSocket {
                 source,
             }
         };
-        // The file gets its mode inside a directory that only we can enter, and then takes its place
-        // in one step. So it is never open to others, whatever the umask, and never missing.
+        // Bind and chmod in a private directory, then rename. The socket is thus never exposed by
+        // the umask and never missing.
         let staging_dir = tempfile::Builder::new()
             .prefix(".s")
             .tempdir_in(directory)
@@ -81,14 +81,16 @@ impl ControlSocket {
         let listener = UnixListener::bind(&staging).map_err(failed("bind"))?;
         let prepared = restrict(&staging, group)
             .and_then(|()| std::fs::symlink_metadata(&staging))
-            .and_then(|found| std::fs::rename(&staging, path).map(|()| (found.dev(), found.ino())));
+            .and_then(|metadata| {
+                std::fs::rename(&staging, path).map(|()| (metadata.dev(), metadata.ino()))
+            });
         match prepared {
             Ok(file) => Ok(ControlSocket {
                 listener,
                 path: path.to_owned(),
                 file,
             }),
-            Err(source) => Err(failed("put in place")(source)),
+            Err(source) => Err(failed("rename")(source)),
         }
     }
 
@@ -96,7 +98,6 @@ impl ControlSocket {
         &self.path
     }
 
-    /// The next connection.
     pub async fn accept(&self) -> io::Result<UnixStream> {
         let (stream, _) = self.listener.accept().await?;
         Ok(stream)
@@ -106,37 +107,37 @@ impl ControlSocket {
 impl Drop for ControlSocket {
     fn drop(&mut self) {
         let ours = std::fs::symlink_metadata(&self.path)
-            .is_ok_and(|found| (found.dev(), found.ino()) == self.file);
+            .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file);
         if ours {
-            // A socket that stays behind is recognised as dead by the next start.
+            // Best effort: the next start detects a stale socket.
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-fn refuse_if_alive(path: &Path) -> Result<(), ControlSocketError> {
-    let found = match std::fs::symlink_metadata(path) {
-        Ok(found) => found,
+fn ensure_unused(path: &Path) -> Result<(), ControlSocketError> {
+    let metadata = match std::fs::symlink_metadata(path) {
+        Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(source) => {
             return Err(ControlSocketError::Io {
-                action: "look at",
+                action: "stat",
                 path: path.to_owned(),
                 source,
             });
         }
     };
-    if !found.file_type().is_socket() {
+    if !metadata.file_type().is_socket() {
         return Err(ControlSocketError::NotASocket(path.to_owned()));
     }
     match probe(path) {
         Err(Errno::CONNREFUSED | Errno::NOENT) => Ok(()),
-        // An answer, or a queue too full to answer: somebody lives there.
+        // Connected, or the backlog is full: a process is listening.
         _ => Err(ControlSocketError::InUse(path.to_owned())),
     }
 }
 
-/// Tries to connect, without waiting.
+/// Attempts a non-blocking connect.
 fn probe(path: &Path) -> Result<(), Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -152,7 +153,7 @@ fn check_length(path: &Path, staging: &Path) -> Result<(), ControlSocketError> {
     Ok(())
 }
 
-/// The order matters: nobody but the owner may use the file before it has its group.
+/// Sets mode and group. Group access is granted only after the group is set.
 fn restrict(path: &Path, group: Option<u32>) -> io::Result<()> {
     std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
     if let Some(group) = group {

@@ -1,8 +1,8 @@
-//! Connections that end in the handshake because one side does not trust the other.
+//! Reporting of TLS handshakes that fail certificate verification.
 //!
-//! A node with a wrong clock, or of another cluster, sees the reason in its own message; here the manager that it
-//! called tells it too, so that somebody who looks at the cluster finds out. Strangers can cause this as often as
-//! they like: it is always counted, but told once in ten seconds at most.
+//! A node with a wrong clock or from another cluster logs the error itself. The manager reports it
+//! too, so that it is visible from the cluster. Any client can trigger such failures, so all are
+//! counted but logging is rate-limited.
 
 use std::fmt::Display;
 use std::io;
@@ -13,69 +13,67 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use super::metrics::Metrics;
 
-/// Between two lines in the log.
-const TOLD_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
+static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// What stands between the two.
+/// The cause of a verification failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Distrust {
-    /// A certificate is not valid at the time that one side believes it to be.
+enum Cause {
+    /// A certificate is outside its validity period according to one side's clock.
     Clock,
-    /// It comes from another authority.
+    /// A certificate is from an untrusted CA.
     Authority,
 }
 
-impl Distrust {
-    fn of(error: &io::Error) -> Option<Distrust> {
+impl Cause {
+    fn of(error: &io::Error) -> Option<Cause> {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::AlertReceived(AlertDescription::CertificateExpired)
             | Error::InvalidCertificate(
                 Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
-            ) => Some(Distrust::Clock),
+            ) => Some(Cause::Clock),
             Error::AlertReceived(
                 AlertDescription::BadCertificate
                 | AlertDescription::CertificateUnknown
                 | AlertDescription::DecryptError
                 | AlertDescription::UnknownCA,
             )
-            | Error::InvalidCertificate(_) => Some(Distrust::Authority),
+            | Error::InvalidCertificate(_) => Some(Cause::Authority),
             _ => None,
         }
     }
 
     fn label(self) -> &'static str {
         match self {
-            Distrust::Clock => "clock",
-            Distrust::Authority => "authority",
+            Cause::Clock => "clock",
+            Cause::Authority => "authority",
         }
     }
 
     fn advice(self) -> &'static str {
         match self {
-            Distrust::Clock => "a certificate is not valid at this time: compare the clocks",
-            Distrust::Authority => {
-                "certificates of different clusters, or of a root CA that was replaced"
-            }
+            Cause::Clock => "certificate expired or not yet valid: compare the clocks",
+            Cause::Authority => "certificate is from another cluster or from a previous root CA",
         }
     }
 }
 
-/// Takes note of a connection that was not established. Says whether it was for want of trust.
+/// Counts and logs `error` if it is a verification failure, and returns whether it was.
+//@ record
 pub fn note(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
-    let Some(distrust) = Distrust::of(error) else {
+    let Some(cause) = Cause::of(error) else {
         return false;
     };
     if let Ok(metrics) = Metrics::of_process() {
-        let reason = metrics.join_failures.with_label_values(&[distrust.label()]);
+        let reason = metrics.join_failures.with_label_values(&[cause.label()]);
         reason.inc();
     }
-    let mut told = TOLD.lock();
-    if told.is_none_or(|told| told.elapsed() >= TOLD_INTERVAL) {
-        *told = Some(Instant::now());
-        tracing::warn!(%from, %error, advice = distrust.advice(), "a node and this manager do not trust each other");
+    let mut last_logged = LAST_LOGGED.lock();
+    if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
+        *last_logged = Some(Instant::now());
+        tracing::warn!(%from, %error, advice = cause.advice(), "TLS certificate verification failed");
     }
     true
 }

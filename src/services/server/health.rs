@@ -1,15 +1,13 @@
-//! `Health.Check`: is a part of this manager serving?
+//! The `Health` gRPC service and detection of wedged components.
 //!
-//! Each listener has its own instance and registers what callers of that listener ask for: `Raft` on the
-//! remote port, `ControlAPI` on the control socket. A joining member and a voter ask
-//! before they rely on a manager, so the answer never waits for anything.
+//! Each listener has its own [`HealthService`], with `Raft` registered on the remote port and
+//! `ControlAPI` on the control socket. Joining and voting members check it before they rely on a
+//! manager, so it never blocks.
 //!
-//! Whether the parts of this manager make progress, for everybody who asks for its health.
-//!
-//! Some can hang while the heartbeats go on, so that nobody would depose a leader that does nothing any more. The
-//! applier is watched by the raft thread, which gives leadership away; the writer lock of the store, which one
-//! transaction holds at a time, is watched here. A leader service that could not go on is told as well, until the
-//! next term may begin.
+//! A component can hang while raft heartbeats continue, so no election would replace the leader.
+//! The raft thread watches the applier and [`Liveness`] watches the store's writer lock; both
+//! transfer leadership on a stall. A failed leader service is reported until the next term may
+//! start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,21 +24,22 @@ use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
 use crate::raft::{HAND_OVER_PAUSE, Handle, wedged_after};
 use crate::storage::Store;
 
-/// The name that other managers ask for.
+/// The service name that other managers check.
 pub const RAFT: &str = crate::raft::HEALTH_SERVICE;
-/// The name that users of the control socket ask for.
+/// The service name that control socket clients check.
 pub const CONTROL_API: &str = "ControlAPI";
 
 /// The health of the services of one listener. Clones share it.
 #[derive(Clone, Default)]
 pub struct HealthService {
     services: Arc<RwLock<BTreeMap<&'static str, ServingStatus>>>,
-    /// Nothing of a manager serves while a part of it hangs.
+    /// While any component is unhealthy, all services report `NOT_SERVING`.
     liveness: Option<Liveness>,
 }
 
 impl HealthService {
-    /// The services of a manager, which serve for as long as it is healthy.
+    /// Creates a health service that also reflects `liveness`.
+    //@ with_liveness
     pub fn of(liveness: Liveness) -> HealthService {
         HealthService {
             services: Arc::default(),
@@ -48,11 +47,12 @@ impl HealthService {
         }
     }
 
-    /// Registers a service, or changes whether it serves.
+    /// Registers a service or updates its status.
     pub fn set_serving(&self, service: &'static str, serving: bool) {
-        let status = match serving {
-            true => ServingStatus::Serving,
-            false => ServingStatus::NotServing,
+        let status = if serving {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
         };
         self.services.write().insert(service, status);
     }
@@ -61,21 +61,22 @@ impl HealthService {
         HealthServer::new(self.clone())
     }
 
-    /// No name asks for the process as a whole, which serves if it answers.
+    /// Returns the status of a service. The empty name means the process, which is always serving.
     fn status(&self, service: &str) -> Option<ServingStatus> {
         match service {
             "" => Some(ServingStatus::Serving),
             name => {
                 let status = self.services.read().get(name).copied()?;
-                Some(match self.hangs() {
-                    true => ServingStatus::NotServing,
-                    false => status,
+                Some(if self.is_unhealthy() {
+                    ServingStatus::NotServing
+                } else {
+                    status
                 })
             }
         }
     }
 
-    fn hangs(&self) -> bool {
+    fn is_unhealthy(&self) -> bool {
         let liveness = self.liveness.as_ref();
         liveness.is_some_and(|liveness| !liveness.unhealthy().is_empty())
     }
@@ -95,12 +96,13 @@ impl Health for HealthService {
     }
 }
 
-/// Time between two looks at the writer lock.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between checks of the writer lock.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A part that does not do its work, and what is known of the reason.
+/// An unhealthy component and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unhealthy {
+    //@ component
     pub part: &'static str,
     pub reason: String,
 }
@@ -109,31 +111,32 @@ pub struct Unhealthy {
 #[derive(Clone)]
 pub struct Liveness {
     member: Handle,
-    /// The writer lock, while it is not let go of.
+    /// Set while the writer lock is stuck.
     writer: Arc<Mutex<Option<Unhealthy>>>,
-    /// The service that has ended the last term.
+    /// The leader service whose failure ended the last term.
     service: Arc<Mutex<Option<Unhealthy>>>,
 }
 
 impl Liveness {
-    /// Watches until `stop` fires.
+    /// Starts watching the writer lock until `stop` is cancelled.
     pub fn start(member: Handle, store: Store, stop: CancellationToken) -> Liveness {
         let liveness = Liveness {
             member,
             writer: Arc::default(),
             service: Arc::default(),
         };
-        let watching = liveness.clone();
-        tokio::spawn(async move { stop.run_until_cancelled(watching.watch(store)).await });
+        let watcher = liveness.clone();
+        tokio::spawn(async move { stop.run_until_cancelled(watcher.watch(store)).await });
         liveness
     }
 
-    /// The parts that do not do their work; none in a healthy manager.
+    /// Returns the unhealthy components.
     pub fn unhealthy(&self) -> Vec<Unhealthy> {
         let apply = self.member.status().wedged.then(|| Unhealthy {
             part: "apply",
-            reason: "committed entries are not being applied: the disk or the object store hangs"
-                .to_owned(),
+            reason:
+                "committed entries are not being applied: the disk or the object store is stalled"
+                    .to_owned(),
         });
         let others = [self.writer.lock().clone(), self.service.lock().clone()];
         apply
@@ -142,58 +145,59 @@ impl Liveness {
             .collect()
     }
 
-    /// A leader service could not go on, or may be tried again.
+    /// Records or clears a leader service failure.
+    //@ set_service_failure
     pub fn set_service(&self, failed: Option<Unhealthy>) {
         *self.service.lock() = failed;
     }
 
     async fn watch(self, store: Store) {
         let threshold = wedged_after();
-        let mut handed_over: Option<Instant> = None;
+        let mut last_transfer: Option<Instant> = None;
         loop {
-            tokio::time::sleep(LOOK_EVERY.min(threshold)).await;
+            tokio::time::sleep(POLL_INTERVAL.min(threshold)).await;
             let free = store.writer_free();
             tokio::pin!(free);
             let mut applied = store.applied();
             while tokio::time::timeout(threshold, &mut free).await.is_err() {
-                // Others have had it: there is much to write.
+                // The lock is contended, not stuck.
                 if store.applied() != applied {
                     applied = store.applied();
                     continue;
                 }
-                self.tell_writer();
-                if handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_PAUSE) {
-                    handed_over = Some(Instant::now());
-                    self.hand_over().await;
+                self.report_stuck_writer();
+                if last_transfer.is_none_or(|at| at.elapsed() >= HAND_OVER_PAUSE) {
+                    last_transfer = Some(Instant::now());
+                    self.step_down().await;
                 }
             }
             if self.writer.lock().take().is_some() {
-                tracing::info!("the object store can be written again");
+                tracing::info!("store writer lock released");
             }
         }
     }
 
-    fn tell_writer(&self) {
+    fn report_stuck_writer(&self) {
         let held = Unhealthy {
             part: "store",
-            reason: "a transaction holds the writer lock and does not end".to_owned(),
+            reason: "a stuck transaction holds the writer lock".to_owned(),
         };
         let before = self.writer.lock().replace(held);
         if before.is_none() {
             tracing::error!(
-                "a transaction holds the writer lock of the object store and does not end: nothing can be written \
-                 here. If this manager leads, another one takes over; restart this one"
+                "a stuck transaction holds the writer lock and blocks all writes; restart \
+                 this manager"
             );
         }
     }
 
-    async fn hand_over(&self) {
-        let leads = self.member.leadership().borrow().term().is_some();
-        if leads
+    async fn step_down(&self) {
+        let is_leader = self.member.leadership().borrow().term().is_some();
+        if is_leader
             && !self.member.is_sole_voter()
             && let Err(error) = self.member.transfer_leadership().await
         {
-            tracing::warn!(%error, "leadership could not be handed over");
+            tracing::warn!(%error, "failed to transfer leadership");
         }
     }
 }
@@ -206,12 +210,12 @@ mod tests {
         let request = HealthCheckRequest {
             service: service.into(),
         };
-        let answer = health.check(Request::new(request)).await?;
-        Ok(answer.into_inner().status)
+        let response = health.check(Request::new(request)).await?;
+        Ok(response.into_inner().status)
     }
 
     #[tokio::test]
-    async fn answers() {
+    async fn reports_registered_services() {
         let health = HealthService::default();
         health.set_serving(RAFT, false);
         assert_eq!(check(&health, "").await.unwrap(), 1);

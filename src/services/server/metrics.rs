@@ -1,7 +1,7 @@
-//! The metrics of the process in Prometheus text form, and the small HTTP server that shows them.
+//! Prometheus metrics and the HTTP server for `/metrics` and `/healthz`.
 //!
-//! Everything registers in the default registry, where the raft log registers its own metrics, so that
-//! one page shows all of them. No object is read for a page: values come from counters, and sizes from the file system.
+//! Metrics use the default registry, as raft-engine's do, so one page has them all. A scrape reads
+//! counters and file sizes, never objects.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,13 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::health::Liveness;
 use crate::identity::tls::connect::keep_alive;
-use crate::services::admin::disk_usage;
 use crate::storage::{Store, Table};
 
-/// How long the end of the page waits for readers. A node that is unlocked waits for it.
-const END_TIMEOUT: Duration = Duration::from_secs(1);
+/// Grace period for open requests at shutdown. It delays the start of an unlocked node.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The gauges of one manager (names: spec 04 section 17, spec 03 section 1).
+/// The metrics of a manager. Names match SwarmKit's where it has an equivalent.
 pub struct Metrics {
     registry: Registry,
     /// 1 while this manager leads.
@@ -36,30 +35,31 @@ pub struct Metrics {
     pub manager: IntGauge,
     /// 1 while this node waits for its unlock key.
     pub locked: IntGauge,
-    /// When the newest whole backup was begun, in seconds since 1970; 0 if none is known.
+    /// Start time of the latest complete backup in Unix seconds, or 0.
     pub backup_time: IntGauge,
-    /// Its bytes.
+    /// Size of the latest complete backup.
     pub backup_bytes: IntGauge,
-    /// 1 if the last attempt to make a backup failed.
+    /// 1 if the last backup attempt failed.
     pub backup_failed: IntGauge,
-    /// What the state directory takes of the disk.
+    /// Disk usage of the state directory.
     state_bytes: IntGauge,
-    /// 1 on the leader if it has found that managers hold different states.
+    /// 1 on the leader if the consistency check found diverged managers.
     pub states_differ: IntGauge,
-    /// Connections that ended because one side did not trust the other, mostly of nodes that tried to join; by
-    /// reason, `clock` or `authority`.
+    /// Failed certificate verifications, mostly of joining nodes, by reason: `clock` or
+    /// `authority`.
     pub join_failures: IntCounterVec,
     info: IntGaugeVec,
     counts: Vec<(Table, IntGauge)>,
 }
 
-/// Those of this process, which may be a manager several times in its life.
-static OF_PROCESS: Mutex<Option<Arc<Metrics>>> = Mutex::new(None);
+/// The process-wide instance, which outlives demotions and promotions.
+static GLOBAL: Mutex<Option<Arc<Metrics>>> = Mutex::new(None);
 
 impl Metrics {
-    /// The gauges in the default registry, registered at the first call.
+    /// Returns the process-wide metrics, registering them on first use.
+    //@ global
     pub fn of_process() -> Result<Arc<Metrics>, prometheus::Error> {
-        let mut slot = OF_PROCESS.lock();
+        let mut slot = GLOBAL.lock();
         if let Some(metrics) = &*slot {
             return Ok(metrics.clone());
         }
@@ -68,7 +68,7 @@ impl Metrics {
         Ok(metrics)
     }
 
-    /// Registers the gauges; fails when they are registered already or a name is malformed.
+    /// Registers the metrics. Fails if they are already in `registry`.
     pub fn register(registry: &Registry) -> Result<Metrics, prometheus::Error> {
         let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
             let gauge = IntGauge::new(name, help)?;
@@ -83,7 +83,7 @@ impl Metrics {
         let join_failures = IntCounterVec::new(
             Opts::new(
                 "swarm_manager_join_failures_total",
-                "Connections that ended because one side did not trust the other",
+                "TLS handshakes that failed certificate verification",
             ),
             &["reason"],
         )?;
@@ -127,19 +127,16 @@ impl Metrics {
             )?,
             backup_time: gauge(
                 "swarm_backup_last_timestamp_seconds",
-                "When the newest whole backup was begun",
+                "Start time of the latest complete backup",
             )?,
             backup_bytes: gauge(
                 "swarm_backup_last_bytes",
-                "Bytes of the newest whole backup",
+                "Size of the latest complete backup",
             )?,
-            backup_failed: gauge(
-                "swarm_backup_failed",
-                "1 if the last attempt to make a backup failed",
-            )?,
+            backup_failed: gauge("swarm_backup_failed", "1 if the last backup attempt failed")?,
             state_bytes: gauge(
                 "swarm_manager_state_bytes",
-                "Bytes on disk below the state directory: log, tables and earlier states",
+                "Disk usage of the state directory: raft log, database and checkpoints",
             )?,
             states_differ: gauge(
                 "swarm_manager_states_differ",
@@ -151,12 +148,13 @@ impl Metrics {
         })
     }
 
-    /// Shows who this node is.
+    /// Sets the labels of `swarm_node_info`.
     pub fn identify(&self, cluster_id: &str, node_id: &str) {
         self.info.with_label_values(&[cluster_id, node_id]).set(1);
     }
 
-    /// One page in text form, with counts as of now if the store is open, and the size of the state directory.
+    /// Refreshes object counts and disk usage, and encodes all metrics in the text format.
+    //@ render
     pub fn page(
         &self,
         store: Option<&Store>,
@@ -175,7 +173,7 @@ impl Metrics {
     }
 }
 
-/// What the pages of a running manager are made of.
+/// The parts of a running manager that the endpoints read.
 pub struct Running {
     pub store: Store,
     pub liveness: Liveness,
@@ -184,7 +182,7 @@ pub struct Running {
 
 type Shared = Arc<(Arc<Metrics>, ArcSwapOption<Running>)>;
 
-/// Serves `/metrics` and `/healthz` until `cancel` fires; without a running manager for a locked node.
+/// Serves `/metrics` and `/healthz` until cancelled. `running` is `None` on a locked node.
 pub async fn serve(
     listener: TcpListener,
     metrics: Arc<Metrics>,
@@ -194,12 +192,12 @@ pub async fn serve(
     let running = ArcSwapOption::from(running.map(Arc::new));
     let shared: Shared = Arc::new((metrics, running));
     let router = Router::new()
-        .route("/metrics", get(answer))
+        .route("/metrics", get(scrape))
         .route("/healthz", get(health))
         .with_state(shared.clone());
     let listener = listener.tap_io(|stream| {
         if let Err(error) = keep_alive(stream) {
-            tracing::debug!(%error, "a reader of the metrics that vanishes will not be noticed");
+            tracing::debug!(%error, "failed to enable keepalive on metrics connection");
         }
     });
     let serving = axum::serve(listener, router)
@@ -207,18 +205,18 @@ pub async fn serve(
         .into_future();
     let deadline = async {
         cancel.cancelled().await;
-        tokio::time::sleep(END_TIMEOUT).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
     let result = tokio::select! {
         result = serving => result,
         () = deadline => Ok(()),
     };
-    // Readers that are still there must not keep the store open.
+    // Lingering connections must not keep the store open.
     shared.1.store(None);
     result
 }
 
-async fn answer(State(shared): State<Shared>) -> Response {
+async fn scrape(State(shared): State<Shared>) -> Response {
     let running = shared.1.load_full();
     let store = running.as_ref().map(|running| &running.store);
     let state_dir = running.as_ref().map(|running| running.state_dir.as_path());
@@ -229,13 +227,13 @@ async fn answer(State(shared): State<Shared>) -> Response {
         }
         Err(error) => (
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("the metrics could not be encoded: {error}\n"),
+            format!("cannot encode metrics: {error}\n"),
         )
             .into_response(),
     }
 }
 
-/// 200 while the manager is healthy; else 503, and a line for each part that is not.
+/// Responds with 200 if healthy, or with 503 and one line per unhealthy component.
 async fn health(State(shared): State<Shared>) -> Response {
     let Some(running) = shared.1.load_full() else {
         let text = "locked: this node waits for its unlock key\n";
@@ -245,10 +243,26 @@ async fn health(State(shared): State<Shared>) -> Response {
     let text: String = lines
         .map(|found| format!("{}: {}\n", found.part, found.reason))
         .collect();
-    match text.is_empty() {
-        true => "ok\n".into_response(),
-        false => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+    if text.is_empty() {
+        "ok\n".into_response()
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
     }
+}
+
+/// Returns the allocated size of the files under `dir`, skipping any that vanish or are unreadable.
+pub fn disk_usage(dir: &Path) -> u64 {
+    use std::os::unix::fs::MetadataExt as _;
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
+    let sizes = entries.flatten().map(|entry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
+        // `st_blocks` is always in 512-byte units.
+        Ok(kind) if kind.is_file() => entry.metadata().map_or(0, |m| m.blocks() * 512),
+        _ => 0,
+    });
+    sizes.sum()
 }
 
 #[cfg(test)]
@@ -259,24 +273,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_directory_is_measured_for_each_page() {
+    fn disk_usage_is_measured_on_each_scrape() {
         let dir = tempfile::tempdir().unwrap();
         let metrics = Metrics::register(&Registry::new()).unwrap();
-        let shown = || {
+        let state_bytes = || {
             let page = metrics.page(None, Some(dir.path())).unwrap();
             let page = String::from_utf8(page).unwrap();
             let mut lines = page.lines();
             let found = lines.find_map(|line| line.strip_prefix("swarm_manager_state_bytes "));
             found.unwrap().parse::<u64>().unwrap()
         };
-        let before = shown();
+        let before = state_bytes();
         std::fs::write(dir.path().join("log"), vec![1; 100_000]).unwrap();
-        assert!(shown() >= before + 100_000);
+        assert!(state_bytes() >= before + 100_000);
     }
 
-    // `swarmctl unlock` has the node start once the page of the locked node has ended.
+    // After `swarmctl unlock`, startup waits for this server to stop.
     #[tokio::test]
-    async fn a_reader_that_hangs_does_not_hold_up_the_end() {
+    async fn stalled_client_does_not_block_shutdown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let metrics = Arc::new(Metrics::register(&Registry::new()).unwrap());
@@ -284,7 +298,7 @@ mod tests {
         let serving = tokio::spawn(serve(listener, metrics, None, cancel.clone()));
         let mut hanging = TcpStream::connect(address).await.unwrap();
         hanging.write_all(b"GET /metrics HTT").await.unwrap();
-        // Whoever comes later is answered, so the first one has been listened to.
+        // A response on a later connection proves that the first was accepted.
         let mut other = TcpStream::connect(address).await.unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
         other.write_all(request).await.unwrap();
@@ -293,7 +307,17 @@ mod tests {
         assert!(page.contains("swarm_manager_leader 0"), "{page}");
         cancel.cancel();
         let ended = tokio::time::timeout(Duration::from_secs(30), serving).await;
-        ended.expect("it ends").unwrap().unwrap();
+        ended.expect("shutdown").unwrap().unwrap();
         drop(hanging);
+    }
+
+    #[test]
+    fn disk_usage_counts_all_levels() {
+        let dir = tempfile::tempdir().unwrap();
+        let deep = dir.path().join("a/b");
+        std::fs::create_dir_all(&deep).unwrap();
+        std::fs::write(deep.join("file"), vec![1; 10_000]).unwrap();
+        assert!(disk_usage(dir.path()) >= 10_000);
+        assert_eq!(disk_usage(&dir.path().join("missing")), 0);
     }
 }

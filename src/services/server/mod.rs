@@ -1,16 +1,15 @@
-//! Listening for requests: the remote port and the control socket, and how both are served.
+//! The gRPC servers on the remote port and the control socket.
 //!
-//! Each accepted connection is prepared in a task of its own with a deadline, so that a client which
-//! connects and says nothing delays nobody. What is ready goes to tonic as one
-//! stream. Bounded are: preparations at a time, in all and per address; open connections, with and
-//! without a certificate apart, so that strangers cannot shut members out, and per caller; calls per
-//! connection; and the time a stop may take, after which connections are cut.
+//! A request passes through [`proxy`], which forwards leader-only calls, then through
+//! authorization, and then reaches its service.
 //!
-//! - [`accept`]: the loops and the limits
-//! - [`control_socket`]: the socket file, its mode, and who may replace it
-//! - `oversized`: what a message that is too large is answered
-//! - [`quota`]: what all callers share, and how much one of them gets
-//! - [`stream`]: one connection, TLS or not
+//! Each handshake runs in its own task with a deadline, so a silent client delays no others.
+//! Handshakes, connections, streams and shutdown time are all bounded. Authenticated and anonymous
+//! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
+//!
+//! - [`accept`], [`stream`]: the accept loop and established connections.
+//! - [`control_socket`]: the socket file and its permissions.
+//! - [`health`], [`metrics`]: health checks and Prometheus metrics.
 
 pub mod accept;
 pub mod control_socket;
@@ -42,25 +41,25 @@ use crate::identity::auth::authorize::{AuthorizeLayer, Authorizer};
 use control_socket::ControlSocket;
 use proxy::{Proxy, ProxyLayer};
 
-/// Largest message a service decodes; services are built with this limit.
+/// Maximum size of a request message, for all services.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a stop waits for running calls before it cuts connections.
+/// Time that shutdown waits for in-flight calls before closing connections.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long cut connections may take to notice.
-const CUT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for forcibly closed connections to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An idle connection is probed this often, and given up when the probe is not answered in time.
+/// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Calls at a time on one connection. A manager passes on the calls of thousands of agents over one.
+/// Maximum streams per connection. A follower forwards thousands of agents over one.
 const STREAMS_MAX: u32 = 65_536;
-/// Unread bytes per call and per connection that a client may have on the way.
+/// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Metadata of one request; names and addresses of a forwarded caller are far below.
+/// Maximum metadata size of a request, far above what forwarding adds.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
-/// Why serving ended.
+/// An error binding or serving a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("missing or invalid listen address {address}: {source}")]
@@ -68,7 +67,7 @@ pub enum ServeError {
         address: SocketAddr,
         source: io::Error,
     },
-    #[error("only the remote port can be listened on twice")]
+    #[error("only the remote listener can be duplicated")]
     NotRemote,
     #[error("serving {name} failed: {source}")]
     Serve {
@@ -85,14 +84,14 @@ pub async fn bind_remote(address: SocketAddr) -> Result<Listener, ServeError> {
         .map_err(|source| ServeError::Bind { address, source })
 }
 
-/// Something that is listened on.
+/// A bound remote port or control socket.
 pub enum Listener {
     Remote(TcpListener),
     Control(ControlSocket),
 }
 
 impl Listener {
-    /// The bound address of a remote port.
+    /// Returns the bound address of a remote listener.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         match self {
             Listener::Remote(listener) => listener.local_addr().ok(),
@@ -100,7 +99,7 @@ impl Listener {
         }
     }
 
-    /// A second listener on the same remote port; each connection goes to one of the two.
+    /// Duplicates a remote listener. Each connection is accepted by one of the two.
     pub fn duplicate(&self) -> Result<Listener, ServeError> {
         let Listener::Remote(listener) = self else {
             return Err(ServeError::NotRemote);
@@ -130,22 +129,21 @@ impl Listener {
     }
 }
 
-/// Has a server end, and cuts off what has not ended within this time.
+/// Stops a server, aborting it after `timeout`.
+//@ shutdown
 pub async fn end(
     serving: JoinHandle<Result<(), ServeError>>,
     stop: &CancellationToken,
-    within: Duration,
+    timeout: Duration,
 ) {
     stop.cancel();
     let abort = serving.abort_handle();
-    if tokio::time::timeout(within, serving).await.is_err() {
+    if tokio::time::timeout(timeout, serving).await.is_err() {
         abort.abort();
     }
 }
 
-/// Serves requests until `stop` fires, then lets running calls end for [`DRAIN_TIMEOUT`] and cuts what
-/// is left. Each request first passes the proxy, which sends on what belongs to another manager that
-/// leads, and then the authorizer.
+/// Serves `routes` until `stop` is cancelled, then drains calls for up to [`DRAIN_TIMEOUT`].
 pub async fn serve(
     listener: Listener,
     security: Arc<SecurityConfig>,
@@ -155,8 +153,8 @@ pub async fn serve(
     stop: CancellationToken,
 ) -> Result<(), ServeError> {
     let name = listener.name();
-    let cut = CancellationToken::new();
-    let incoming = accept::incoming(listener, security, cut.child_token(), stop.clone());
+    let close_all = CancellationToken::new();
+    let incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
     let serving = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -164,7 +162,7 @@ pub async fn serve(
         .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
         .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))
         .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
-        .layer(MapResponseLayer::new(oversized::known_refusal))
+        .layer(MapResponseLayer::new(oversized::map_status))
         .layer(ProxyLayer::new(proxy))
         .layer(AuthorizeLayer::new(authorizer))
         .add_routes(routes)
@@ -172,14 +170,14 @@ pub async fn serve(
     let deadline = async {
         stop.cancelled().await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
-        tracing::warn!(name, "cutting connections that do not end");
-        cut.cancel();
-        tokio::time::sleep(CUT_TIMEOUT).await;
+        tracing::warn!(name, "drain timed out; closing connections");
+        close_all.cancel();
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
     };
     let result = tokio::select! {
         result = serving => result,
         () = deadline => Ok(()),
     };
-    cut.cancel();
+    close_all.cancel();
     result.map_err(|source| ServeError::Serve { name, source })
 }

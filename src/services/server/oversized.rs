@@ -1,7 +1,7 @@
-//! The answer to a message that is too large.
+//! The status for oversized messages.
 //!
-//! The library refuses it before any service sees it, with a code of its own; callers have always been
-//! told ResourceExhausted, so the answer is changed on its way out.
+//! tonic rejects them with `OUT_OF_RANGE` before any service runs. SwarmKit clients expect
+//! grpc-go's `RESOURCE_EXHAUSTED`, so the response is rewritten.
 
 use http::Response;
 use tonic::body::Body;
@@ -9,8 +9,8 @@ use tonic::{Code, Status};
 
 use crate::raft::transport::server::size_error;
 
-/// Gives the refusal of a message that is too large the code and text that callers know.
-pub fn known_refusal(response: Response<Body>) -> Response<Body> {
+/// Replaces tonic's message size error with grpc-go's code and text.
+pub fn map_status(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(status) if status.code() == Code::OutOfRange => size_error(status).into_http(),
         _ => response,
@@ -22,15 +22,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_refusal_of_a_large_message_is_changed() {
-        let answer = |status: Status| {
-            let response = known_refusal(status.into_http());
+    fn only_size_errors_are_rewritten() {
+        let mapped = |status: Status| {
+            let response = map_status(status.into_http());
             let status = Status::from_header_map(response.headers()).unwrap();
             (status.code(), status.message().to_owned())
         };
-        let found = "Error, decoded message length too large: found 5 bytes, the limit is: 4 bytes";
+        let too_large =
+            "Error, decoded message length too large: found 5 bytes, the limit is: 4 bytes";
         assert_eq!(
-            answer(Status::out_of_range(found)),
+            mapped(Status::out_of_range(too_large)),
             (
                 Code::ResourceExhausted,
                 "grpc: received message larger than max (5 vs. 4194304)".to_owned()
@@ -41,9 +42,9 @@ mod tests {
             Status::not_found("found 5 bytes"),
         ] {
             let unchanged = (status.code(), status.message().to_owned());
-            assert_eq!(answer(status), unchanged);
+            assert_eq!(mapped(status), unchanged);
         }
-        let success = known_refusal(Response::new(Body::empty()));
+        let success = map_status(Response::new(Body::empty()));
         assert!(Status::from_header_map(success.headers()).is_none());
     }
 }

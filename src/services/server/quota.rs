@@ -1,8 +1,8 @@
-//! What a manager has for all its callers together, and how much of it one of them gets.
+//! Shared resource limits with a per-caller cap.
 //!
-//! A node that has gone mad, or somebody who has its certificate, must not shut out the others: nobody holds more
-//! than a quarter. That goes for managers too: one that was removed still has its certificate, and what managers pass
-//! on for others is complete and stays for a moment only. The control socket has no such limit.
+//! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
+//! out the others. This includes managers: a removed one still has its certificate, and forwarded
+//! requests are complete and held only briefly. The control socket has no per-caller cap.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,20 +12,20 @@ use parking_lot::Mutex;
 
 use crate::identity::tls::connect::Connection;
 
-/// One caller gets this part of a room.
+/// One caller may hold `1 / SHARES` of a quota.
 const SHARES: usize = 4;
 
-/// Somebody who has a share.
+/// The caller that a permit is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
     /// A node with a certificate, by its ID.
     Node(String),
-    /// Whoever calls from there without a certificate; see [`network`].
+    /// An anonymous caller, by source address; see [`network`].
     Address(IpAddr),
 }
 
 impl Holder {
-    /// The holder at the other end of a connection; `None` on the control socket.
+    /// Returns the holder for a connection, or `None` on the control socket.
     pub fn of(connection: &Connection) -> Option<Holder> {
         match &connection.subject {
             Some(subject) => Some(Holder::Node(subject.node_id.clone())),
@@ -37,7 +37,7 @@ impl Holder {
     }
 }
 
-/// What counts as one address: a single machine has all those of an IPv6 network of 64 bits.
+/// Normalizes an address for rate limiting. IPv6 is cut to the /64, which one host may own.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -48,15 +48,15 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A limited number of something.
+/// A fixed amount of a resource.
 pub struct Quota {
     max: usize,
-    held: Mutex<Held>,
+    usage: Mutex<Usage>,
 }
 
 #[derive(Default)]
-struct Held {
-    all: usize,
+struct Usage {
+    total: usize,
     by_holder: HashMap<Holder, usize>,
 }
 
@@ -64,52 +64,54 @@ impl Quota {
     pub fn new(max: usize) -> Arc<Quota> {
         Arc::new(Quota {
             max,
-            held: Mutex::default(),
+            usage: Mutex::default(),
         })
     }
 
-    /// Takes so much for a caller, unless there is too little left for it.
+    /// Acquires `amount` for `holder`, or returns `None` if that would exceed a limit.
+    //@ try_acquire
     pub fn take(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
-        let mut taken = Permit {
-            room: self.clone(),
+        let mut permit = Permit {
+            quota: self.clone(),
             holder,
             amount: 0,
         };
-        taken.grow_to(amount).then_some(taken)
+        permit.grow_to(amount).then_some(permit)
     }
 
     #[cfg(test)]
+    //@ available
     pub fn left(&self) -> usize {
-        self.max - self.held.lock().all
+        self.max - self.usage.lock().total
     }
 }
 
-/// Part of a room, which is given back when this is dropped.
+/// An acquired part of a quota, released on drop.
 pub struct Permit {
-    room: Arc<Quota>,
+    quota: Arc<Quota>,
     holder: Option<Holder>,
     amount: usize,
 }
 
 impl Permit {
-    /// Takes as much more as makes this amount. Says whether there was enough.
+    /// Grows the permit to `amount`. Returns false, changing nothing, if that exceeds a limit.
     pub fn grow_to(&mut self, amount: usize) -> bool {
         let more = amount.saturating_sub(self.amount);
         if more == 0 {
             return true;
         }
-        let mut held = self.room.held.lock();
-        if held.all + more > self.room.max {
+        let mut usage = self.quota.usage.lock();
+        if usage.total + more > self.quota.max {
             return false;
         }
         if let Some(holder) = &self.holder {
-            let own = held.by_holder.get(holder).copied().unwrap_or(0) + more;
-            if own > self.room.max / SHARES {
+            let own = usage.by_holder.get(holder).copied().unwrap_or(0) + more;
+            if own > self.quota.max / SHARES {
                 return false;
             }
-            held.by_holder.insert(holder.clone(), own);
+            usage.by_holder.insert(holder.clone(), own);
         }
-        held.all += more;
+        usage.total += more;
         self.amount = amount;
         true
     }
@@ -120,14 +122,14 @@ impl Drop for Permit {
         if self.amount == 0 {
             return;
         }
-        let mut held = self.room.held.lock();
-        held.all -= self.amount;
+        let mut usage = self.quota.usage.lock();
+        usage.total -= self.amount;
         if let Some(holder) = &self.holder
-            && let Some(own) = held.by_holder.get_mut(holder)
+            && let Some(own) = usage.by_holder.get_mut(holder)
         {
             *own -= self.amount;
             if *own == 0 {
-                held.by_holder.remove(holder);
+                usage.by_holder.remove(holder);
             }
         }
     }
@@ -141,28 +143,28 @@ mod tests {
 
     use super::*;
 
-    fn stranger(address: &str) -> Option<Holder> {
+    fn anonymous(address: &str) -> Option<Holder> {
         Some(Holder::Address(address.parse().unwrap()))
     }
 
     #[test]
-    fn nobody_gets_more_than_a_quarter() {
-        let room = Quota::new(100);
-        let mut taken = room.take(stranger("192.0.2.1"), 20).unwrap();
-        assert!(room.take(stranger("192.0.2.1"), 6).is_none());
-        assert!(taken.grow_to(25) && !taken.grow_to(26));
-        assert!(room.take(stranger("192.0.2.1"), 1).is_none());
-        let other = room.take(stranger("192.0.2.2"), 25).unwrap();
-        assert_eq!(room.left(), 50);
-        drop(taken);
-        assert_eq!(room.left(), 75);
-        let again = room.take(stranger("192.0.2.1"), 25).unwrap();
+    fn caller_is_capped_at_a_quarter() {
+        let quota = Quota::new(100);
+        let mut permit = quota.take(anonymous("192.0.2.1"), 20).unwrap();
+        assert!(quota.take(anonymous("192.0.2.1"), 6).is_none());
+        assert!(permit.grow_to(25) && !permit.grow_to(26));
+        assert!(quota.take(anonymous("192.0.2.1"), 1).is_none());
+        let other = quota.take(anonymous("192.0.2.2"), 25).unwrap();
+        assert_eq!(quota.left(), 50);
+        drop(permit);
+        assert_eq!(quota.left(), 75);
+        let again = quota.take(anonymous("192.0.2.1"), 25).unwrap();
         drop((other, again));
-        assert!(room.held.lock().by_holder.is_empty());
+        assert!(quota.usage.lock().by_holder.is_empty());
     }
 
     #[test]
-    fn another_address_of_the_same_machine_gives_no_other_share() {
+    fn addresses_of_one_host_share_a_cap() {
         let holder = |address: &str| {
             let address = SocketAddr::new(address.parse().unwrap(), 5000);
             let connection = Connection::remote(address, &[], CancellationToken::new());
@@ -175,12 +177,12 @@ mod tests {
     }
 
     #[test]
-    fn the_control_socket_is_limited_by_the_room_alone() {
-        let room = Quota::new(100);
-        let taken = room.take(None, 99).unwrap();
-        assert!(room.take(stranger("192.0.2.1"), 2).is_none());
-        assert!(room.take(None, 2).is_none());
-        drop(taken);
-        assert_eq!(room.left(), 100);
+    fn control_socket_has_no_per_caller_cap() {
+        let quota = Quota::new(100);
+        let permit = quota.take(None, 99).unwrap();
+        assert!(quota.take(anonymous("192.0.2.1"), 2).is_none());
+        assert!(quota.take(None, 2).is_none());
+        drop(permit);
+        assert_eq!(quota.left(), 100);
     }
 }

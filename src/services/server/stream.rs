@@ -1,4 +1,4 @@
-//! One accepted connection: a TLS or plain stream that can be cut from outside.
+//! An accepted connection that the server can close forcibly.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use tonic::transport::server::Connected;
 use super::quota::Permit;
 use crate::identity::tls::connect::Connection;
 
-/// A unix stream whose first byte has been looked at.
+/// A Unix stream that replays its first byte, which was read to detect TLS.
 pub struct Peeked {
     first: Option<u8>,
     inner: UnixStream,
@@ -28,34 +28,33 @@ impl Peeked {
     }
 }
 
-/// The kinds of transport that are served.
 pub enum Transport {
     Tcp(Box<TlsStream<TcpStream>>),
     UnixTls(Box<TlsStream<Peeked>>),
     Unix(Peeked),
 }
 
-/// A connection that tonic serves. Reading or writing fails once it has been cut.
+/// A connection served by tonic. I/O fails once [`Connection::close`] is cancelled.
 pub struct ServedStream {
     transport: Transport,
     connection: Connection,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Its place among the open connections.
-    _place: Permit,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// The connection's share of the connection quota.
+    _permit: Permit,
 }
 
 impl ServedStream {
-    pub fn new(transport: Transport, connection: Connection, place: Permit) -> Self {
+    pub fn new(transport: Transport, connection: Connection, permit: Permit) -> Self {
         ServedStream {
             transport,
-            cut: Box::pin(connection.close.clone().cancelled_owned()),
+            closed: Box::pin(connection.close.clone().cancelled_owned()),
             connection,
-            _place: place,
+            _permit: permit,
         }
     }
 
-    fn is_cut(&mut self, context: &mut Context<'_>) -> bool {
-        self.cut.as_mut().poll(context).is_ready()
+    fn is_closed(&mut self, context: &mut Context<'_>) -> bool {
+        self.closed.as_mut().poll(context).is_ready()
     }
 }
 
@@ -67,8 +66,11 @@ impl Connected for ServedStream {
     }
 }
 
-fn cut_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was cut")
+fn closed_error() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "connection closed by the server",
+    )
 }
 
 impl AsyncRead for ServedStream {
@@ -77,8 +79,8 @@ impl AsyncRead for ServedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_cut(context) {
-            return Poll::Ready(Err(cut_error()));
+        if self.is_closed(context) {
+            return Poll::Ready(Err(closed_error()));
         }
         match &mut self.transport {
             Transport::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
@@ -94,8 +96,8 @@ impl AsyncWrite for ServedStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.is_cut(context) {
-            return Poll::Ready(Err(cut_error()));
+        if self.is_closed(context) {
+            return Poll::Ready(Err(closed_error()));
         }
         match &mut self.transport {
             Transport::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
@@ -109,8 +111,8 @@ impl AsyncWrite for ServedStream {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_cut(context) {
-            return Poll::Ready(Err(cut_error()));
+        if self.is_closed(context) {
+            return Poll::Ready(Err(closed_error()));
         }
         match &mut self.transport {
             Transport::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, buffers),

@@ -1,4 +1,4 @@
-//! Real connections: TLS versions, ALPN, silent clients, the control socket, and who gets through.
+//! TLS, authorization, limits and shutdown over real connections.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -32,14 +32,14 @@ use crate::identity::tls::connect::{self, Address, Connection, PeerName, Protect
 use crate::identity::tls::{self};
 use crate::identity::{Caller, Clock, NodePair};
 
-/// Answers to nothing but tells the test who was asking.
+/// A service that reports each caller to the test.
 #[derive(Clone)]
-struct Witness {
+struct Recorder {
     seen: mpsc::UnboundedSender<(Caller, Connection)>,
 }
 
 #[tonic::async_trait]
-impl Health for Witness {
+impl Health for Recorder {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
@@ -57,7 +57,7 @@ impl Health for Witness {
 }
 
 #[tonic::async_trait]
-impl Ca for Witness {
+impl Ca for Recorder {
     async fn get_root_ca_certificate(
         &self,
         request: Request<GetRootCaCertificateRequest>,
@@ -76,7 +76,7 @@ impl Ca for Witness {
     }
 }
 
-struct Served {
+struct TestServer {
     cluster: TestCluster,
     manager: TestNode,
     address: String,
@@ -85,19 +85,19 @@ struct Served {
     serving: JoinHandle<Result<(), ServeError>>,
 }
 
-async fn served() -> Served {
+async fn server() -> TestServer {
     let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     serve_on(listener, address)
 }
 
-fn serve_on(listener: Listener, address: String) -> Served {
+fn serve_on(listener: Listener, address: String) -> TestServer {
     let cluster = TestCluster::new();
     let manager = cluster.node("manager", Role::Manager);
     let (sender, seen) = mpsc::unbounded_channel();
-    let witness = Witness { seen: sender };
+    let recorder = Recorder { seen: sender };
     let routes =
-        Routes::new(HealthServer::new(witness.clone())).add_service(CaServer::new(witness));
+        Routes::new(HealthServer::new(recorder.clone())).add_service(CaServer::new(recorder));
     let stop = CancellationToken::new();
     let removed = |node_id: &str| node_id == "removed";
     let authorizer = Arc::new(Authorizer::new(manager.security.clone(), removed));
@@ -110,7 +110,7 @@ fn serve_on(listener: Listener, address: String) -> Served {
         routes,
         stop.clone(),
     ));
-    Served {
+    TestServer {
         cluster,
         manager,
         address,
@@ -120,8 +120,7 @@ fn serve_on(listener: Listener, address: String) -> Served {
     }
 }
 
-impl Served {
-    /// A connection with a node's certificate.
+impl TestServer {
     async fn dial(&self, node: &TestNode) -> Channel {
         connect::connect_manager(&node.security, &self.address)
             .await
@@ -132,7 +131,7 @@ impl Served {
         self.dial(&self.cluster.node(node_id, role)).await
     }
 
-    /// A connection that trusts the root but shows no certificate.
+    /// Connects with server verification but no client certificate.
     async fn dial_anonymously(&self) -> Channel {
         let config = tls::anonymous_client_config(&self.cluster.root, &Clock::system()).unwrap();
         let protection = Protection::Tls(Arc::new(config), PeerName::Ca);
@@ -150,8 +149,8 @@ impl Served {
 
 async fn check(channel: Channel) -> Result<ServingStatus, Status> {
     let request = HealthCheckRequest::default();
-    let answer = HealthClient::new(channel).check(request).await?;
-    Ok(answer.into_inner().status())
+    let response = HealthClient::new(channel).check(request).await?;
+    Ok(response.into_inner().status())
 }
 
 fn denied(status: Status) -> String {
@@ -163,47 +162,47 @@ const NO_CERTIFICATE: &str = "Permission denied: unauthorized peer role: rpc err
                               PermissionDenied desc = no client certificates in request";
 
 #[tokio::test]
-async fn strangers_reach_open_methods_only() {
-    let mut served = served().await;
+async fn anonymous_callers_reach_only_open_methods() {
+    let mut server = server().await;
     let unverified = Protection::unverified(&Clock::system()).unwrap();
-    let address = Address::tcp(&served.address);
+    let address = Address::tcp(&server.address);
     let unverified = connect::connect(&address, unverified).await.unwrap();
-    for channel in [served.dial_anonymously().await, unverified] {
+    for channel in [server.dial_anonymously().await, unverified] {
         let request = GetRootCaCertificateRequest {};
         CaClient::new(channel.clone())
             .get_root_ca_certificate(request)
             .await
             .unwrap();
-        let (caller, connection) = served.seen.recv().await.unwrap();
+        let (caller, connection) = server.seen.recv().await.unwrap();
         assert_eq!((caller.role, caller.local), (None, false));
         assert!(caller.remote_addr.is_some() && !connection.has_certificate());
 
         let heartbeat = HeartbeatRequest::default();
-        let refused = DispatcherClient::new(channel.clone())
+        let rejected = DispatcherClient::new(channel.clone())
             .heartbeat(heartbeat)
             .await;
-        assert_eq!(denied(refused.unwrap_err()), NO_CERTIFICATE);
+        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
         let list = ListNodesRequest::default();
-        let refused = ControlClient::new(channel.clone()).list_nodes(list).await;
-        assert_eq!(denied(refused.unwrap_err()), NO_CERTIFICATE);
+        let rejected = ControlClient::new(channel.clone()).list_nodes(list).await;
+        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
         let join = JoinRequest::default();
-        let refused = RaftMembershipClient::new(channel.clone()).join(join).await;
-        assert_eq!(denied(refused.unwrap_err()), NO_CERTIFICATE);
+        let rejected = RaftMembershipClient::new(channel.clone()).join(join).await;
+        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
         assert_eq!(denied(check(channel).await.unwrap_err()), NO_CERTIFICATE);
     }
 }
 
 #[tokio::test]
 async fn handlers_see_the_certificate_chain() {
-    let mut served = served().await;
-    let peer = served.cluster.node("peer", Role::Manager);
+    let mut server = server().await;
+    let peer = server.cluster.node("peer", Role::Manager);
     assert_eq!(
-        check(served.dial(&peer).await).await.unwrap(),
+        check(server.dial(&peer).await).await.unwrap(),
         ServingStatus::Serving
     );
-    let (caller, connection) = served.seen.recv().await.unwrap();
+    let (caller, connection) = server.seen.recv().await.unwrap();
     assert_eq!(caller.node_id, "peer");
-    assert_eq!(caller.organization, served.cluster.id);
+    assert_eq!(caller.organization, server.cluster.id);
     assert!(!caller.local && caller.remote_addr.is_some());
     let pem = std::fs::read(peer.security.key_file().certificate_path()).unwrap();
     let leaf = crate::identity::pki::pem::first(&pem).unwrap();
@@ -212,52 +211,52 @@ async fn handlers_see_the_certificate_chain() {
 }
 
 #[tokio::test]
-async fn foreign_certificates() {
-    let mut served = served().await;
+async fn foreign_certificates_are_rejected() {
+    let mut server = server().await;
     let other = TestCluster::new();
     let foreign = other.pair("peer", Role::Manager);
-    let trusting = served.cluster.root.without_signer();
+    let trusting = server.cluster.root.without_signer();
     let chain = foreign_chain(&foreign);
     let config = tls::client_config_with(&trusting, chain.0, chain.1, &Clock::system()).unwrap();
     let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
-    let address = Address::tcp(&served.address);
-    // Under TLS 1.3 the server's refusal arrives after the client has finished its part.
+    let address = Address::tcp(&server.address);
+    // With TLS 1.3, the rejection arrives after the client finishes the handshake.
     if let Ok(channel) = connect::connect(&address, protection).await {
         check(channel).await.unwrap_err();
     }
-    assert!(served.seen.try_recv().is_err(), "no request was served");
+    assert!(server.seen.try_recv().is_err(), "no request was served");
 
-    let pair = served.cluster.pair_of("peer", Role::Worker, "another");
-    let node = served.cluster.node_with(&pair, Clock::system());
+    let pair = server.cluster.pair_of("peer", Role::Worker, "another");
+    let node = server.cluster.node_with(&pair, Clock::system());
     let heartbeat = HeartbeatRequest::default();
-    let channel = served.dial(&node).await;
-    let refused = DispatcherClient::new(channel).heartbeat(heartbeat).await;
-    let text = denied(refused.unwrap_err());
+    let channel = server.dial(&node).await;
+    let rejected = DispatcherClient::new(channel).heartbeat(heartbeat).await;
+    let text = denied(rejected.unwrap_err());
     let inner = format!(
         "Permission denied: remote certificate not part of organization: {}",
-        served.cluster.id
+        server.cluster.id
     );
     assert!(text.ends_with(&inner), "{text}");
 }
 
-// A node whose clock is wrong refuses the manager, and that is known there too.
+// The manager also counts handshakes that the client rejects.
 #[tokio::test]
-async fn wrong_clocks_are_counted() {
-    let served = served().await;
+async fn verification_failures_are_counted() {
+    let server = server().await;
     let count = |reason: &str| {
         let metrics = super::metrics::Metrics::of_process().unwrap();
         metrics.join_failures.with_label_values(&[reason]).get()
     };
     const DAY: i64 = 24 * 3600;
     for (root, offset_secs, reason) in [
-        (&served.cluster.root, 100 * DAY, "clock"),
+        (&server.cluster.root, 100 * DAY, "clock"),
         (&TestCluster::new().root, 0, "authority"),
     ] {
         let before = count(reason);
         let clock = Clock::with_offset(offset_secs);
         let config = tls::anonymous_client_config(root, &clock).unwrap();
         let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
-        let address = Address::tcp(&served.address);
+        let address = Address::tcp(&server.address);
         let error = connect::connect(&address, protection).await.unwrap_err();
         assert!(error.is_untrusted(), "{error}");
         while count(reason) == before {
@@ -280,20 +279,20 @@ fn foreign_chain(pair: &NodePair) -> Chain {
 }
 
 #[tokio::test]
-async fn a_foreign_manager_is_not_trusted() {
-    let served = served().await;
-    let stranger = TestCluster::new().node("peer", Role::Worker);
-    let error = connect::connect_manager(&stranger.security, &served.address).await;
+async fn foreign_manager_is_not_trusted() {
+    let server = server().await;
+    let outsider = TestCluster::new().node("peer", Role::Worker);
+    let error = connect::connect_manager(&outsider.security, &server.address).await;
     let error = error.unwrap_err();
     assert!(error.is_untrusted(), "{error}");
-    let nobody = connect::connect_manager(&stranger.security, "127.0.0.1:1").await;
-    assert!(!nobody.unwrap_err().is_untrusted());
+    let closed_port = connect::connect_manager(&outsider.security, "127.0.0.1:1").await;
+    assert!(!closed_port.unwrap_err().is_untrusted());
 }
 
 #[tokio::test]
 async fn roles_and_removed_nodes() {
-    let served = served().await;
-    let worker = served.dial_as("worker", Role::Worker).await;
+    let server = server().await;
+    let worker = server.dial_as("worker", Role::Worker).await;
     assert_eq!(
         denied(check(worker.clone()).await.unwrap_err()),
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
@@ -306,9 +305,9 @@ async fn roles_and_removed_nodes() {
         .await;
     assert_eq!(passed.unwrap_err().code(), Code::Unimplemented);
 
-    let removed = served.dial_as("removed", Role::Worker).await;
-    let refused = DispatcherClient::new(removed).heartbeat(heartbeat).await;
-    let text = denied(refused.unwrap_err());
+    let removed = server.dial_as("removed", Role::Worker).await;
+    let rejected = DispatcherClient::new(removed).heartbeat(heartbeat).await;
+    let text = denied(rejected.unwrap_err());
     assert!(
         text.ends_with("Permission denied: node removed was removed from swarm"),
         "{text}"
@@ -317,19 +316,19 @@ async fn roles_and_removed_nodes() {
 
 #[tokio::test]
 async fn unknown_methods_are_unimplemented() {
-    let served = served().await;
+    let server = server().await;
     for channel in [
-        served.dial_anonymously().await,
-        served.dial_as("peer", Role::Manager).await,
+        server.dial_anonymously().await,
+        server.dial_as("peer", Role::Manager).await,
     ] {
         let mut client = tonic::client::Grpc::new(channel);
         client.ready().await.unwrap();
         let path = http::uri::PathAndQuery::from_static("/docker.swarmkit.v1.Control/NoSuch");
         let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
         let request = Request::new(HealthCheckRequest::default());
-        let refused = client.unary(request, path, codec).await.unwrap_err();
+        let rejected = client.unary(request, path, codec).await.unwrap_err();
         assert_eq!(
-            (refused.code(), refused.message()),
+            (rejected.code(), rejected.message()),
             (Code::Unimplemented, "")
         );
     }
@@ -337,8 +336,8 @@ async fn unknown_methods_are_unimplemented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_versions() {
-    let mut served = served().await;
-    let peer = served.cluster.pair("peer", Role::Manager);
+    let mut server = server().await;
+    let peer = server.cluster.pair("peer", Role::Manager);
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (chain, key) = foreign_chain(&peer);
         let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(
@@ -346,34 +345,34 @@ async fn tls_versions() {
         ))
         .with_protocol_versions(&[version])
         .unwrap()
-        .with_root_certificates(served.cluster.root.roots().to_store())
+        .with_root_certificates(server.cluster.root.roots().to_store())
         .with_client_auth_cert(chain, key)
         .unwrap();
         config.alpn_protocols = vec![tls::ALPN.to_vec()];
         let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
-        let address = Address::tcp(&served.address);
+        let address = Address::tcp(&server.address);
         let channel = connect::connect(&address, protection).await.unwrap();
         check(channel).await.unwrap();
-        assert_eq!(served.seen.recv().await.unwrap().0.node_id, "peer");
+        assert_eq!(server.seen.recv().await.unwrap().0.node_id, "peer");
     }
 
     let modern = |output: &(String, bool)| output.0.contains("ALPN protocol: h2");
-    assert!(modern(&served.openssl(&["-alpn", "h2", "-tls1_2"])));
-    assert!(modern(&served.openssl(&[
+    assert!(modern(&server.openssl(&["-alpn", "h2", "-tls1_2"])));
+    assert!(modern(&server.openssl(&[
         "-alpn",
         "h2,http/1.1",
         "-tls1_3"
     ])));
-    let ticket = served.openssl(&["-alpn", "h2", "-tls1_2"]).0;
+    let ticket = server.openssl(&["-alpn", "h2", "-tls1_2"]).0;
     assert!(!ticket.contains("session ticket:"), "{ticket}");
-    let (old, success) = served.openssl(&["-tls1_1", "-cipher", "DEFAULT@SECLEVEL=0"]);
+    let (old, success) = server.openssl(&["-tls1_1", "-cipher", "DEFAULT@SECLEVEL=0"]);
     assert!(!success && old.contains("SSL alert number"), "{old}");
-    let (http, success) = served.openssl(&["-alpn", "http/1.1"]);
+    let (http, success) = server.openssl(&["-alpn", "http/1.1"]);
     assert!(
         !success && http.contains("no application protocol"),
         "{http}"
     );
-    let (none, _) = served.openssl(&[]);
+    let (none, _) = server.openssl(&[]);
     assert!(none.contains("No ALPN negotiated"), "{none}");
     // The list of acceptable CA names is empty.
     assert!(
@@ -383,20 +382,20 @@ async fn tls_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_clients_delay_nobody() {
-    let served = served().await;
+async fn silent_clients_do_not_delay_others() {
+    let server = server().await;
     let mut silent = Vec::new();
     for _ in 0..100 {
-        silent.push(TcpStream::connect(&served.address).await.unwrap());
+        silent.push(TcpStream::connect(&server.address).await.unwrap());
     }
-    let node = served.cluster.node("peer", Role::Manager);
+    let node = server.cluster.node("peer", Role::Manager);
     let mut quickest = Duration::MAX;
     for _ in 0..5 {
-        let begin = Instant::now();
-        check(served.dial(&node).await).await.unwrap();
-        quickest = quickest.min(begin.elapsed());
+        let start = Instant::now();
+        check(server.dial(&node).await).await.unwrap();
+        quickest = quickest.min(start.elapsed());
     }
-    // The bound is 100 ms; the machine that runs this has other things to do.
+    // The target is 100 ms; allow for a loaded machine.
     assert!(quickest < Duration::from_secs(1), "{quickest:?}");
     let started = Instant::now();
     for stream in &mut silent {
@@ -409,61 +408,61 @@ async fn silent_clients_delay_nobody() {
 
 #[tokio::test]
 async fn garbage_on_the_port_is_dropped() {
-    let served = served().await;
-    let mut stream = TcpStream::connect(&served.address).await.unwrap();
+    let server = server().await;
+    let mut stream = TcpStream::connect(&server.address).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    assert!(answer.len() < 16, "at most a TLS alert: {answer:?}");
-    check(served.dial_as("peer", Role::Manager).await)
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    assert!(response.len() < 16, "at most a TLS alert: {response:?}");
+    check(server.dial_as("peer", Role::Manager).await)
         .await
         .unwrap();
 }
 
 #[tokio::test]
-async fn an_orderly_stop_ends_idle_connections() {
-    let served = served().await;
-    let channel = served.dial_as("peer", Role::Manager).await;
+async fn shutdown_closes_idle_connections() {
+    let server = server().await;
+    let channel = server.dial_as("peer", Role::Manager).await;
     check(channel.clone()).await.unwrap();
-    served.stop.cancel();
-    served.serving.await.unwrap().unwrap();
+    server.stop.cancel();
+    server.serving.await.unwrap().unwrap();
     assert_eq!(check(channel).await.unwrap_err().code(), Code::Unavailable);
 }
 
 #[tokio::test]
-async fn a_stop_cuts_calls_that_do_not_end() {
-    let mut served = served().await;
-    let channel = served.dial_as("peer", Role::Manager).await;
+async fn shutdown_aborts_hanging_calls() {
+    let mut server = server().await;
+    let channel = server.dial_as("peer", Role::Manager).await;
     let hanging = tokio::spawn(async move {
         let request = HealthCheckRequest {
             service: "hang".into(),
         };
         HealthClient::new(channel).check(request).await
     });
-    served.seen.recv().await.unwrap();
-    served.stop.cancel();
+    server.seen.recv().await.unwrap();
+    server.stop.cancel();
     let started = Instant::now();
-    served.serving.await.unwrap().unwrap();
-    let taken = started.elapsed();
-    assert!(taken >= DRAIN_TIMEOUT, "{taken:?}");
-    assert!(taken < DRAIN_TIMEOUT + CUT_TIMEOUT, "{taken:?}");
+    server.serving.await.unwrap().unwrap();
+    let elapsed = started.elapsed();
+    assert!(elapsed >= DRAIN_TIMEOUT, "{elapsed:?}");
+    assert!(elapsed < DRAIN_TIMEOUT + CLOSE_TIMEOUT, "{elapsed:?}");
     assert!(hanging.await.unwrap().is_err());
 }
 
 #[tokio::test]
-async fn cutting_one_connection_leaves_others() {
-    let mut served = served().await;
-    let one = served.dial_as("one", Role::Manager).await;
-    let two = served.dial_as("two", Role::Manager).await;
+async fn closing_one_connection_leaves_others() {
+    let mut server = server().await;
+    let one = server.dial_as("one", Role::Manager).await;
+    let two = server.dial_as("two", Role::Manager).await;
     check(one.clone()).await.unwrap();
-    let (_, connection) = served.seen.recv().await.unwrap();
+    let (_, connection) = server.seen.recv().await.unwrap();
     let hanging = tokio::spawn(async move {
         let request = HealthCheckRequest {
             service: "hang".into(),
         };
         HealthClient::new(one).check(request).await
     });
-    served.seen.recv().await.unwrap();
+    server.seen.recv().await.unwrap();
     connection.close.cancel();
     assert!(hanging.await.unwrap().is_err());
     check(two).await.unwrap();
@@ -473,17 +472,16 @@ fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o7777
 }
 
-fn served_locally(path: &Path) -> Served {
+fn control_server(path: &Path) -> TestServer {
     let socket = ControlSocket::bind(path, None).unwrap();
     serve_on(Listener::Control(socket), String::new())
 }
 
-// 01-A21 (the socket), 01-A27
 #[tokio::test]
-async fn the_control_socket_takes_plain_and_tls() {
+async fn control_socket_accepts_plaintext_and_tls() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/swarm/control.sock");
-    let mut served = served_locally(&path);
+    let mut server = control_server(&path);
     assert_eq!(mode(&path), 0o600);
     assert_eq!(mode(path.parent().unwrap()), 0o700);
     let unverified = Protection::unverified(&Clock::system()).unwrap();
@@ -491,37 +489,37 @@ async fn the_control_socket_takes_plain_and_tls() {
         let address = Address::Unix(path.clone());
         let channel = connect::connect(&address, protection).await.unwrap();
         check(channel).await.unwrap();
-        let (caller, connection) = served.seen.recv().await.unwrap();
+        let (caller, connection) = server.seen.recv().await.unwrap();
         assert!(caller.local && connection.local && !connection.has_certificate());
         assert_eq!(caller.node_id, "manager");
-        assert_eq!(caller.organization, served.cluster.id);
+        assert_eq!(caller.organization, server.cluster.id);
         assert_eq!(caller.remote_addr, None);
     }
-    served.stop.cancel();
-    served.serving.await.unwrap().unwrap();
-    assert!(!path.exists(), "the file goes with the socket");
+    server.stop.cancel();
+    server.serving.await.unwrap().unwrap();
+    assert!(!path.exists(), "the socket file is removed");
 }
 
 #[tokio::test]
-async fn a_living_control_socket_is_not_stolen() {
+async fn live_control_socket_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let served = served_locally(&path);
+    let server = control_server(&path);
     let error = ControlSocket::bind(&path, None).unwrap_err();
     assert!(matches!(error, ControlSocketError::InUse(_)), "{error}");
     check(connect::connect_control(&path).await.unwrap())
         .await
         .unwrap();
-    drop(served);
+    drop(server);
 }
 
 #[tokio::test]
-async fn a_dead_control_socket_is_replaced() {
+async fn stale_control_socket_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
-    let _served = served_locally(&path);
+    let _server = control_server(&path);
     check(connect::connect_control(&path).await.unwrap())
         .await
         .unwrap();
@@ -529,7 +527,7 @@ async fn a_dead_control_socket_is_replaced() {
 }
 
 #[tokio::test]
-async fn bad_places_for_a_control_socket() {
+async fn invalid_control_socket_paths_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let file = dir.path().join("file");
@@ -549,7 +547,7 @@ async fn bad_places_for_a_control_socket() {
     assert_eq!(
         mode(dir.path()),
         0o755,
-        "an existing directory stays as it is"
+        "an existing directory is unchanged"
     );
     let group = ControlSocket::bind(
         &dir.path().join("s"),
@@ -559,10 +557,10 @@ async fn bad_places_for_a_control_socket() {
 }
 
 #[tokio::test]
-async fn silence_on_the_control_socket_ends() {
+async fn silent_control_client_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
-    let _served = served_locally(&path);
+    let _server = control_server(&path);
     let mut stream = UnixStream::connect(&path).await.unwrap();
     let limit = accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5);
     let end = tokio::time::timeout(limit, stream.read_u8()).await;

@@ -1,26 +1,25 @@
-//! Control groups: limits on memory, processor time and number of processes of a task.
+//! Memory, CPU and PID limits through cgroups.
 //!
-//! Below a group `swarmd` at the root of the hierarchy (version 2, else version 1 per controller) each task
-//! with limits gets a group of its own, named after it. Where that is not possible (no rights, no
-//! controllers) the limits are not enforced, and the caller is told why.
+//! Each task with limits gets the cgroup `swarmd/<task ID>`, in the v2 hierarchy or else in each v1
+//! controller. Without permission or controllers, creation fails and the caller decides whether to
+//! run the task unconstrained.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use rustix::process::{Pid, Signal};
 
-/// Where the kernel's groups are mounted.
 const ROOT: &str = "/sys/fs/cgroup";
-/// The group that holds those of all tasks.
+/// The parent cgroup of all tasks.
 const PARENT: &str = "swarmd";
-/// Length of the period in which a share of processor time is granted, 100 ms: the kernel's default.
+/// CFS period: the kernel's default of 100 ms.
 const CPU_PERIOD_US: i64 = 100_000;
-/// Smallest share the kernel grants, 1 ms per period.
+/// The kernel's minimum CFS quota.
 const CPU_QUOTA_MIN_US: i64 = 1_000;
-/// Rounds of killing what is in a group of version 1; each finds only what was forked in the one before.
+/// Maximum kill rounds on cgroup v1. Each catches the processes forked during the previous one.
 const KILL_ROUNDS: usize = 100;
 
-/// What a task may use at most; 0 means no limit.
+/// The resource limits of a task. 0 means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) memory_bytes: i64,
@@ -33,8 +32,8 @@ impl Limits {
         *self != Limits::default()
     }
 
-    /// Version 2: controller, file, value.
-    fn unified(&self) -> Vec<(&'static str, &'static str, String)> {
+    /// Returns the cgroup v2 settings as (controller, file, value).
+    fn v2_settings(&self) -> Vec<(&'static str, &'static str, String)> {
         let mut settings = Vec::new();
         if self.memory_bytes > 0 {
             settings.push(("memory", "memory.max", self.memory_bytes.to_string()));
@@ -49,8 +48,8 @@ impl Limits {
         settings
     }
 
-    /// Version 1: controller, file, value.
-    fn separate(&self) -> Vec<(&'static str, &'static str, String)> {
+    /// Returns the cgroup v1 settings as (controller, file, value).
+    fn v1_settings(&self) -> Vec<(&'static str, &'static str, String)> {
         let mut settings = Vec::new();
         if self.memory_bytes > 0 {
             let value = self.memory_bytes.to_string();
@@ -74,37 +73,36 @@ impl Limits {
     }
 }
 
-/// Creates the groups of a task and sets their limits. Returns the directories; the task is to join all
-/// of them. On an error nothing is left.
+/// Creates a task's cgroups and returns the directories it must join. Cleans up on error.
 pub(crate) fn create(task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>> {
     create_in(Path::new(ROOT), task_id, limits)
 }
 
 fn create_in(root: &Path, task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>> {
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     let result = if root.join("cgroup.controllers").exists() {
-        create_unified(root, task_id, limits, &mut made)
+        create_v2(root, task_id, limits, &mut created)
     } else {
-        create_separate(root, task_id, limits, &mut made)
+        create_v1(root, task_id, limits, &mut created)
     };
     match result {
-        Ok(()) => Ok(made),
+        Ok(()) => Ok(created),
         Err(error) => {
-            made.iter().for_each(|dir| remove(dir));
+            created.iter().for_each(|dir| remove(dir));
             Err(error)
         }
     }
 }
 
-fn create_unified(
+fn create_v2(
     root: &Path,
     task_id: &str,
     limits: &Limits,
-    made: &mut Vec<PathBuf>,
+    created: &mut Vec<PathBuf>,
 ) -> io::Result<()> {
     let parent = root.join(PARENT);
     create_dir(&parent)?;
-    let settings = limits.unified();
+    let settings = limits.v2_settings();
     for (controller, ..) in &settings {
         let enable = format!("+{controller}");
         write(&root.join("cgroup.subtree_control"), &enable)?;
@@ -112,19 +110,19 @@ fn create_unified(
     }
     let dir = parent.join(task_id);
     create_dir(&dir)?;
-    made.push(dir.clone());
+    created.push(dir.clone());
     settings
         .iter()
         .try_for_each(|(_, file, value)| write(&dir.join(file), value))
 }
 
-fn create_separate(
+fn create_v1(
     root: &Path,
     task_id: &str,
     limits: &Limits,
-    made: &mut Vec<PathBuf>,
+    created: &mut Vec<PathBuf>,
 ) -> io::Result<()> {
-    for (controller, file, value) in limits.separate() {
+    for (controller, file, value) in limits.v1_settings() {
         let hierarchy = root.join(controller);
         if !hierarchy.join("cgroup.procs").exists() {
             return Err(io::Error::new(
@@ -136,15 +134,15 @@ fn create_separate(
         create_dir(&parent)?;
         let dir = parent.join(task_id);
         create_dir(&dir)?;
-        if !made.contains(&dir) {
-            made.push(dir.clone());
+        if !created.contains(&dir) {
+            created.push(dir.clone());
         }
         write(&dir.join(file), &value)?;
     }
     Ok(())
 }
 
-/// The groups that a task has, whatever its limits were.
+/// Returns the existing cgroups of a task.
 pub(crate) fn of_task(task_id: &str) -> Vec<PathBuf> {
     let root = Path::new(ROOT);
     ["", "memory", "cpu", "pids"]
@@ -152,6 +150,12 @@ pub(crate) fn of_task(task_id: &str) -> Vec<PathBuf> {
         .map(|controller| root.join(controller).join(PARENT).join(task_id))
         .filter(|dir| dir.exists())
         .collect()
+}
+
+/// Opens `cgroup.procs` for writing, so that a child can join the cgroup.
+pub(crate) fn open_procs(dir: &Path) -> io::Result<std::os::fd::OwnedFd> {
+    let procs = dir.join("cgroup.procs");
+    Ok(fs::OpenOptions::new().write(true).open(procs)?.into())
 }
 
 /// Kills every process in a group.
@@ -169,38 +173,38 @@ pub(crate) fn kill_all(dir: &Path) {
             return;
         }
         for pid in pids {
-            // It may have ended meanwhile.
+            // The process may have exited already.
             let _ = rustix::process::kill_process(pid, Signal::KILL);
         }
     }
 }
 
-/// Removes a group that holds no process any more.
+/// Removes an empty cgroup.
 pub(crate) fn remove(dir: &Path) {
     if let Err(error) = fs::remove_dir(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::debug!(dir = %dir.display(), %error, "cannot remove a control group");
+        tracing::debug!(dir = %dir.display(), %error, "failed to remove cgroup");
     }
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(at(dir, error)),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(with_path(dir, error)),
         _ => Ok(()),
     }
 }
 
 fn write(file: &Path, value: &str) -> io::Result<()> {
-    // Not created if missing: a missing file means that there is no such limit.
+    // Do not create the file: its absence means that the limit is unsupported.
     fs::OpenOptions::new()
         .write(true)
         .open(file)
         .and_then(|mut file| io::Write::write_all(&mut file, value.as_bytes()))
-        .map_err(|error| at(file, error))
+        .map_err(|error| with_path(file, error))
 }
 
-fn at(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -214,8 +218,7 @@ mod tests {
         pids: 10,
     };
 
-    /// A directory that looks like a mounted hierarchy, except that files in new groups do not appear by
-    /// themselves.
+    /// Creates a control file, as the kernel would in a real hierarchy.
     fn touch(path: &Path) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "").unwrap();
@@ -234,9 +237,9 @@ mod tests {
         ] {
             touch(&root.path().join(file));
         }
-        let made = create_in(root.path(), "t", &LIMITS).unwrap();
-        assert_eq!(made, [root.path().join("swarmd/t")]);
-        let read = |file: &str| fs::read_to_string(made[0].join(file)).unwrap();
+        let created = create_in(root.path(), "t", &LIMITS).unwrap();
+        assert_eq!(created, [root.path().join("swarmd/t")]);
+        let read = |file: &str| fs::read_to_string(created[0].join(file)).unwrap();
         assert_eq!(read("memory.max"), "67108864");
         assert_eq!(read("cpu.max"), "150000 100000");
         assert_eq!(read("pids.max"), "10");
@@ -256,9 +259,9 @@ mod tests {
         ] {
             touch(&root.path().join(file));
         }
-        let made = create_in(root.path(), "t", &LIMITS).unwrap();
+        let created = create_in(root.path(), "t", &LIMITS).unwrap();
         assert_eq!(
-            made,
+            created,
             ["memory", "cpu", "pids"].map(|name| root.path().join(name).join("swarmd/t"))
         );
         let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_named() {
+    fn errors_name_missing_controller_or_file() {
         let root = tempfile::tempdir().unwrap();
         let error = create_in(root.path(), "t", &LIMITS)
             .unwrap_err()
@@ -280,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn tiny_shares_are_raised_to_what_the_kernel_takes() {
+    fn cpu_quota_is_raised_to_kernel_minimum() {
         let limits = Limits {
             nano_cpus: 1_000_000,
             ..Default::default()

@@ -1,4 +1,4 @@
-//! Runs one health check.
+//! Execution of a single health check.
 
 use std::io;
 use std::process::Child;
@@ -6,34 +6,35 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
-use super::record::{ProcessHandle, is_shortage};
+use super::record::{ProcessHandle, is_resource_exhaustion};
 use super::spawn::Spawn;
 
-/// Whether the check ended in time with code 0. An error says that none can be run now, whatever the task does.
+/// Returns whether the check exited with code 0 in time. An error means that the agent lacks the
+/// resources to run it, and says nothing about the task.
 pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     match try_run(spawn, timeout).await {
-        Err(error) if is_shortage(&error) => Err(error),
+        Err(error) if is_resource_exhaustion(&error) => Err(error),
         success => Ok(success.unwrap_or(false)),
     }
 }
 
 async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     let mut running = Running(spawn.start()?);
-    match tokio::time::timeout(timeout, running.ended()).await {
-        Ok(ended) => ended?,
+    match tokio::time::timeout(timeout, running.exited()).await {
+        Ok(exited) => exited?,
         Err(_) => return Ok(false),
     }
     Ok(running.0.wait()?.success())
 }
 
-/// A check that does not outlive our interest in it.
+/// A check process that is killed on drop.
 struct Running(Child);
 
 impl Running {
-    async fn ended(&mut self) -> io::Result<()> {
+    async fn exited(&mut self) -> io::Result<()> {
         let pid = Pid::from_child(&self.0);
         ProcessHandle(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
-            .ended()
+            .exited()
             .await
     }
 }
@@ -43,11 +44,11 @@ impl Drop for Running {
         if matches!(self.0.try_wait(), Ok(Some(_))) {
             return;
         }
-        // Not reaped yet, so its group cannot mean anything else.
+        // The child is not reaped yet, so its process group ID cannot have been reused.
         let pid = Pid::from_child(&self.0);
         let _ = rustix::process::kill_process_group(pid, Signal::KILL);
-        // Beside: one that hangs in the kernel, say on a dead disk, ends when that lets go of it. If there is no
-        // thread to be had, a zombie is left.
+        // Reap on another thread, since the process may be stuck in the kernel, for example on a
+        // dead disk. If no thread can be spawned, a zombie remains.
         let reap = move || rustix::process::waitpid(Some(pid), WaitOptions::empty());
         let _ = std::thread::Builder::new()
             .name("reap-check".to_owned())
@@ -65,8 +66,8 @@ mod tests {
 
     use super::*;
 
-    /// Set for a process of this test executable that is to be a check which cannot be killed.
-    const STUBBORN_VARIABLE: &str = "SWARM_TEST_STUBBORN";
+    /// Makes the test binary act as a check that survives the kill.
+    const UNKILLABLE_VARIABLE: &str = "SWARM_TEST_UNKILLABLE";
 
     fn shell(script: &str) -> Spawn {
         Spawn {
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn results() {
+    async fn only_timely_zero_exit_is_healthy() {
         let long = Duration::from_secs(60);
         let short = Duration::from_millis(50);
         assert!(run(shell("exit 0"), long).await.unwrap());
@@ -86,8 +87,8 @@ mod tests {
         assert!(!run(shell("sleep 60"), short).await.unwrap());
     }
 
-    /// Leaves the process group that is killed, and ends when its input does.
-    fn be_stubborn() {
+    /// Leaves the process group that gets killed, and exits when stdin closes.
+    fn run_unkillable() {
         let parent = rustix::process::getppid().unwrap();
         let group = rustix::process::getpgid(Some(parent)).unwrap();
         rustix::process::setpgid(None, Some(group)).unwrap();
@@ -98,18 +99,18 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_check_that_does_not_die() {
-        if std::env::var_os(STUBBORN_VARIABLE).is_some() {
-            return be_stubborn();
+    fn drop_does_not_wait_for_unkillable_check() {
+        if std::env::var_os(UNKILLABLE_VARIABLE).is_some() {
+            return run_unkillable();
         }
         let (mut ours, theirs) = UnixStream::pair().unwrap();
-        let name = "nobody_waits_for_a_check_that_does_not_die";
+        let name = "drop_does_not_wait_for_unkillable_check";
         let spawn = Spawn {
             args: vec![
                 format!("agent::exec::process::check::tests::{name}").into(),
                 "--exact".into(),
             ],
-            env: vec![(STUBBORN_VARIABLE.into(), "1".into())],
+            env: vec![(UNKILLABLE_VARIABLE.into(), "1".into())],
             stdin: Stdio::from(OwnedFd::from(theirs)),
             ..Spawn::new("/proc/self/exe")
         };
@@ -121,7 +122,7 @@ mod tests {
             let _ = done.send(());
         });
         let result = dropped.recv_timeout(Duration::from_secs(30));
-        // Only now does the check end.
+        // Let the check exit.
         drop(ours);
         result.unwrap();
     }

@@ -1,20 +1,19 @@
-//! Health checks of a task: when to run them, and what their results mean.
+//! Health check scheduling and evaluation.
 //!
-//! [`Tracker`] is the pure part. The rules are those of a container engine: a check that succeeds makes the
-//! task healthy; `retries` failures in a row make it unhealthy; failures before the first success do not
-//! count during the start period.
+//! The rules are Docker's: one success makes a task healthy, and `retries` consecutive failures
+//! make it unhealthy. During the start period, failures before the first success are ignored.
 
 use std::time::Duration;
 
 use crate::api::time;
 use crate::api::types::HealthConfig;
 
-/// What counts when a spec leaves it out, as with a container engine.
+/// Docker's defaults.
 const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
 
-/// A health check as it is to be run.
+/// A health check with defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Health {
     /// Program and arguments.
@@ -23,12 +22,12 @@ pub(crate) struct Health {
     pub(crate) timeout: Duration,
     pub(crate) retries: u32,
     pub(crate) start_period: Duration,
-    /// Pause between checks during the start period.
+    /// Interval during the start period.
     pub(crate) start_interval: Duration,
 }
 
 impl Health {
-    /// The check of a spec; `None` if there is none or it is switched off.
+    /// Parses a health config. Returns `None` if it is absent or disabled.
     pub(crate) fn of(config: Option<&HealthConfig>) -> Result<Option<Health>, String> {
         let Some(config) = config else {
             return Ok(None);
@@ -49,9 +48,11 @@ impl Health {
                 ));
             }
         };
-        let or = |span: Option<&prost_types::Duration>, default| match time::to_std_or_zero(span) {
+        let or = |duration: Option<&prost_types::Duration>, default| match time::to_std_or_zero(
+            duration,
+        ) {
             Duration::ZERO => default,
-            span => span,
+            duration => duration,
         };
         let interval = or(config.interval.as_ref(), INTERVAL);
         Ok(Some(Health {
@@ -68,21 +69,20 @@ impl Health {
     }
 }
 
-/// What the checks so far say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum HealthState {
     Starting,
     Healthy,
     Unhealthy,
 }
 
-/// Follows the results of a task's checks.
+/// The health state machine of a task.
 #[derive(Debug)]
 pub(crate) struct Tracker {
     retries: u32,
     start_period: Duration,
     failures: u32,
-    verdict: Verdict,
+    state: HealthState,
 }
 
 impl Tracker {
@@ -91,32 +91,32 @@ impl Tracker {
             retries: health.retries,
             start_period: health.start_period,
             failures: 0,
-            verdict: Verdict::Starting,
+            state: HealthState::Starting,
         }
     }
 
-    /// Takes the result of a check that began `age` after the task started.
-    pub(crate) fn observe(&mut self, success: bool, age: Duration) -> Verdict {
+    /// Records the result of a check that began `age` after the task started.
+    pub(crate) fn observe(&mut self, success: bool, age: Duration) -> HealthState {
         if success {
             self.failures = 0;
-            self.verdict = Verdict::Healthy;
-        } else if self.verdict != Verdict::Starting || age >= self.start_period {
+            self.state = HealthState::Healthy;
+        } else if self.state != HealthState::Starting || age >= self.start_period {
             self.failures += 1;
             if self.failures >= self.retries {
-                self.verdict = Verdict::Unhealthy;
+                self.state = HealthState::Unhealthy;
             }
         }
-        self.verdict
+        self.state
     }
 
-    /// Failures in a row that count.
+    /// Returns the number of consecutive counted failures.
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// Pause before the next check.
-    pub(crate) fn pause(&self, health: &Health, age: Duration) -> Duration {
-        if self.verdict == Verdict::Starting && age < self.start_period {
+    /// Returns the delay before the next check.
+    pub(crate) fn next_delay(&self, health: &Health, age: Duration) -> Duration {
+        if self.state == HealthState::Starting && age < self.start_period {
             health.start_interval
         } else {
             health.interval
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn forms() {
+    fn parses_test_forms() {
         assert_eq!(Health::of(None), Ok(None));
         assert_eq!(Health::of(Some(&config(&[]))), Ok(None));
         assert_eq!(Health::of(Some(&config(&["NONE"]))), Ok(None));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_start_period_forgives_until_the_first_success() {
+    fn start_period_ignores_failures_until_first_success() {
         let health = Health::of(Some(&HealthConfig {
             interval: seconds(10),
             retries: 2,
@@ -178,23 +178,23 @@ mod tests {
         let age = Duration::from_secs;
         let mut tracker = Tracker::new(&health);
         for n in 0..5 {
-            assert_eq!(tracker.observe(false, age(n)), Verdict::Starting);
-            assert_eq!(tracker.pause(&health, age(n)), age(1));
+            assert_eq!(tracker.observe(false, age(n)), HealthState::Starting);
+            assert_eq!(tracker.next_delay(&health, age(n)), age(1));
         }
-        assert_eq!(tracker.observe(true, age(6)), Verdict::Healthy);
-        assert_eq!(tracker.pause(&health, age(6)), age(10));
+        assert_eq!(tracker.observe(true, age(6)), HealthState::Healthy);
+        assert_eq!(tracker.next_delay(&health, age(6)), age(10));
         assert_eq!(
             tracker.observe(false, age(7)),
-            Verdict::Healthy,
-            "one is no more"
+            HealthState::Healthy,
+            "one failure is below the limit"
         );
-        assert_eq!(tracker.observe(true, age(8)), Verdict::Healthy);
-        assert_eq!(tracker.observe(false, age(9)), Verdict::Healthy);
-        assert_eq!(tracker.observe(false, age(10)), Verdict::Unhealthy);
+        assert_eq!(tracker.observe(true, age(8)), HealthState::Healthy);
+        assert_eq!(tracker.observe(false, age(9)), HealthState::Healthy);
+        assert_eq!(tracker.observe(false, age(10)), HealthState::Unhealthy);
         assert_eq!(tracker.failures(), 2);
 
         let mut late = Tracker::new(&health);
-        assert_eq!(late.observe(false, age(60)), Verdict::Starting);
-        assert_eq!(late.observe(false, age(61)), Verdict::Unhealthy);
+        assert_eq!(late.observe(false, age(60)), HealthState::Starting);
+        assert_eq!(late.observe(false, age(61)), HealthState::Unhealthy);
     }
 }

@@ -1,4 +1,4 @@
-//! Starts a task's program through a shim. Everything here blocks.
+//! Launching of a task's shim. All functions here block.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
@@ -10,42 +10,42 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags};
 
-use super::controller::ids;
 use super::plan::{Plan, PortPlan};
 use super::record::{BoundPort, ProcessHandle};
-use super::shim::{Answer, Order, encode_order};
-use super::site::{Site, disk_error};
-use super::spawn::{Apart, Spawn};
+use super::shim::{LaunchRequest, LaunchResponse, encode_request};
+use super::spawn::{Detach, Ids, Spawn};
+use super::users::Users;
+use super::workspace::{Workspace, disk_error};
 use super::{Inner, cgroup};
 use crate::agent::exec::TaskError;
 use crate::api::types::Task;
 
-/// Time for a shim to answer: it starts the program at once, but writes to a disk before.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Where programs are looked for if our own environment does not say.
+/// Timeout for the shim's response, which includes synced disk writes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Fallback when the agent has no `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Has a shim start the program, and returns its answer.
+/// Starts a shim for the task and returns its response.
 pub(crate) fn launch(
     inner: &Inner,
-    site: &Site,
+    workspace: &Workspace,
     task: &Task,
     plan: &Plan,
-) -> Result<Answer, TaskError> {
+) -> Result<LaunchResponse, TaskError> {
     let ports = bind_ports(&plan.ports)?;
     let key = inner
         .key
-        .log_key(&site.id)
+        .log_key(&workspace.id)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
-    let order = Order {
-        task_id: site.id.clone(),
-        control: site.control.0.clone(),
+    let request = LaunchRequest {
+        task_id: workspace.id.clone(),
+        control: workspace.control.0.clone(),
         argv: plan.argv.clone(),
-        env: environment(inner, site, task, plan, &ports),
-        dir: directory(site, plan),
+        env: environment(inner, workspace, task, plan, &ports),
+        dir: directory(workspace, plan),
         ids: ids(plan)?,
         limits: plan.resource_limits.clone(),
-        cgroups: cgroup::of_task(&site.id),
+        cgroups: cgroup::of_task(&workspace.id),
         stop_signal: plan.stop_signal,
         grace: plan.grace,
         ports,
@@ -53,20 +53,18 @@ pub(crate) fn launch(
         log_file_bytes_max: inner.config.log_file_bytes_max,
         log_files_max: inner.config.log_files_max,
     };
-    let order = encode_order(&order)
+    let request = encode_request(&request)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
-    hand_over(inner, &order).map_err(|error| match error.kind() {
-        // It may have got the order and gone on; the next try finds out.
+    spawn_shim(inner, &request).map_err(|error| match error.kind() {
+        // The shim may have started the task anyway. The retry will find out.
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => TaskError::Temporary(format!(
-            "process executor: the task's supervisor gave no answer: {error}"
+            "process executor: no response from the shim: {error}"
         )),
-        _ => TaskError::Temporary(format!(
-            "process executor: cannot start a supervisor for the task: {error}"
-        )),
+        _ => TaskError::Temporary(format!("process executor: cannot start the shim: {error}")),
     })
 }
 
-fn hand_over(inner: &Inner, order: &[u8]) -> io::Result<Answer> {
+fn spawn_shim(inner: &Inner, request: &[u8]) -> io::Result<LaunchResponse> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let shim = &inner.config.shim;
     let child = Spawn {
@@ -74,38 +72,38 @@ fn hand_over(inner: &Inner, order: &[u8]) -> io::Result<Answer> {
         args: shim.args.iter().map(Into::into).collect(),
         env: shim.env.clone(),
         stdin: Stdio::from(OwnedFd::from(theirs)),
-        apart: Apart::Session,
+        detach: Detach::Session,
         ..Spawn::new(&shim.program)
     }
     .start()?;
     reap_later(child);
-    ours.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    ours.write_all(order)?;
-    let mut answer = Vec::new();
-    ours.read_to_end(&mut answer)?;
-    if answer.is_empty() {
+    ours.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    ours.write_all(request)?;
+    let mut response = Vec::new();
+    ours.read_to_end(&mut response)?;
+    if response.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(serde_json::from_slice(&answer)?)
+    Ok(serde_json::from_slice(&response)?)
 }
 
-/// A shim is our child for as long as we live, and must not stay as a zombie when it has ended.
+/// Reaps the shim in the background when it exits, so that it does not remain a zombie.
 fn reap_later(mut child: Child) {
     let handle = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
     tokio::spawn(async move {
         if let Ok(handle) = handle
-            && ProcessHandle(handle).ended().await.is_ok()
+            && ProcessHandle(handle).exited().await.is_ok()
         {
-            // It has ended, so this does not wait.
+            // The child has exited, so this does not block.
             let _ = child.wait();
         }
     });
 }
 
-/// The whole environment of a task's program.
+/// Returns the complete environment of a task's process.
 pub(crate) fn environment(
     inner: &Inner,
-    site: &Site,
+    workspace: &Workspace,
     task: &Task,
     plan: &Plan,
     ports: &[BoundPort],
@@ -119,8 +117,8 @@ pub(crate) fn environment(
         ("SWARM_TASK_NAME", plan.context.task_name.clone()),
         ("SWARM_SERVICE_NAME", plan.context.service_name.clone()),
         ("SWARM_NODE_ID", inner.config.node_id.clone()),
-        ("SWARM_TASK_DIR", text(site.dir.clone())),
-        ("SWARM_SECRETS_DIR", text(site.dir.join("secrets"))),
+        ("SWARM_TASK_DIR", text(workspace.dir.clone())),
+        ("SWARM_SECRETS_DIR", text(workspace.dir.join("secrets"))),
     ];
     all.extend(own.map(|(name, value)| (name.to_owned(), value)));
     for port in ports {
@@ -131,12 +129,12 @@ pub(crate) fn environment(
     all.into_iter().collect()
 }
 
-/// Where the program starts.
-pub(crate) fn directory(site: &Site, plan: &Plan) -> PathBuf {
-    plan.dir.clone().unwrap_or_else(|| site.dir.clone())
+/// Returns the working directory.
+pub(crate) fn directory(workspace: &Workspace, plan: &Plan) -> PathBuf {
+    plan.dir.clone().unwrap_or_else(|| workspace.dir.clone())
 }
 
-/// Settles which ports the task uses. Free ones are found by asking the kernel; the program binds them.
+/// Chooses the task's host ports, asking the kernel for free ones. The task binds them itself.
 fn bind_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
     let mut held: Vec<Box<dyn std::any::Any>> = Vec::new();
     let mut ports = Vec::with_capacity(plans.len());
@@ -155,7 +153,7 @@ fn bind_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
     Ok(ports)
 }
 
-/// A free port. Its socket is held until all ports are settled, so that none is found twice.
+/// Finds a free port. Its socket is kept in `held`, so that no port is chosen twice.
 fn free_port(udp: bool, held: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
     let any = ("0.0.0.0", 0);
     let port = if udp {
@@ -170,4 +168,29 @@ fn free_port(udp: bool, held: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u3
         port
     };
     Ok(u32::from(port))
+}
+
+/// Resolves the task's user and groups. Returns `None` to keep the agent's.
+pub(crate) fn ids(plan: &Plan) -> Result<Option<Ids>, TaskError> {
+    if plan.user.is_empty() && plan.groups.is_empty() {
+        return Ok(None);
+    }
+    let reject = |reason: String| TaskError::Fatal(format!("process executor: {reason}"));
+    let own = rustix::process::geteuid().as_raw();
+    let user = match plan.user.as_str() {
+        "" => own.to_string(),
+        user => user.to_owned(),
+    };
+    let users = Users::read().map_err(|error| disk_error("read the user database", &error))?;
+    let ids = users.ids(&user, &plan.groups).map_err(reject)?;
+    if own != 0 {
+        let gid = rustix::process::getegid().as_raw();
+        if ids.uid == own && (ids.gid == gid || !user.contains(':')) && plan.groups.is_empty() {
+            return Ok(None);
+        }
+        return Err(reject(format!(
+            "only root can run a task as user {user:?} with other groups"
+        )));
+    }
+    Ok(Some(ids))
 }

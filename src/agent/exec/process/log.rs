@@ -1,18 +1,17 @@
-//! The log of one task: what it wrote to standard output and error, sealed, bounded, rotated.
+//! The encrypted, rotated log of a task's stdout and stderr.
 //!
-//! Files `<n>.log` in the task's log directory, numbered from 1; each is a sequence of frames, a frame is
-//! a 4-byte little-endian length and that many sealed bytes, and a frame opens to whole entries:
+//! The log is a series of files `<n>.log`, numbered from 1. A file is a sequence of frames, each a
+//! 4-byte little-endian length followed by sealed bytes. A frame holds complete entries:
 //!
 //! ```text
-//! time 8 (ns since 1970, LE) | stream 1 | partial 1 | length 4 (LE) | text
+//! time 8 (Unix ns, LE) | stream 1 | partial 1 | length 4 (LE) | text
 //! ```
 //!
-//! A new file is begun when the current one is full, and the oldest goes when there are too many. Frames
-//! are bound to task, file and position, so that none can be moved or left out unnoticed; a frame cut off
-//! at the end of a file (the writer was killed) ends that file.
+//! Frames are authenticated with their task, file and position, so moving or dropping one is
+//! detected. A truncated frame, left by a killed writer, ends its file.
 //!
-//! If the disk refuses a frame, its lines are lost and counted, and the next frame says so: a task must
-//! not stand still because nobody can keep its log.
+//! If a write fails, its lines are dropped and the next frame reports how many. Logging must never
+//! block the task.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -25,27 +24,27 @@ use crate::api::types::LogStream;
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
 use crate::storage::files;
 
-/// Longest piece of a line in one entry, 16 KiB; longer lines are split.
+/// Maximum text per entry. Longer lines are split.
 const ENTRY_BYTES_MAX: usize = 16 << 10;
-/// Largest sealed frame: what one read from a pipe can give, with entry heads, and then some.
+/// Maximum sealed frame size: well above one pipe read plus its entry headers.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// Time, stream, partial flag, length.
 const ENTRY_HEAD_BYTES: usize = 8 + 1 + 1 + 4;
 /// File bytes after which a cursor returns its batch.
 const BATCH_BYTES: u64 = 64 << 10;
 
-/// Where and how a task's log is kept.
+/// The location and retention of a task log.
 #[derive(Debug, Clone)]
 pub struct LogConfig {
     pub dir: PathBuf,
     pub task_id: String,
-    /// Size at which the next file is begun.
+    /// Size at which the log rotates.
     pub file_bytes_max: u64,
     /// Files kept.
     pub files_max: u64,
 }
 
-/// Writes the log of a task.
+/// The writer of a task log.
 pub(crate) struct LogWriter {
     config: LogConfig,
     sealer: Sealer,
@@ -53,14 +52,14 @@ pub(crate) struct LogWriter {
     frames: u64,
     bytes: u64,
     file: File,
-    /// What has no line end yet, per stream.
+    /// The unterminated line of each stream.
     open_lines: [Vec<u8>; 2],
-    /// Entries that the disk refused since the last frame it took.
+    /// Entries dropped since the last successful write.
     lost: u64,
 }
 
 impl LogWriter {
-    /// Begins a new file after those that exist.
+    /// Starts a new file after the existing ones.
     pub(crate) fn open(config: LogConfig, key: Dek) -> io::Result<LogWriter> {
         files::create_directory(&config.dir, 0o700)?;
         let number = numbers(&config.dir)?.last().copied().unwrap_or(0) + 1;
@@ -76,15 +75,15 @@ impl LogWriter {
         })
     }
 
-    /// Takes what was read from a stream.
+    /// Appends raw output from a stream.
     pub(crate) fn write(&mut self, stream: LogStream, data: &[u8]) {
         let index = usize::from(stream == LogStream::Stderr);
         let mut line = std::mem::take(&mut self.open_lines[index]);
         let mut frame = Frame::new(stream);
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(piece);
-            let ended = line.last() == Some(&b'\n');
-            if ended {
+            let exited = line.last() == Some(&b'\n');
+            if exited {
                 line.pop();
             }
             while line.len() > ENTRY_BYTES_MAX {
@@ -92,7 +91,7 @@ impl LogWriter {
                 frame.push(&line, true);
                 line = rest;
             }
-            if ended {
+            if exited {
                 frame.push(&line, false);
                 line.clear();
             }
@@ -101,7 +100,7 @@ impl LogWriter {
         self.write_frame(frame);
     }
 
-    /// The stream has ended: what has no line end is a line all the same.
+    /// Flushes the unterminated line of a stream that has closed.
     pub(crate) fn end(&mut self, stream: LogStream) {
         let index = usize::from(stream == LogStream::Stderr);
         let line = std::mem::take(&mut self.open_lines[index]);
@@ -139,7 +138,7 @@ impl LogWriter {
         let mut record = length.to_le_bytes().to_vec();
         record.extend_from_slice(&sealed);
         if let Err(error) = self.file.write_all(&record) {
-            // A frame cut short would end the file for every reader.
+            // Remove the partial frame, which would hide all later ones from readers.
             self.file.set_len(self.bytes)?;
             return Err(error);
         }
@@ -162,7 +161,7 @@ impl LogWriter {
     }
 }
 
-/// Entries of one stream on their way into the file.
+/// A frame being built from one stream's entries.
 struct Frame {
     time_ns: i64,
     stream: LogStream,
@@ -271,7 +270,7 @@ fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     }
     let length = u32::from_le_bytes(length);
     if length > FRAME_BYTES_MAX {
-        return Err(damaged("a frame is too long"));
+        return Err(corrupt("frame too long"));
     }
     let mut sealed = vec![0; length as usize];
     match file.read_exact(&mut sealed) {
@@ -291,7 +290,7 @@ fn end_or(error: io::Error) -> io::Result<Option<Vec<u8>>> {
 fn parse(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::new();
     while !body.is_empty() {
-        let short = || damaged("an entry is cut short");
+        let short = || corrupt("truncated entry");
         let (head, rest) = body.split_at_checked(ENTRY_HEAD_BYTES).ok_or_else(short)?;
         let (time, head) = head.split_first_chunk().ok_or_else(short)?;
         let (length, _) = head[2..].split_first_chunk().ok_or_else(short)?;
@@ -308,10 +307,10 @@ fn parse(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
     Ok(entries)
 }
 
-fn damaged(reason: &str) -> io::Error {
+fn corrupt(reason: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("the task's log is damaged: {reason}"),
+        format!("task log is corrupt: {reason}"),
     )
 }
 
@@ -319,7 +318,7 @@ fn sealer(task_id: &str, key: Dek) -> Result<Sealer, SealError> {
     Sealer::new(DekRing::single(key), task_id.as_bytes(), "task log")
 }
 
-/// Names a frame by file number and position.
+/// Returns the associated data that binds a frame to its file and position.
 fn name(number: u64, position: u64) -> [u8; 16] {
     let mut name = [0; 16];
     name[..8].copy_from_slice(&number.to_be_bytes());
@@ -327,7 +326,7 @@ fn name(number: u64, position: u64) -> [u8; 16] {
     name
 }
 
-/// Numbers of the files there are, in order.
+/// Returns the numbers of the existing files in ascending order.
 fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -344,7 +343,7 @@ fn file_path(dir: &Path, number: u64) -> PathBuf {
 }
 
 fn create(dir: &Path, number: u64) -> io::Result<File> {
-    // Appending, so that the frame after one that was cut off begins where that began.
+    // Append mode, so that writes continue at the new end after a truncation.
     OpenOptions::new()
         .append(true)
         .create_new(true)
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_back_per_stream() {
+    fn lines_are_assembled_per_stream() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         let mut log = LogWriter::open(config.clone(), key()).unwrap();
@@ -453,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_files_of_so_much_are_kept() {
+    fn rotation_bounds_file_size_and_count() {
         let dir = tempfile::tempdir().unwrap();
         let config = LogConfig {
             file_bytes_max: 2000,
@@ -477,12 +476,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_leaves_no_hole() {
+    fn partial_write_leaves_no_gap() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         let mut log = LogWriter::open(config.clone(), key()).unwrap();
         log.write(LogStream::Stdout, b"one\n");
-        // What `append` does when the disk takes only the beginning of a frame.
+        // Simulate how `append` handles a partial write.
         log.file.write_all(b"the beginning").unwrap();
         log.file.set_len(log.bytes).unwrap();
         log.write(LogStream::Stdout, b"two\n");
@@ -490,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cut_short_ends_its_file_and_a_changed_one_is_an_error() {
+    fn truncation_is_tolerated_and_tampering_detected() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         let mut log = LogWriter::open(config.clone(), key()).unwrap();
@@ -498,18 +497,18 @@ mod tests {
         log.write(LogStream::Stdout, b"two\n");
         drop(log);
         let path = config.dir.join("1.log");
-        let whole = std::fs::read(&path).unwrap();
-        std::fs::write(&path, &whole[..whole.len() - 1]).unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        std::fs::write(&path, &intact[..intact.len() - 1]).unwrap();
         assert_eq!(read_all(&config), ["out one"]);
 
-        // A later writer begins a file of its own.
+        // A new writer starts a new file.
         let mut log = LogWriter::open(config.clone(), key()).unwrap();
         log.write(LogStream::Stdout, b"three\n");
         assert_eq!(read_all(&config), ["out one", "out three"]);
 
-        // Leaving the first frame out is noticed.
-        let first = 4 + u32::from_le_bytes(whole[..4].try_into().unwrap()) as usize;
-        std::fs::write(&path, &whole[first..]).unwrap();
+        // Dropping the first frame is detected.
+        let first = 4 + u32::from_le_bytes(intact[..4].try_into().unwrap()) as usize;
+        std::fs::write(&path, &intact[first..]).unwrap();
         assert!(cursor(&config).read().is_err());
     }
 }

@@ -1,17 +1,17 @@
-//! The driver `process`: runs tasks as programs of this host, no container engine needed.
+//! The `process` executor, which runs tasks as host processes without a container engine.
 //!
-//! Only tasks whose image is exactly `host` run here. Each gets a *shim* ([`shim`]), a small
-//! process of its own that outlives the agent: stopping, upgrading or killing `swarmd` does not touch a
-//! task, and the next agent takes up where the last one was.
+//! It accepts only tasks whose image is `host`. Each task has a [`shim`], a small supervisor
+//! process that outlives the agent. Stopping, upgrading or killing `swarmd` therefore does not
+//! affect tasks, and the next agent reattaches to them.
 //!
 //! ```text
-//! agent ── order through a socket ──▶ shim ── fork, exec ──▶ program (own process group, own rights)
-//!   ▲                                  │ log, sealed and rotated ◀── stdout, stderr
-//!   └── shim.json, exit.json ◀─────────┘
+//! agent ── request on a socket ──▶ shim ── fork, exec ──▶ process (own group and user)
+//!   ▲                               │ sealed, rotated log ◀── stdout, stderr
+//!   └──── shim.json, exit.json ◀────┘
 //! ```
 //!
-//! What a program gets is exactly what the spec says: its environment, its rights, no descriptor of ours.
-//! Secrets lie in memory only, and nothing a person wrote is readable in the state directory.
+//! A process gets the environment and user in its spec and inherits no file descriptors. Secrets
+//! are written only to a tmpfs, and the state directory holds no user data in plaintext.
 
 mod cgroup;
 mod check;
@@ -23,11 +23,11 @@ mod payload;
 mod plan;
 mod record;
 pub mod shim;
-mod site;
 pub mod spawn;
 #[cfg(test)]
 mod tests;
 mod users;
+mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -38,7 +38,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::{Controller, Executor, ExecutorError, LogCursor, TaskError};
-use crate::agent::dependencies::Dependencies;
+use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::key::WorkerKey;
 use crate::agent::machine;
 use crate::api::types::{
@@ -46,21 +46,21 @@ use crate::api::types::{
 };
 use crate::storage::files;
 use controller::ProcessController;
-use site::Roots;
+use workspace::Roots;
 
 pub use plan::{HOST_IMAGE, Strictness};
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
-/// Size of a log file before the next is begun, and files kept.
+/// Default rotation size and number of log files.
 pub const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
 pub const LOG_FILES_MAX: u64 = 3;
-/// Below this, as root, lie the directories of tasks.
+/// Default parent of the task directories when running as root.
 const RUN_DIR: &str = "/run/swarmd";
-/// File system types that are in memory only, as `statfs` names them.
+/// `statfs` types of the in-memory file systems.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
-/// How a shim is started.
+/// The command that starts a shim.
 #[derive(Debug, Clone)]
 pub struct ShimCommand {
     pub program: PathBuf,
@@ -69,7 +69,7 @@ pub struct ShimCommand {
 }
 
 impl Default for ShimCommand {
-    /// This same executable, even if its file was replaced meanwhile.
+    /// Returns the running executable, even if its file has been replaced.
     fn default() -> ShimCommand {
         ShimCommand {
             program: PathBuf::from("/proc/self/exe"),
@@ -79,15 +79,15 @@ impl Default for ShimCommand {
     }
 }
 
-/// Settings of the driver.
+/// The configuration of a [`ProcessExecutor`].
 #[derive(Debug, Clone)]
 pub struct ProcessConfig {
     pub node_id: String,
     /// `<state directory>/worker`.
     pub worker_dir: PathBuf,
-    /// Where the directories of tasks go, on a tmpfs. `None`: `/run/swarmd` as root if that is one.
+    /// A tmpfs directory for task files. For root it defaults to `/run/swarmd`, if on a tmpfs.
     pub task_tmpfs: Option<PathBuf>,
-    /// Labels of the engine, as operators set them per node.
+    /// Engine labels set by the operator.
     pub engine_labels: BTreeMap<String, String>,
     pub generic_resources: Vec<GenericResource>,
     pub strictness: Strictness,
@@ -97,7 +97,7 @@ pub struct ProcessConfig {
 }
 
 impl ProcessConfig {
-    /// The defaults for a node.
+    /// Returns the default configuration for a node.
     pub fn new(node_id: impl Into<String>, worker_dir: impl Into<PathBuf>) -> ProcessConfig {
         ProcessConfig {
             node_id: node_id.into(),
@@ -113,7 +113,7 @@ impl ProcessConfig {
     }
 }
 
-/// What all controllers share.
+/// The state shared by all controllers.
 pub(crate) struct Inner {
     config: ProcessConfig,
     roots: Roots,
@@ -121,19 +121,20 @@ pub(crate) struct Inner {
     dependencies: Arc<Dependencies>,
 }
 
-/// The driver.
+/// An executor that runs tasks as host processes.
 pub struct ProcessExecutor {
     inner: Arc<Inner>,
 }
 
 impl ProcessExecutor {
-    /// Settles where tasks live. `dependencies` is the same that the agent gets.
+    /// Creates the executor and its directories. `dependencies` must be shared with the agent.
     pub fn new(
         config: ProcessConfig,
         key: WorkerKey,
         dependencies: Arc<Dependencies>,
     ) -> Result<ProcessExecutor, ExecutorError> {
-        let roots = roots(&config).map_err(|error| failure("find a place for tasks", &error))?;
+        let roots =
+            roots(&config).map_err(|error| failure("create the task directories", &error))?;
         if !roots.volatile {
             tracing::warn!(
                 directory = %roots.tasks.display(),
@@ -151,12 +152,12 @@ impl ProcessExecutor {
     }
 }
 
-/// Where tasks live. A directory that was asked for must be what it is meant to be.
+/// Chooses and creates the root directories. An explicit `task_tmpfs` must be a tmpfs.
 fn roots(config: &ProcessConfig) -> io::Result<Roots> {
     let control = config.worker_dir.join("run");
     files::create_directory(&control, 0o700)?;
     let volatile = |root: &Path| -> io::Result<Roots> {
-        // Tasks of other users pass through, but do not look around.
+        // Other users' tasks may traverse these directories but not list them.
         files::create_directory(root, 0o711)?;
         let tasks = root.join(&config.node_id);
         files::create_directory(&tasks, 0o711)?;
@@ -206,7 +207,7 @@ fn failure(attempt: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
     }
 }
 
-/// The machine, and what this driver offers on it.
+/// Describes the host and this executor's plugins.
 fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     let mut description =
         machine::describe().map_err(|error| failure("describe this machine", &error))?;
@@ -220,7 +221,7 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     description.engine = Some(EngineDescription {
         engine_version: machine::engine_version(),
         labels: config.engine_labels.clone(),
-        // Sorted by type, then name. Without a list the scheduler takes a node to have every plugin.
+        // Sorted by type and name. The scheduler treats an empty list as having every plugin.
         plugins: vec![
             plugin("Executor", "process"),
             plugin("Log", "local"),
@@ -236,27 +237,27 @@ impl Executor for ProcessExecutor {
     }
 
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        let made = || {
-            let site = self.inner.roots.site(&task.id).ok_or_else(|| {
-                TaskError::Fatal(format!("process executor: {:?} is no task ID", task.id))
+        let create = || {
+            let workspace = self.inner.roots.workspace(&task.id).ok_or_else(|| {
+                TaskError::Fatal(format!("process executor: invalid task ID {:?}", task.id))
             })?;
             let node = describe(&self.inner.config)
                 .map_err(|error| TaskError::Temporary(error.to_string()))?;
             let plan = plan::plan(&task, &node, self.inner.config.strictness);
-            // What was begun under other rules still has to be waited for, stopped and removed.
+            // A task started under another configuration must still be stopped and removed.
             if let Err(error) = &plan
-                && !site.control.0.exists()
+                && !workspace.control.0.exists()
             {
                 return Err(error.clone());
             }
-            let controller = ProcessController::new(self.inner.clone(), task, site, plan);
+            let controller = ProcessController::new(self.inner.clone(), task, workspace, plan);
             Ok(Arc::new(controller) as Arc<dyn Controller>)
         };
-        Box::pin(std::future::ready(made()))
+        Box::pin(std::future::ready(create()))
     }
 
     fn log(&self, task_id: &str) -> Option<Box<dyn LogCursor>> {
-        let dir = self.inner.roots.site(task_id)?.control.log_dir();
+        let dir = self.inner.roots.workspace(task_id)?.control.log_dir();
         let key = self.inner.key.log_key(task_id).ok()?;
         Some(Box::new(log::FileCursor::new(dir, task_id, key).ok()?))
     }
@@ -264,28 +265,27 @@ impl Executor for ProcessExecutor {
     fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         let inner = self.inner.clone();
         Box::pin(async move {
-            let strangers = inner.roots.all();
-            for site in strangers {
-                if task_ids.contains(&site.id) {
+            for workspace in inner.roots.all() {
+                if task_ids.contains(&workspace.id) {
                     continue;
                 }
-                tracing::warn!(task = %site.id, "removing what is left of a task that is not assigned to this node");
-                // Beside: whoever calls has other tasks to look after.
-                tokio::spawn(remove_stranger(site));
+                tracing::warn!(task = %workspace.id, "removing unassigned task");
+                // In the background, so that other tasks are not delayed.
+                tokio::spawn(remove_unassigned(workspace));
             }
         })
     }
 }
 
-async fn remove_stranger(site: site::Site) {
-    let removed = match site.stop(rustix::process::Signal::TERM).await {
+async fn remove_unassigned(workspace: workspace::Workspace) {
+    let removed = match workspace.stop(rustix::process::Signal::TERM).await {
         Ok(_) => {
-            let place = site.clone();
-            controller::blocking(move || place.delete()).await
+            let owned = workspace.clone();
+            workspace::blocking(move || owned.delete()).await
         }
         Err(error) => Err(error),
     };
     if let Err(error) = removed {
-        tracing::warn!(task = %site.id, %error, "cannot remove it; the next complete list of assignments tries again");
+        tracing::warn!(task = %workspace.id, %error, "failed to remove unassigned task; will retry on the next complete assignment set");
     }
 }

@@ -1,19 +1,19 @@
-//! Secrets and configs of a task as files: payloads, with their templates expanded.
+//! The contents of a task's secret and config files, with templates expanded.
 //!
-//! A config into which a secret was inserted is as sensitive as the secret.
+//! A config that includes a secret is treated as a secret.
 
 use std::cell::{Cell, RefCell};
 
 use super::plan::{FilePlan, Plan};
-use crate::agent::dependencies::TaskDependencies;
 use crate::agent::exec::TaskError;
+use crate::agent::exec::dependencies::TaskDependencies;
 use crate::api::template::{Context, Expander, Functions};
 use crate::api::types::Driver;
 
-/// The one template language.
+/// The only supported template driver.
 const GOLANG: &str = "golang";
 
-/// Which kind of object a file comes from.
+/// The source object of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Secret,
@@ -21,7 +21,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Name of the object, and of the directory its files are in (with an `s`).
+    /// Returns the kind's name. Its plural is the name of the directory.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Secret => "secret",
@@ -36,18 +36,18 @@ pub(crate) struct Payload {
     pub(crate) kind: Kind,
     pub(crate) file: FilePlan,
     pub(crate) data: Vec<u8>,
-    /// Must not get onto a disk.
+    /// Whether the file must stay off persistent storage.
     pub(crate) sensitive: bool,
 }
 
-/// All files of a task, as they are planned.
+/// Iterates over the planned files of a task.
 pub(crate) fn files(plan: &Plan) -> impl Iterator<Item = (Kind, &FilePlan)> {
     let secrets = plan.secrets.iter().map(|file| (Kind::Secret, file));
     let configs = plan.configs.iter().map(|file| (Kind::Config, file));
     secrets.chain(configs)
 }
 
-/// All files of a task.
+/// Resolves the contents of all of a task's files.
 pub(crate) fn payloads(
     plan: &Plan,
     dependencies: &TaskDependencies,
@@ -91,7 +91,7 @@ fn payload(
     Ok(payload)
 }
 
-/// The payload as stored, and how it is to be expanded.
+/// Returns the unexpanded data and its template driver.
 fn raw(
     kind: Kind,
     id: &str,
@@ -111,13 +111,13 @@ fn raw(
     })
 }
 
-/// The expanded text, and whether a secret is in it. An error is the reason as engines word it.
+/// Expands a template and returns whether it used a secret. Errors use Docker's wording.
 fn expand(
     text: &str,
     plan: &Plan,
     dependencies: &TaskDependencies,
 ) -> Result<(String, bool), String> {
-    // Engines expand payloads without a description of the node.
+    // Docker expands payloads without the node description.
     let context = Context {
         node_hostname: String::new(),
         node_os: String::new(),
@@ -133,9 +133,7 @@ fn expand(
     let expanded = Expander::with_functions(&context, &functions).expand(text);
     match expanded {
         Ok(Some(expanded)) => Ok((expanded, functions.used_secret.get())),
-        Ok(None) => {
-            Err("template: it uses a part of the language that is not known here".to_owned())
-        }
+        Ok(None) => Err("template: unsupported syntax".to_owned()),
         Err(error) => Err(match functions.failure.into_inner() {
             Some(failure) => failure.describe(text),
             None => error.to_string(),
@@ -143,7 +141,7 @@ fn expand(
     }
 }
 
-/// A call that failed.
+/// A failed template function call.
 struct Failure {
     function: String,
     argument: String,
@@ -151,7 +149,7 @@ struct Failure {
 }
 
 impl Failure {
-    /// The failure with its place in the template: line, and bytes before it in that line.
+    /// Formats the error as Go does, with its line and byte column.
     fn describe(&self, template: &str) -> String {
         let call = format!("{} {:?}", self.function, self.argument);
         let at = template
@@ -176,7 +174,7 @@ struct PayloadFunctions<'a> {
 }
 
 impl PayloadFunctions<'_> {
-    /// Another payload of the task, by its target file name, as it is stored.
+    /// Returns the unexpanded data of the task's secret or config with this target name.
     fn insert(&self, kind: Kind, target: &str) -> Result<String, String> {
         let files = match kind {
             Kind::Secret => &self.plan.secrets,
@@ -211,7 +209,7 @@ impl Functions for PayloadFunctions<'_> {
 
     fn call(&self, name: &str, arguments: &[&str]) -> Result<String, String> {
         let [argument] = arguments else {
-            return Err(format!("wants one argument, got {}", arguments.len()));
+            return Err(format!("expected one argument, got {}", arguments.len()));
         };
         let result = match name {
             "secret" => self.insert(Kind::Secret, argument),
@@ -234,7 +232,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::agent::dependencies::Dependencies;
+    use crate::agent::exec::dependencies::Dependencies;
     use crate::agent::exec::process::plan::{Strictness, plan};
     use crate::api::types::assignment::Item;
     use crate::api::types::task_spec::Runtime;
@@ -259,7 +257,8 @@ mod tests {
         })
     }
 
-    /// Expands a config `c` beside a secret with target `word`, another with bytes, and a config `raw`.
+    /// Expands a config in a task that also has the secrets `word` and `bytes` and the config
+    /// `raw`.
     fn expanded(template: &str, language: &str) -> Result<Payload, TaskError> {
         let secrets = [
             ("s", "word", &b"{{not expanded}}"[..]),
@@ -350,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn functions_of_payloads() {
+    fn template_functions() {
         for (template, text, sensitive) in [
             ("plain", "plain", false),
             ("{{.Task.Name}} {{.Task.Slot}}", "web.1.t 1", false),
@@ -371,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_payloads() {
+    fn template_errors() {
         let error =
             |template: &str, language: &str| expanded(template, language).unwrap_err().to_string();
         assert_eq!(error("x", "jinja"), "unrecognized template type");
@@ -387,7 +386,7 @@ mod tests {
         );
         let text = error("{{secret \"bytes\"}}", "golang");
         assert!(text.ends_with("secret target bytes is not text"), "{text}");
-        assert!(error("{{env}}", "golang").contains("wants one argument, got 0"));
+        assert!(error("{{env}}", "golang").contains("expected one argument, got 0"));
         assert!(error("{{nofunction}}", "golang").contains("not defined"));
     }
 }

@@ -1,7 +1,7 @@
-//! From a task to what has to be done for it: everything that can be decided without touching the disk.
+//! Translation of a task spec into a launch plan, without I/O.
 //!
-//! A task that asks for something this driver cannot give is refused here, by name. What is asked for as
-//! a limit and may not be enforceable on this machine is not decided here but reported as a warning.
+//! Unsupported features are rejected here by name. Whether resource limits can be enforced depends
+//! on the host and is decided during preparation.
 
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -19,17 +19,17 @@ use crate::api::types::{
 };
 use crate::api::{naming, time};
 
-/// The one image name that stands for "a program of this host".
+/// The image name that selects a host process.
 pub const HOST_IMAGE: &str = "host";
-/// Time between the polite signal and the kill if a spec names none.
+/// Default time between the stop signal and `SIGKILL`.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How strictly what cannot be given is refused.
+/// The handling of features that the executor cannot provide.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Strictness {
-    /// Refuse a task whose limits cannot be enforced, instead of warning.
+    /// Reject a task whose limits cannot be enforced, instead of warning.
     pub strict_limits: bool,
-    /// Ignore tmpfs mounts with a warning, instead of refusing the task.
+    /// Ignore tmpfs mounts with a warning, instead of rejecting the task.
     pub lenient_mounts: bool,
 }
 
@@ -39,32 +39,32 @@ pub(crate) struct FilePlan {
     pub(crate) id: String,
     /// The name in the spec, by which templates refer to it.
     pub(crate) target: String,
-    /// Below `secrets` or `configs` of the task's directory.
+    /// Path relative to the task's `secrets` or `configs` directory.
     pub(crate) path: PathBuf,
     pub(crate) uid: Option<u32>,
     pub(crate) gid: Option<u32>,
     pub(crate) mode: u32,
 }
 
-/// A port that the task wants on the node itself.
+/// A requested host port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PortPlan {
     pub(crate) target: u32,
-    /// 0 for any free one.
+    /// 0 selects a free port.
     pub(crate) published: u32,
     pub(crate) protocol: i32,
 }
 
-/// All that has to be done for a task.
+/// The validated launch parameters of a task.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Plan {
     pub(crate) argv: Vec<String>,
-    /// Of the spec, expanded; what the driver adds comes later.
+    /// The spec's expanded environment, without the variables that the executor adds.
     pub(crate) env: Vec<(String, String)>,
     pub(crate) dir: Option<PathBuf>,
-    /// Of the spec as it is, for templates in payloads.
+    /// The spec's unexpanded environment, for payload templates.
     pub(crate) spec_env: Vec<String>,
-    /// As in the spec; names are looked up when the task starts.
+    /// User and groups as in the spec. Names are resolved when the task starts.
     pub(crate) user: String,
     pub(crate) groups: Vec<String>,
     pub(crate) resource_limits: Vec<ResourceLimit>,
@@ -76,15 +76,15 @@ pub(crate) struct Plan {
     pub(crate) configs: Vec<FilePlan>,
     pub(crate) ports: Vec<PortPlan>,
     pub(crate) warnings: Vec<String>,
-    /// What templates may ask for.
+    /// The template context.
     pub(crate) context: Context,
 }
 
-fn refused(reason: impl std::fmt::Display) -> TaskError {
+fn rejected(reason: impl std::fmt::Display) -> TaskError {
     TaskError::Fatal(format!("process executor: {reason}"))
 }
 
-/// The plan of a task, or why it cannot run here.
+/// Builds the plan for a task, or explains why it cannot run here.
 pub(crate) fn plan(
     task: &Task,
     node: &NodeDescription,
@@ -92,11 +92,12 @@ pub(crate) fn plan(
 ) -> Result<Plan, TaskError> {
     let spec = task.spec.as_ref();
     let Some(Runtime::Container(container)) = spec.and_then(|spec| spec.runtime.as_ref()) else {
-        return Err(refused("only container specs can run on this node"));
+        return Err(rejected("only container specs can run on this node"));
     };
     if container.image != HOST_IMAGE {
-        return Err(refused(format!(
-            "image {:?} needs a container engine; this node only runs programs of its host (image \"{HOST_IMAGE}\")",
+        return Err(rejected(format!(
+            "image {:?} needs a container engine; this node runs only host processes (image \
+             \"{HOST_IMAGE}\")",
             container.image
         )));
     }
@@ -108,14 +109,14 @@ pub(crate) fn plan(
         return Err(TaskError::fatal("process: no command"));
     }
     let mut warnings = Vec::new();
-    refuse_unsupported(task, &container)?;
+    reject_unsupported(task, &container)?;
     check_mounts(&container, strictness, &mut warnings)?;
     let resources = spec.and_then(|spec| spec.resources.as_ref());
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     if resources.is_some_and(|r| r.swap_bytes.is_some() || r.memory_swappiness.is_some()) {
-        let reason = "limits on swapping are not enforced";
+        let reason = "swap limits are not enforced";
         if strictness.strict_limits {
-            return Err(refused(reason));
+            return Err(rejected(reason));
         }
         warnings.push(reason.to_owned());
     }
@@ -137,7 +138,7 @@ pub(crate) fn plan(
             .stop_grace_period
             .as_ref()
             .map_or(GRACE, |grace| time::to_std_or_zero(Some(grace))),
-        health: Health::of(container.healthcheck.as_ref()).map_err(refused)?,
+        health: Health::of(container.healthcheck.as_ref()).map_err(rejected)?,
         secrets: secret_files(&container.secrets)?,
         configs: config_files(&container.configs)?,
         ports: ports(task)?,
@@ -146,7 +147,6 @@ pub(crate) fn plan(
     })
 }
 
-/// The values that the task's templates may ask for.
 fn context(task: &Task, node: &NodeDescription) -> Context {
     let service = task.service_annotations.clone().unwrap_or_default();
     let platform = node.platform.clone().unwrap_or_default();
@@ -172,16 +172,16 @@ fn expanded(container: &ContainerSpec, context: &Context) -> Result<ContainerSpe
     let mut expander = Expander::new(context);
     template::visit(&mut container, |text| match expander.expand(text) {
         Ok(Some(text)) => Ok(text),
-        Ok(None) => Err(refused(format!(
-            "the template {text:?} uses a part of the language that is not known here"
+        Ok(None) => Err(rejected(format!(
+            "template {text:?} uses unsupported syntax"
         ))),
-        Err(error) => Err(refused(error)),
+        Err(error) => Err(rejected(error)),
     })?;
     Ok(container)
 }
 
-/// Whatever changes how safe or how visible a program is must not be ignored silently.
-fn refuse_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), TaskError> {
+/// Rejects unsupported options. They affect isolation or exposure and must not be ignored.
+fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), TaskError> {
     let dns = container.dns_config.as_ref();
     let unsupported = [
         ("a terminal", container.tty),
@@ -196,16 +196,14 @@ fn refuse_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
             "a DNS configuration",
             dns.is_some_and(|dns| *dns != Default::default()),
         ),
-        ("a host name of its own", !container.hostname.is_empty()),
+        ("a custom host name", !container.hostname.is_empty()),
         ("an init process", container.init.unwrap_or(false)),
         ("isolation", container.isolation != 0),
         ("an OOM score", container.oom_score_adj != 0),
         ("cluster volumes", !task.volumes.is_empty()),
     ];
-    if let Some((what, _)) = unsupported.iter().find(|(_, asked)| *asked) {
-        return Err(refused(format!(
-            "the spec asks for {what}, which a program of the host cannot have"
-        )));
+    if let Some((what, _)) = unsupported.iter().find(|(_, requested)| *requested) {
+        return Err(rejected(format!("host processes do not support {what}")));
     }
     let overlay = task.networks.iter().find(|attachment| {
         let network = attachment.network.as_ref();
@@ -214,7 +212,7 @@ fn refuse_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
         name.is_none_or(|annotations| annotations.name != "host")
     });
     match overlay {
-        Some(_) => Err(refused("networks other than \"host\" are not supported")),
+        Some(_) => Err(rejected("networks other than \"host\" are not supported")),
         None => Ok(()),
     }
 }
@@ -228,14 +226,14 @@ fn check_mounts(
     for mount in &container.mounts {
         let tmpfs = mount.r#type == Type::Tmpfs as i32;
         if !(tmpfs && strictness.lenient_mounts) {
-            return Err(refused("mounts are not supported"));
+            return Err(rejected("mounts are not supported"));
         }
         warnings.push("a tmpfs mount is ignored".to_owned());
     }
     Ok(())
 }
 
-/// Variables of the spec. An entry without `=` names one that is to be absent, and all are.
+/// Parses the spec's environment. Entries without `=` unset a variable, so they are skipped.
 fn environment(container: &ContainerSpec) -> Vec<(String, String)> {
     container
         .env
@@ -250,7 +248,7 @@ fn directory(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> {
     match container.dir.as_str() {
         "" => Ok(None),
         dir if dir.starts_with('/') => Ok(Some(PathBuf::from(dir))),
-        dir => Err(refused(format!(
+        dir => Err(rejected(format!(
             "the working directory {dir:?} is not an absolute path"
         ))),
     }
@@ -263,7 +261,7 @@ fn resource_limits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, Task
         .iter()
         .map(|ulimit| {
             if !ResourceLimit::knows(&ulimit.name) {
-                return Err(refused(format!("unknown ulimit {:?}", ulimit.name)));
+                return Err(rejected(format!("unknown ulimit {:?}", ulimit.name)));
             }
             Ok(ResourceLimit {
                 resource: ulimit.name.clone(),
@@ -274,7 +272,7 @@ fn resource_limits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, Task
         .collect()
 }
 
-/// Signals that make sense to stop a program with.
+/// The accepted stop signals.
 const SIGNALS: [(&str, i32); 14] = [
     ("HUP", libc::SIGHUP),
     ("INT", libc::SIGINT),
@@ -292,7 +290,7 @@ const SIGNALS: [(&str, i32); 14] = [
     ("PWR", libc::SIGPWR),
 ];
 
-/// A signal by name, with or without `SIG`, or by number; `SIGTERM` if there is none.
+/// Parses a signal name (`SIG` is optional) or number. Defaults to `SIGTERM`.
 fn stop_signal(text: &str) -> Result<i32, TaskError> {
     if text.is_empty() {
         return Ok(libc::SIGTERM);
@@ -308,7 +306,7 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
     by_name
         .or_else(by_number)
         .map(|(_, number)| *number)
-        .ok_or_else(|| refused(format!("unknown stop signal {text:?}")))
+        .ok_or_else(|| rejected(format!("unknown stop signal {text:?}")))
 }
 
 fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskError> {
@@ -322,7 +320,7 @@ fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskErr
         .collect()
 }
 
-/// Configs with a runtime target appear nowhere as a file.
+/// Plans the config files, skipping configs with a runtime target.
 fn config_files(references: &[ConfigReference]) -> Result<Vec<FilePlan>, TaskError> {
     references
         .iter()
@@ -338,8 +336,8 @@ fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePla
     let number = |what: &str, text: &str| match text {
         "" => Ok(None),
         text => text.parse::<u32>().map(Some).map_err(|_| {
-            refused(format!(
-                "{what} {text:?} of file {:?} is no number",
+            rejected(format!(
+                "{what} {text:?} of file {:?} is not a number",
                 target.name
             ))
         }),
@@ -354,7 +352,7 @@ fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePla
     })
 }
 
-/// Where a file goes below its directory. Absolute targets are placed below it too; nothing gets out.
+/// Confines a target to its directory. Absolute paths become relative, and `..` is rejected.
 fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
     let mut path = PathBuf::new();
     for component in Path::new(target).components() {
@@ -362,14 +360,14 @@ fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
             Component::Normal(name) => path.push(name),
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(refused(format!(
-                    "the file name {target:?} leads out of its directory"
+                return Err(rejected(format!(
+                    "file name {target:?} escapes its directory"
                 )));
             }
         }
     }
     if path.as_os_str().is_empty() {
-        return Err(refused(format!("{target:?} is not a file name")));
+        return Err(rejected(format!("{target:?} is not a file name")));
     }
     Ok(path)
 }
@@ -386,7 +384,7 @@ fn ports(task: &Task) -> Result<Vec<PortPlan>, TaskError> {
         .iter()
         .map(|port| {
             if port.publish_mode != PublishMode::Host as i32 {
-                return Err(refused(
+                return Err(rejected(
                     "ports published in ingress mode are not supported; use mode=host",
                 ));
             }
@@ -458,16 +456,16 @@ mod tests {
         plan(&task(spec), &node(), Strictness::default())
     }
 
-    fn refusal(spec: ContainerSpec) -> String {
+    fn plan_error(spec: ContainerSpec) -> String {
         plan_of(spec).unwrap_err().to_string()
     }
 
     #[test]
-    fn only_the_image_host_runs_here() {
+    fn only_host_image_is_accepted() {
         for image in ["nginx", "host:latest", "HOST", ""] {
             let mut spec = container();
             spec.image = image.to_owned();
-            let text = refusal(spec);
+            let text = plan_error(spec);
             assert!(
                 text.contains("needs a container engine") && text.contains(image),
                 "{text}"
@@ -484,7 +482,7 @@ mod tests {
         spec.command.clear();
         assert_eq!(plan_of(spec.clone()).unwrap().argv, ["a", "b"]);
         spec.args.clear();
-        assert_eq!(refusal(spec), "process: no command");
+        assert_eq!(plan_error(spec), "process: no command");
         let mut attachment = task(container());
         attachment.spec = Some(TaskSpec {
             runtime: Some(Runtime::Attachment(NetworkAttachmentSpec::default())),
@@ -538,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_of_the_host_cannot_have_is_refused() {
+    fn unsupported_options_are_rejected() {
         type Change = fn(&mut ContainerSpec);
         let cases: [(&str, Change); 6] = [
             ("a terminal", |spec| spec.tty = true),
@@ -555,7 +553,7 @@ mod tests {
         for (word, change) in cases {
             let mut spec = container();
             change(&mut spec);
-            let text = refusal(spec);
+            let text = plan_error(spec);
             assert!(text.contains(word), "{word}: {text}");
         }
     }
@@ -663,11 +661,11 @@ mod tests {
         );
         assert_eq!(plan.limits, Limits::default());
         spec.ulimits = vec![ulimit("beer")];
-        assert!(refusal(spec).contains("beer"));
+        assert!(plan_error(spec).contains("beer"));
     }
 
     #[test]
-    fn file_names_stay_below_their_directory() {
+    fn file_targets_cannot_escape_directory() {
         for (target, path) in [
             ("a", Some("a")),
             ("a/b", Some("a/b")),
@@ -694,6 +692,6 @@ mod tests {
             })),
             ..Default::default()
         }];
-        assert!(refusal(spec).contains("bob"));
+        assert!(plan_error(spec).contains("bob"));
     }
 }

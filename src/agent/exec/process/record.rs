@@ -1,17 +1,16 @@
-//! The small files by which a task's supervisor (the shim) and the agent know of each other.
+//! The files through which the agent and a task's shim communicate.
 //!
-//! In the control directory of a task, `worker/run/<task id>/`, on disk:
+//! They are in the task's control directory, `worker/run/<task ID>/`:
 //!
-//! | File | Written by | Says |
+//! | File | Writer | Meaning |
 //! |---|---|---|
-//! | `lock` | shim, held while it lives | at most one shim per task |
-//! | `shim.json` | shim, before and after it starts the program | who supervises, what runs |
-//! | `exit.json` | shim, once, at the end | how the program ended |
-//! | `void` | agent | this task must never be started any more |
+//! | `lock` | shim, held for its lifetime | at most one shim per task |
+//! | `shim.json` | shim, before and after the start | identity of the shim and the process |
+//! | `exit.json` | shim, once | exit status |
+//! | `void` | agent | the task must never be started |
 //!
-//! None of them holds anything a person wrote. `exit.json` is prepared while there is room on the disk
-//! (`exit.json.new`, of full size) and only filled in and renamed at the end, so that a full disk does not
-//! lose an exit code.
+//! None contains user data. `exit.json` is preallocated as `exit.json.new` before the start, then
+//! overwritten and renamed, so a full disk cannot lose an exit code.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -25,23 +24,22 @@ use tokio::io::unix::AsyncFd;
 
 use crate::storage::files;
 
-/// Size of `exit.json`: the record and blanks, written over what is there already.
+/// Preallocated size of `exit.json`, which is padded with spaces.
 const EXIT_BYTES: usize = 512;
-/// Largest record that is read.
 const RECORD_BYTES_MAX: u64 = 64 << 10;
 
-/// A process, named so that another one with a recycled number is never taken for it.
+/// A process identity that is safe against PID reuse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessId {
     pub(crate) pid: i32,
     /// Start time in clock ticks since boot.
     pub(crate) start: u64,
-    /// Random ID of the boot.
+    /// The kernel's boot ID.
     pub(crate) boot: String,
 }
 
 impl ProcessId {
-    /// The process with this number, if there is one.
+    /// Identifies the process that currently has `pid`.
     pub(crate) fn of(pid: i32) -> io::Result<ProcessId> {
         Ok(ProcessId {
             pid,
@@ -50,37 +48,38 @@ impl ProcessId {
         })
     }
 
-    /// A handle of the process if it still runs. An error says that this cannot be found out now.
+    /// Opens a pidfd if the process is still running. An error means that this is unknown.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
         match self.find() {
-            Err(error) if is_shortage(&error) => Err(error),
+            Err(error) if is_resource_exhaustion(&error) => Err(error),
             found => Ok(found.ok()),
         }
     }
 
     fn find(&self) -> io::Result<ProcessHandle> {
-        let ended = || io::Error::from(io::ErrorKind::NotFound);
-        let pid = Pid::from_raw(self.pid).ok_or_else(ended)?;
+        let exited = || io::Error::from(io::ErrorKind::NotFound);
+        let pid = Pid::from_raw(self.pid).ok_or_else(exited)?;
         let descriptor = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        // Compared after opening: from here on the handle cannot come to mean another process.
+        // Compare after opening, when the pidfd can no longer refer to another process.
         let stat = Stat::read(self.pid)?;
         let same = stat.start == self.start && boot_id()? == self.boot;
-        match same && stat.runs {
-            true => Ok(ProcessHandle(descriptor)),
-            false => Err(ended()),
+        if same && stat.alive {
+            Ok(ProcessHandle(descriptor))
+        } else {
+            Err(exited())
         }
     }
 }
 
-/// Whether an error says only that this process, or the machine, has run out of descriptors or memory.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
-    let shortages = [libc::EMFILE, libc::ENFILE, libc::ENOMEM];
+/// Returns whether an error is due to a lack of file descriptors or memory.
+pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
+    let errnos = [libc::EMFILE, libc::ENFILE, libc::ENOMEM];
     error
         .raw_os_error()
-        .is_some_and(|errno| shortages.contains(&errno))
+        .is_some_and(|errno| errnos.contains(&errno))
 }
 
-/// Names one process for as long as it is held. Readable (for polling) when the process has ended.
+/// A pidfd. It becomes readable when the process exits.
 #[derive(Debug)]
 pub(crate) struct ProcessHandle(pub(crate) OwnedFd);
 
@@ -90,10 +89,9 @@ impl ProcessHandle {
         Ok(())
     }
 
-    /// Waits until the process has ended.
-    pub(crate) async fn ended(self) -> io::Result<()> {
-        // SAFETY: an `OwnedFd` is one open descriptor, the same for as long as it lives, and the `AsyncFd`
-        // owns it.
+    /// Waits for the process to exit.
+    pub(crate) async fn exited(self) -> io::Result<()> {
+        // SAFETY: the `AsyncFd` owns the `OwnedFd`, so the descriptor stays open and unchanged.
         let descriptor = unsafe {
             AsyncFd::register_with_interest(self.0, Interest::READABLE).map_err(io::Error::from)?
         };
@@ -102,22 +100,21 @@ impl ProcessHandle {
     }
 }
 
-/// What the kernel says about a process.
+/// Fields of `/proc/<pid>/stat`.
 struct Stat {
-    /// Numbers of its process group and session.
     group: i32,
     session: i32,
     /// Start time in clock ticks since boot.
     start: u64,
-    /// False for one that has ended and is not yet reaped.
-    runs: bool,
+    /// False for a zombie.
+    alive: bool,
 }
 
 impl Stat {
     fn read(pid: i32) -> io::Result<Stat> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // The name in parentheses may itself hold blanks and parentheses. After it come the state, which
-        // is field 3, group and session as fields 5 and 6, and, as field 22, the start time.
+        // The parenthesized name may contain spaces and parentheses. It is followed by the state
+        // (field 3), group (5), session (6) and start time (22).
         let fields = text
             .rsplit_once(')')
             .map(|(_, rest)| rest.split_whitespace());
@@ -127,12 +124,11 @@ impl Stat {
                 group: fields.nth(1)?.parse().ok()?,
                 session: fields.next()?.parse().ok()?,
                 start: fields.nth(15)?.parse().ok()?,
-                runs: !matches!(state, "Z" | "X"),
+                alive: !matches!(state, "Z" | "X"),
             })
         });
-        parsed.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "unknown form of /proc/*/stat")
-        })
+        parsed
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "cannot parse /proc/*/stat"))
     }
 }
 
@@ -146,7 +142,7 @@ fn boot_id() -> io::Result<String> {
 pub(crate) struct BoundPort {
     pub(crate) target: u32,
     pub(crate) published: u32,
-    /// Wire number of the protocol.
+    /// The protobuf enum value.
     pub(crate) protocol: i32,
 }
 
@@ -160,8 +156,8 @@ pub(crate) struct ShimRecord {
 }
 
 impl ShimRecord {
-    /// The process group of the program if anybody is left in it, even if the program itself has ended.
-    pub(crate) fn group_left(&self) -> io::Result<Option<Pid>> {
+    /// Returns the task's process group if it has live members, even after its leader has exited.
+    pub(crate) fn live_group(&self) -> io::Result<Option<Pid>> {
         let Some(program) = &self.program else {
             return Ok(None);
         };
@@ -173,11 +169,11 @@ impl ShimRecord {
             let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
-            // The shim began the session. Neither number is given to another process while anybody uses it.
-            let left = Stat::read(pid).is_ok_and(|stat| {
-                stat.runs && (stat.group, stat.session) == (program.pid, self.shim.pid)
+            // The shim is the session leader. Neither ID is reused while it has members.
+            let is_member = Stat::read(pid).is_ok_and(|stat| {
+                stat.alive && (stat.group, stat.session) == (program.pid, self.shim.pid)
             });
-            if left {
+            if is_member {
                 return Ok(Pid::from_raw(program.pid));
             }
         }
@@ -185,7 +181,7 @@ impl ShimRecord {
     }
 }
 
-/// What could not be done to start a program.
+/// The step at which a start failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FailedStep {
     Log,
@@ -196,12 +192,12 @@ pub(crate) enum FailedStep {
 /// `exit.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExitRecord {
-    /// Exit code; 128 + n for an end by signal n; 0 if the program was never started.
+    /// Exit code: `128 + n` for signal `n`, and 0 if the process never started.
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
-    /// The program could not be started, for this system error.
+    /// The step and errno of a failed start.
     pub(crate) failed: Option<(FailedStep, i32)>,
-    /// When, in seconds and nanoseconds since 1970.
+    /// Unix time of the exit, as seconds and nanoseconds.
     pub(crate) time: (i64, i32),
 }
 
@@ -214,7 +210,7 @@ impl ControlDir {
         files::create_directory(&self.0, 0o700)
     }
 
-    /// The lock that the shim holds while it lives; `None` if another one holds it.
+    /// Takes the task's lock. Returns `None` if another process holds it.
     pub(crate) fn lock(&self) -> io::Result<Option<File>> {
         let file = OpenOptions::new()
             .create(true)
@@ -244,12 +240,12 @@ impl ControlDir {
         read(&self.0.join("exit.json"))
     }
 
-    /// Reserves the room for `exit.json`.
+    /// Preallocates `exit.json`.
     pub(crate) fn prepare_exit(&self) -> io::Result<()> {
         files::write_new(&self.prepared_exit(), &[b' '; EXIT_BYTES], 0o600)
     }
 
-    /// Writes `exit.json` over the reserved room and puts it in place.
+    /// Overwrites the preallocated file and renames it to `exit.json`.
     pub(crate) fn write_exit(&self, record: &ExitRecord) -> io::Result<()> {
         let mut text = serde_json::to_vec(record)?;
         text.resize(text.len().max(EXIT_BYTES), b' ');
@@ -268,18 +264,17 @@ impl ControlDir {
         self.0.join("exit.json.new")
     }
 
-    /// Whether the task must not be started any more.
-    pub(crate) fn is_void(&self) -> bool {
+    /// Returns whether the task's start has been cancelled.
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.0.join("void").exists()
     }
 
-    /// Says that the task must not be started any more. Only under the lock.
-    pub(crate) fn make_void(&self) -> io::Result<()> {
+    /// Permanently cancels the task's start. The caller must hold the lock.
+    pub(crate) fn cancel_start(&self) -> io::Result<()> {
         files::write_new(&self.0.join("void"), b"", 0o600)?;
         files::sync_directory(&self.0)
     }
 
-    /// Where the log of the task lies.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.0.join("log")
     }
@@ -297,7 +292,7 @@ fn read<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let record = serde_json::from_slice(&bytes).map_err(|error| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("{} is damaged: {error}", path.display()),
+            format!("{} is corrupt: {error}", path.display()),
         )
     })?;
     Ok(Some(record))
@@ -308,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_more_than_its_number() {
+    fn reused_pid_is_not_mistaken_for_process() {
         let own = std::process::id() as i32;
         let id = ProcessId::of(own).unwrap();
         assert!(id.open().unwrap().is_some());
@@ -325,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_records_fit_the_reserved_room() {
+    fn exit_record_fits_preallocated_file() {
         let dir = tempfile::tempdir().unwrap();
         let control = ControlDir(dir.path().to_owned());
         assert_eq!(control.exit().unwrap(), None);
@@ -344,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn one_holder_of_the_lock() {
+    fn lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let control = ControlDir(dir.path().to_owned());
         let held = control.lock().unwrap();

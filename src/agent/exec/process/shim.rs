@@ -1,19 +1,18 @@
-//! The shim: the small process that stands between the agent and one task's program.
+//! The shim: a per-task supervisor process that outlives the agent.
 //!
-//! It is this same executable, started with a hidden first argument, in a session of its own. It holds the
-//! program's output and writes the log; it stops the program when asked; and it waits for the program and
-//! writes down how it ended. The agent may die, be upgraded and come back meanwhile: shim and program do
-//! not notice, and no exit code is lost.
+//! The shim is this executable, started with a hidden argument in its own session. It logs the
+//! task's output, stops it on request and records its exit status, so the agent can crash or be
+//! upgraded without affecting the task or losing an exit code.
 //!
-//! Guarantees: a task's program is started at most once, whoever asks and how often (lock, `shim.json`,
-//! `void`); it dies if the shim is killed; when it has ended, no descendant of it is left; and the record
-//! of its end is written whatever the state of the disk, later if need be.
+//! - A task is started at most once, however many shims are launched for it.
+//! - The task dies if its shim is killed, and none of its descendants outlive it.
+//! - The exit record is retried until it is written.
 //!
-//! The agent talks to a shim in three ways: once, at the start, over a socket on descriptor 0 (what to run,
-//! which nobody else can read there); by signals (`SIGTERM`: stop politely, then by force; `SIGUSR1`: kill);
-//! and through the files of [`super::record`].
+//! The agent sends the launch request once, over a private socket on stdin. Afterwards it uses
+//! signals (`SIGTERM` to stop gracefully, `SIGUSR1` to kill) and the files in the task's control
+//! directory.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -32,7 +31,7 @@ use tokio::time::Instant;
 use super::cgroup;
 use super::log::{LogConfig, LogWriter};
 use super::record::{BoundPort, ControlDir, ExitRecord, FailedStep, ProcessId, ShimRecord};
-use super::spawn::{Apart, Ids, ResourceLimit, Spawn};
+use super::spawn::{Detach, Ids, ResourceLimit, Spawn};
 use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::Dek;
@@ -40,24 +39,24 @@ use crate::storage::crypto::seal::Dek;
 /// First argument that makes the executable a shim.
 pub const SHIM_ARGUMENT: &str = "__shim";
 
-/// Largest order that a shim reads: a task spec is at most a few MiB.
-const ORDER_BYTES_MAX: u32 = 16 << 20;
-/// Time for the agent to hand over the order; it writes it at once.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the output of an ended program is still read: a descendant that left may hold it open.
+/// Maximum request size. A task spec is at most a few MiB.
+const REQUEST_BYTES_MAX: u32 = 16 << 20;
+/// Timeout for reading the request, which the agent sends immediately.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for draining output after exit. An escaped descendant may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bound on killing what a program left behind.
+/// Timeout for killing leftover descendants.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between rounds of killing.
-const SWEEP_PAUSE: Duration = Duration::from_millis(2);
-/// Pause between tries to write the exit record to a disk that refuses it.
+/// Delay between kill rounds.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(2);
+/// Delay between attempts to write the exit record.
 const EXIT_RETRY: Duration = Duration::from_secs(1);
-/// Bytes read from the program's output at a time: the size of a pipe.
+/// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 64 << 10;
 
-/// What a shim is to do.
+/// The agent's request to a shim.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct LaunchRequest {
     pub(crate) task_id: String,
     pub(crate) control: PathBuf,
     pub(crate) argv: Vec<String>,
@@ -75,26 +74,26 @@ pub(crate) struct Order {
     pub(crate) log_files_max: u64,
 }
 
-/// A shim's answer to its order.
+/// The shim's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
-    /// The program runs.
+pub(crate) enum LaunchResponse {
+    /// The process is running.
     Started,
-    /// Another shim has or had this task; nothing was done.
-    Taken,
-    /// The task must not be started any more; nothing was done.
-    Void,
-    /// The program could not be started: which step, and the system's error number.
+    /// Another shim owns or has run this task.
+    AlreadyClaimed,
+    /// The task was stopped before it started.
+    Cancelled,
+    /// The start failed at this step with this errno.
     Failed(FailedStep, i32),
-    /// The shim could not even do its own part.
-    Broken(String),
+    /// The shim's own setup failed.
+    SetupFailed(String),
 }
 
-/// Runs as a shim: the whole program if the first argument is [`SHIM_ARGUMENT`].
+/// Runs the shim. `main` calls this if the first argument is [`SHIM_ARGUMENT`].
 pub fn shim_main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        // Nobody reads our output; what the agent needs to know was answered or recorded.
+        // There is no stderr. The agent learns of failures from the response or the records.
         Err(_) => ExitCode::FAILURE,
     }
 }
@@ -102,70 +101,70 @@ pub fn shim_main() -> ExitCode {
 fn run() -> io::Result<()> {
     let mut socket = take_socket()?;
     std::env::set_current_dir("/")?;
-    let order = read_order(&mut socket)?;
+    let request = read_request(&mut socket)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        match Shim::start(order) {
+        match Shim::start(request) {
             Ok(shim) => {
-                answer(socket, &Answer::Started);
+                respond(socket, &LaunchResponse::Started);
                 shim.supervise().await
             }
-            Err(refusal) => {
-                answer(socket, &refusal);
+            Err(failure) => {
+                respond(socket, &failure);
                 Ok(())
             }
         }
     })
 }
 
-/// The socket on descriptor 0, which is then closed for everybody else.
+/// Takes the socket from stdin and replaces it with `/dev/null`.
 fn take_socket() -> io::Result<UnixStream> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let null = File::open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
-    socket.set_read_timeout(Some(ORDER_TIMEOUT))?;
+    socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     Ok(socket)
 }
 
-fn read_order(socket: &mut UnixStream) -> io::Result<Order> {
+fn read_request(socket: &mut UnixStream) -> io::Result<LaunchRequest> {
     let mut length = [0; 4];
     socket.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
-    if length > ORDER_BYTES_MAX {
-        return Err(io::Error::other("the order is too long"));
+    if length > REQUEST_BYTES_MAX {
+        return Err(io::Error::other("launch request is too large"));
     }
     let mut bytes = vec![0; length as usize];
     socket.read_exact(&mut bytes)?;
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// An order as the agent sends it. A length in front tells a whole order from one cut short.
-pub(crate) fn encode_order(order: &Order) -> io::Result<Vec<u8>> {
-    let body = serde_json::to_vec(order)?;
+/// Encodes a request as JSON with a length prefix, which reveals truncation.
+pub(crate) fn encode_request(request: &LaunchRequest) -> io::Result<Vec<u8>> {
+    let body = serde_json::to_vec(request)?;
     match u32::try_from(body.len()) {
-        Ok(length) if length <= ORDER_BYTES_MAX => {
+        Ok(length) if length <= REQUEST_BYTES_MAX => {
             Ok([&length.to_le_bytes()[..], body.as_slice()].concat())
         }
         _ => Err(io::Error::other(format!(
-            "the task needs {} bytes of arguments and environment, at most {ORDER_BYTES_MAX} are possible",
+            "task arguments and environment are {} bytes, at most {REQUEST_BYTES_MAX} are allowed",
             body.len()
         ))),
     }
 }
 
-fn answer(mut socket: UnixStream, answer: &Answer) {
-    if let Ok(text) = serde_json::to_vec(answer) {
-        // The agent may be gone; then it finds the records.
+fn respond(mut socket: UnixStream, response: &LaunchResponse) {
+    if let Ok(text) = serde_json::to_vec(response) {
+        // If the agent is gone, its successor reads the records.
         let _ = socket.write_all(&text);
     }
 }
 
-/// A shim whose program runs.
+/// A shim with a running process.
 struct Shim {
     control: ControlDir,
-    /// Held for as long as we live.
+    /// Held for the shim's lifetime.
     _lock: File,
     child: Child,
     program: Pid,
@@ -180,7 +179,7 @@ struct Signals {
     stop: tokio::signal::unix::Signal,
     kill: tokio::signal::unix::Signal,
     child: tokio::signal::unix::Signal,
-    /// Never read: having them keeps these signals from ending us.
+    /// Registered only so that these signals do not terminate the shim.
     _ignored: [tokio::signal::unix::Signal; 2],
 }
 
@@ -198,79 +197,85 @@ impl Signals {
     }
 }
 
-fn broken(attempt: &str) -> impl Fn(io::Error) -> Answer {
-    move |error| Answer::Broken(format!("cannot {attempt}: {error}"))
+fn setup_error(action: &str) -> impl Fn(io::Error) -> LaunchResponse {
+    move |error| LaunchResponse::SetupFailed(format!("cannot {action}: {error}"))
 }
 
 impl Shim {
-    /// Takes the task, if nobody else has or had it, and starts its program.
-    fn start(order: Order) -> Result<Shim, Answer> {
-        let signals = Signals::listen().map_err(broken("listen for signals"))?;
-        let control = ControlDir(order.control.clone());
-        let lock = match control.lock().map_err(broken("lock the task"))? {
+    /// Claims the task and starts its process.
+    fn start(request: LaunchRequest) -> Result<Shim, LaunchResponse> {
+        let signals = Signals::listen().map_err(setup_error("listen for signals"))?;
+        let control = ControlDir(request.control.clone());
+        let lock = match control.lock().map_err(setup_error("lock the task"))? {
             Some(lock) => lock,
-            None => return Err(Answer::Taken),
+            None => return Err(LaunchResponse::AlreadyClaimed),
         };
-        if control.is_void() {
-            return Err(Answer::Void);
+        if control.is_cancelled() {
+            return Err(LaunchResponse::Cancelled);
         }
-        if control.shim().map_err(broken("look for a shim"))?.is_some() {
-            return Err(Answer::Taken);
+        if control
+            .shim()
+            .map_err(setup_error("read the shim record"))?
+            .is_some()
+        {
+            return Err(LaunchResponse::AlreadyClaimed);
         }
         let mut record = ShimRecord {
-            shim: ProcessId::of(std::process::id() as i32).map_err(broken("name the shim"))?,
+            shim: ProcessId::of(std::process::id() as i32)
+                .map_err(setup_error("identify the shim process"))?,
             program: None,
-            ports: order.ports.clone(),
+            ports: request.ports.clone(),
         };
         control
             .prepare_exit()
-            .map_err(broken("reserve room for the exit record"))?;
+            .map_err(setup_error("preallocate the exit record"))?;
         control
             .write_shim(&record)
-            .map_err(broken("record the shim"))?;
-        // From here on the task counts as started, and its end must be recorded.
-        let (child, pumps) = match start_program(&order) {
+            .map_err(setup_error("write the shim record"))?;
+        // The task now counts as started, so an exit record must be written.
+        let (child, pumps) = match start_program(&request) {
             Ok(started) => started,
             Err((step, error)) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
-                record_end(&control, &ExitRecord::not_started(step, errno));
-                return Err(Answer::Failed(step, errno));
+                record_exit(&control, &ExitRecord::not_started(step, errno));
+                return Err(LaunchResponse::Failed(step, errno));
             }
         };
         let pid = child.id() as i32;
         record.program = ProcessId::of(pid).ok();
         if control.write_shim(&record).is_err() {
-            // The agent then does without the number; everything else works.
+            // Not fatal: the agent only lacks the PID.
             record.program = None;
         }
-        let program = Pid::from_raw(pid).ok_or_else(|| Answer::Broken("no process".to_owned()))?;
+        let program = Pid::from_raw(pid)
+            .ok_or_else(|| LaunchResponse::SetupFailed("no process".to_owned()))?;
         Ok(Shim {
             control,
             _lock: lock,
             child,
             program,
             pumps,
-            cgroups: order.cgroups,
-            stop_signal: stop_signal(order.stop_signal),
-            grace: order.grace,
+            cgroups: request.cgroups,
+            stop_signal: stop_signal(request.stop_signal),
+            grace: request.grace,
             signals,
         })
     }
 
-    /// Waits for the program, stops it when asked, and records its end.
+    /// Handles signals until the process exits, then records its status.
     async fn supervise(mut self) -> io::Result<()> {
-        let ended = super::record::ProcessHandle(rustix::process::pidfd_open(
+        let exited = super::record::ProcessHandle(rustix::process::pidfd_open(
             self.program,
             rustix::process::PidfdFlags::empty(),
         )?)
-        .ended();
-        tokio::pin!(ended);
+        .exited();
+        tokio::pin!(exited);
         let mut kill_at: Option<Instant> = None;
         loop {
             let deadline = kill_at.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
             tokio::select! {
                 biased;
-                result = &mut ended => { result?; break }
+                result = &mut exited => { result?; break }
                 _ = self.signals.child.recv() => self.reap_adopted(),
                 _ = self.signals.kill.recv() => self.signal(Signal::KILL),
                 _ = self.signals.stop.recv() => {
@@ -283,27 +288,27 @@ impl Shim {
                 }
             }
         }
-        // The program is not reaped yet, so its number and its group cannot mean anything else.
+        // The process is not reaped yet, so its group ID cannot have been reused.
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
         self.sweep();
         let drained = std::time::Instant::now() + DRAIN_TIMEOUT;
         for _ in 0..2 {
-            let left = drained.saturating_duration_since(std::time::Instant::now());
-            // Either a stream has ended, or time is up; the record of the end matters more.
-            let _ = self.pumps.recv_timeout(left);
+            let remaining = drained.saturating_duration_since(std::time::Instant::now());
+            // On timeout, give up on the output: the exit record matters more.
+            let _ = self.pumps.recv_timeout(remaining);
         }
-        record_end(&self.control, &ExitRecord::of(status));
+        record_exit(&self.control, &ExitRecord::of(status));
         Ok(())
     }
 
-    /// Signals the whole process group of the program.
+    /// Signals the task's process group.
     fn signal(&self, signal: Signal) {
-        // It may have ended a moment ago.
+        // The group may have just exited.
         let _ = rustix::process::kill_process_group(self.program, signal);
     }
 
-    /// Descendants whose parent ended become our children; they must not stay as zombies.
+    /// Reaps orphaned descendants, which are reparented to the shim.
     fn reap_adopted(&self) {
         for pid in children() {
             if pid != self.program {
@@ -312,33 +317,32 @@ impl Shim {
         }
     }
 
-    /// Kills everything the program left behind.
+    /// Kills all remaining descendants.
     fn sweep(&self) {
         let end = std::time::Instant::now() + SWEEP_TIMEOUT;
         for cgroup in &self.cgroups {
             cgroup::kill_all(cgroup);
         }
         loop {
-            let left = children();
-            if left.is_empty() || std::time::Instant::now() > end {
+            let remaining = children();
+            if remaining.is_empty() || std::time::Instant::now() > end {
                 return;
             }
-            for pid in left {
+            for pid in remaining {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
-                // Once it has ended, its own children are ours.
+                // Its children are reparented to the shim and killed in the next round.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
             }
-            std::thread::sleep(SWEEP_PAUSE);
+            std::thread::sleep(SWEEP_INTERVAL);
         }
     }
 }
 
-/// The signal with this number, or `SIGTERM` if there is none.
 fn stop_signal(number: i32) -> Signal {
     Signal::from_named_raw(number).unwrap_or(Signal::TERM)
 }
 
-/// Our children, as far as the kernel lists them.
+/// Lists the shim's child processes.
 fn children() -> Vec<Pid> {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
         return Vec::new();
@@ -356,35 +360,35 @@ fn children() -> Vec<Pid> {
 
 type Started = (Child, mpsc::Receiver<()>);
 
-fn start_program(order: &Order) -> Result<Started, (FailedStep, io::Error)> {
-    let log = open_log(order).map_err(|error| (FailedStep::Log, error))?;
-    let cgroups = order
+fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Error)> {
+    let log = open_log(request).map_err(|error| (FailedStep::Log, error))?;
+    let cgroups = request
         .cgroups
         .iter()
-        .map(|dir| open_procs(dir))
+        .map(|dir| cgroup::open_procs(dir))
         .collect::<io::Result<Vec<OwnedFd>>>()
         .map_err(|error| (FailedStep::Cgroup, error))?;
     let program = |error| (FailedStep::Program, error);
-    // Whatever loses its parent below us becomes our child, so that we can end it.
+    // Adopt orphaned descendants, so that they can be killed later.
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .map_err(|error| program(error.into()))?;
-    let (name, args) = order
+    let (name, args) = request
         .argv
         .split_first()
         .ok_or_else(|| program(io::Error::from_raw_os_error(libc::ENOENT)))?;
     let mut child = Spawn {
         args: args.iter().map(Into::into).collect(),
-        env: order
+        env: request
             .env
             .iter()
             .map(|(name, value)| (name.into(), value.into()))
             .collect(),
-        dir: Some(order.dir.clone()),
+        dir: Some(request.dir.clone()),
         stdout: Stdio::piped(),
         stderr: Stdio::piped(),
-        apart: Apart::Group,
-        ids: order.ids.clone(),
-        limits: order.limits.clone(),
+        detach: Detach::Group,
+        ids: request.ids.clone(),
+        limits: request.limits.clone(),
         cgroups,
         die_with_parent: true,
         ..Spawn::new(name)
@@ -401,26 +405,18 @@ fn start_program(order: &Order) -> Result<Started, (FailedStep, io::Error)> {
     Ok((child, pumps))
 }
 
-fn open_log(order: &Order) -> io::Result<Arc<Mutex<LogWriter>>> {
+fn open_log(request: &LaunchRequest) -> io::Result<Arc<Mutex<LogWriter>>> {
     let config = LogConfig {
-        dir: ControlDir(order.control.clone()).log_dir(),
-        task_id: order.task_id.clone(),
-        file_bytes_max: order.log_file_bytes_max,
-        files_max: order.log_files_max,
+        dir: ControlDir(request.control.clone()).log_dir(),
+        task_id: request.task_id.clone(),
+        file_bytes_max: request.log_file_bytes_max,
+        files_max: request.log_files_max,
     };
-    let key = Dek::from_bytes(&order.log_key).map_err(io::Error::other)?;
+    let key = Dek::from_bytes(&request.log_key).map_err(io::Error::other)?;
     Ok(Arc::new(Mutex::new(LogWriter::open(config, key)?)))
 }
 
-fn open_procs(cgroup: &std::path::Path) -> io::Result<OwnedFd> {
-    let file = OpenOptions::new()
-        .write(true)
-        .open(cgroup.join("cgroup.procs"))?;
-    Ok(file.into())
-}
-
-/// Moves what the program writes into the log, on a thread of its own: reading must go on whatever the
-/// disk does.
+/// Copies one output stream to the log on its own thread, regardless of disk errors.
 fn pump(
     mut source: impl Read + Send + 'static,
     stream: LogStream,
@@ -443,11 +439,11 @@ fn pump(
     });
 }
 
-/// Writes the record of the end, as often as it takes.
-fn record_end(control: &ControlDir, record: &ExitRecord) {
+/// Writes the exit record, retrying until it succeeds.
+fn record_exit(control: &ControlDir, record: &ExitRecord) {
     while control.write_exit(record).is_err() {
         if !control.0.exists() {
-            // The task is removed; nobody will ask.
+            // The task has been removed.
             return;
         }
         std::thread::sleep(EXIT_RETRY);

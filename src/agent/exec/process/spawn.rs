@@ -1,10 +1,9 @@
-//! The one place of the program that starts other programs.
+//! Spawning of child processes. All children must be started through this module.
 //!
-//! A child must not inherit what it was not given: the log engine opens its files without close-on-exec,
-//! and a child that kept them open would keep the log of a dead manager, and its disk space, alive. So
-//! between fork and exec every descriptor from 3 up is marked close-on-exec. A child is always in a
-//! process group of its own, gets exactly the environment it is given, and never the parent's signal
-//! mask or umask.
+//! raft-engine opens its files without close-on-exec, so a child could pin a dead manager's log and
+//! disk space. Every descriptor above 2 is therefore marked close-on-exec after the fork. A child
+//! also gets its own process group and an explicit environment, and inherits neither the signal
+//! mask nor the umask.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,44 +15,44 @@ use std::sync::OnceLock;
 
 use rustix::process::{Resource, Rlimit};
 
-/// The limit on open files that this process was started with, if it has raised its own.
+/// The original `RLIMIT_NOFILE`, if it has been raised.
 static OPEN_FILES_AT_START: OnceLock<Rlimit> = OnceLock::new();
 
-/// Lets this process open as many files as the system allows it: a manager has a connection for each node, and
-/// the usual limit is 1024. Children get the limit that this process was started with.
+/// Raises the soft limit on open files to the hard limit. A manager needs a connection per node,
+/// and the usual limit is 1024. Children get the original limit.
 pub fn raise_open_files_limit() {
-    let found = rustix::process::getrlimit(Resource::Nofile);
+    let original = rustix::process::getrlimit(Resource::Nofile);
     let raised = Rlimit {
-        current: found.maximum,
-        maximum: found.maximum,
+        current: original.maximum,
+        maximum: original.maximum,
     };
     match rustix::process::setrlimit(Resource::Nofile, raised) {
         Ok(()) => {
-            OPEN_FILES_AT_START.get_or_init(|| found);
+            OPEN_FILES_AT_START.get_or_init(|| original);
         }
         Err(error) => eprintln!("Warning: cannot raise the limit on open files: {error}"),
     }
 }
 
-/// How far a child is set apart from us.
+/// The separation of a child from its parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Apart {
-    /// A process group of its own; ends up dead if we die (see [`Spawn::die_with_parent`]).
+pub enum Detach {
+    /// A new process group.
     Group,
-    /// A session of its own: signals of our terminal do not reach it.
+    /// A new session, which terminal signals do not reach.
     Session,
 }
 
-/// Whose rights a child gets.
+/// The user and groups of a child.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Ids {
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups, all of them.
+    /// The complete list of supplementary groups.
     pub groups: Vec<u32>,
 }
 
-/// Resources that can be limited, as container engines name them.
+/// The supported ulimits, by their Docker names.
 const RESOURCES: [(&str, Resource); 15] = [
     ("core", Resource::Core),
     ("cpu", Resource::Cpu),
@@ -75,25 +74,26 @@ const RESOURCES: [(&str, Resource); 15] = [
 /// One resource limit; `None` means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ResourceLimit {
-    /// One of the names that [`ResourceLimit::knows`].
+    /// A name accepted by [`ResourceLimit::knows`].
     pub resource: String,
     pub soft: Option<u64>,
     pub hard: Option<u64>,
 }
 
 impl ResourceLimit {
-    /// Whether there is a resource of this name.
+    /// Returns whether `resource` is a supported ulimit name.
+    //@ is_supported
     pub fn knows(resource: &str) -> bool {
         RESOURCES.iter().any(|(name, _)| *name == resource)
     }
 
-    /// The limit in the form the system call takes.
+    /// Converts the limit for `setrlimit`.
     fn raw(&self) -> io::Result<(Resource, Rlimit)> {
         let known = RESOURCES.iter().find(|(name, _)| *name == self.resource);
         let (_, resource) = known.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("there is no resource {:?}", self.resource),
+                format!("unknown resource {:?}", self.resource),
             )
         })?;
         let value = Rlimit {
@@ -109,17 +109,17 @@ impl ResourceLimit {
 pub struct Spawn {
     /// Looked up in the `PATH` of `env` if it has no slash.
     pub program: OsString,
-    /// The name it sees itself under; `None` for that of the program.
+    /// Overrides `argv[0]`.
     pub name: Option<OsString>,
     pub args: Vec<OsString>,
-    /// The whole environment.
+    /// The complete environment.
     pub env: Vec<(OsString, OsString)>,
     pub dir: Option<PathBuf>,
     pub stdin: Stdio,
     pub stdout: Stdio,
     pub stderr: Stdio,
-    pub apart: Apart,
-    /// `None` leaves the rights as they are.
+    pub detach: Detach,
+    /// `None` keeps the current user and groups.
     pub ids: Option<Ids>,
     pub limits: Vec<ResourceLimit>,
     /// `cgroup.procs` files, open for writing, of the control groups to join.
@@ -129,7 +129,7 @@ pub struct Spawn {
 }
 
 impl Spawn {
-    /// A program with these arguments, no environment and no input or output.
+    /// Creates a command with no arguments, an empty environment and null stdio.
     pub fn new(program: impl Into<OsString>) -> Spawn {
         Spawn {
             program: program.into(),
@@ -140,7 +140,7 @@ impl Spawn {
             stdin: Stdio::null(),
             stdout: Stdio::null(),
             stderr: Stdio::null(),
-            apart: Apart::Group,
+            detach: Detach::Group,
             ids: None,
             limits: Vec::new(),
             cgroups: Vec::new(),
@@ -148,7 +148,7 @@ impl Spawn {
         }
     }
 
-    /// Starts the program. An error says that it never ran.
+    /// Starts the program. After an error it has not run.
     pub fn start(self) -> io::Result<Child> {
         let mut command = Command::new(&self.program);
         command.args(&self.args).env_clear().envs(self.env);
@@ -167,7 +167,7 @@ impl Spawn {
             .into_iter()
             .chain(self.limits.iter().map(ResourceLimit::raw));
         let setup = ChildSetup {
-            apart: self.apart,
+            detach: self.detach,
             ids: self.ids.map(RawIds::from),
             limits: limits.collect::<io::Result<_>>()?,
             cgroups: self.cgroups,
@@ -183,7 +183,7 @@ impl Spawn {
     }
 }
 
-/// [`Ids`] in the form the system calls take, so that the child need not convert anything.
+/// [`Ids`] converted before the fork, because the child must not allocate.
 struct RawIds {
     uid: rustix::process::Uid,
     gid: rustix::process::Gid,
@@ -204,21 +204,21 @@ impl From<Ids> for RawIds {
     }
 }
 
-/// What a child does to itself before it becomes another program.
+/// The setup that a child performs between fork and exec.
 struct ChildSetup {
-    apart: Apart,
+    detach: Detach,
     ids: Option<RawIds>,
     limits: Vec<(Resource, Rlimit)>,
     cgroups: Vec<OwnedFd>,
-    /// Our process ID, if the child is to die with us.
+    /// The parent's PID, if the child should die with it.
     parent: Option<rustix::process::Pid>,
 }
 
 impl ChildSetup {
     fn apply(&self) -> io::Result<()> {
-        match self.apart {
-            Apart::Group => rustix::process::setpgid(None, None)?,
-            Apart::Session => {
+        match self.detach {
+            Detach::Group => rustix::process::setpgid(None, None)?,
+            Detach::Session => {
                 rustix::process::setsid()?;
             }
         }
@@ -250,7 +250,7 @@ impl ChildSetup {
     }
 }
 
-/// Marks every descriptor from 3 up, so that exec closes it.
+/// Marks every descriptor above 2 as close-on-exec.
 fn close_on_exec_from_3() -> io::Result<()> {
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
     let result = unsafe {
@@ -265,7 +265,7 @@ fn close_on_exec_from_3() -> io::Result<()> {
     }
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
-        // Kernels before 5.11: one by one, up to the limit on descriptors.
+        // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
         Some(libc::ENOSYS | libc::EINVAL) => {
             mark_one_by_one();
             Ok(())
@@ -278,8 +278,7 @@ fn mark_one_by_one() {
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
     let end = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
     for descriptor in 3..end {
-        // SAFETY: the call takes no pointers. Numbers that are no open descriptor fail with EBADF, which
-        // is what most of them do.
+        // SAFETY: the call takes no pointers. Unused descriptors fail harmlessly with EBADF.
         unsafe {
             libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
         }
@@ -293,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn children_keep_the_limit_on_open_files_that_we_were_started_with() {
+    fn children_get_original_open_files_limit() {
         let before = output(shell("ulimit -Sn"));
         raise_open_files_limit();
         let own = rustix::process::getrlimit(Resource::Nofile);
@@ -333,7 +332,7 @@ mod tests {
     fn descriptors_are_not_inherited() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        // Opened as the log engine does: without close-on-exec.
+        // Open without close-on-exec, as raft-engine does.
         let file = rustix::fs::open(
             &path,
             rustix::fs::OFlags::CREATE | rustix::fs::OFlags::RDWR,
@@ -369,12 +368,12 @@ mod tests {
     }
 
     #[test]
-    fn groups_and_sessions_are_their_own() {
+    fn child_gets_own_group_or_session() {
         // Fields 5 and 6 of stat: process group and session.
         let script = "read -r pid name state parent group session rest < /proc/self/stat; echo $pid $group $session";
-        let fields = |apart| {
+        let fields = |detach| {
             let text = output(Spawn {
-                apart,
+                detach,
                 ..shell(script)
             });
             let fields: Vec<i32> = text
@@ -383,18 +382,18 @@ mod tests {
                 .collect();
             (fields[0], fields[1], fields[2])
         };
-        // Read where the script reads it: the session may be one that this PID namespace cannot name, which is a 0.
+        // Use /proc like the script: a session outside this PID namespace reads as 0.
         let own = std::fs::read_to_string("/proc/self/stat").unwrap();
         let (_, own) = own.rsplit_once(')').unwrap();
         let own_session = own.split_whitespace().nth(3).unwrap().parse().unwrap();
-        let (pid, group, session) = fields(Apart::Group);
+        let (pid, group, session) = fields(Detach::Group);
         assert_eq!((group, session), (pid, own_session));
-        let (pid, group, session) = fields(Apart::Session);
+        let (pid, group, session) = fields(Detach::Session);
         assert_eq!((group, session), (pid, pid));
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_an_error() {
+    fn missing_program_is_an_error() {
         let error = Spawn::new("/no/such/program").start().unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENOENT));
     }

@@ -4,10 +4,9 @@ use std::{fs, io};
 
 use super::spawn::Ids;
 
-/// Largest user database that is read, 16 MiB.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// The texts of the two databases.
+/// The contents of both files.
 pub(crate) struct Users {
     passwd: String,
     group: String,
@@ -21,7 +20,7 @@ impl Users {
         })
     }
 
-    /// The rights of `user` (`name`, `uid`, either with `:group` or `:gid`) with additional groups.
+    /// Resolves `user` (`name|uid[:group|gid]`) and the additional `groups`.
     pub(crate) fn ids(&self, user: &str, groups: &[String]) -> Result<Ids, String> {
         let (user, group) = match user.split_once(':') {
             Some((user, group)) => (user, Some(group)),
@@ -43,7 +42,7 @@ impl Users {
             None => own_gid.unwrap_or(0),
         };
         let mut all = vec![gid];
-        // Who names a group gets that one instead of the user's own ones.
+        // An explicit group replaces the user's group memberships.
         if group.is_none() {
             all.extend(self.groups_of(name));
         }
@@ -128,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_ones_are_named() {
+    fn unknown_names_are_errors() {
         assert_eq!(
             users().ids("nobody", &[]),
             Err("unknown user nobody".to_owned())

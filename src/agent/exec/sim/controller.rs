@@ -1,4 +1,4 @@
-//! Carries out the course of one simulated task.
+//! The controller of a simulated task.
 
 use std::sync::Arc;
 
@@ -7,37 +7,38 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::container_id;
-use super::plan::{Course, Plan, Stage};
+use super::plan::{Plan, Stage, Timeline};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::{ContainerStatus, Task};
 
-pub(super) struct SimController {
+pub(crate) struct SimController {
     task_id: String,
-    course: Course,
-    /// When the run began. A task of an earlier agent process begins its run anew.
-    began: Mutex<Option<Instant>>,
+    timeline: Timeline,
+    /// Start of the run. It restarts from zero after an agent restart.
+    started: Mutex<Option<Instant>>,
 }
 
 impl SimController {
-    pub(super) fn new(plan: &Plan, task_id: &str) -> SimController {
+    pub(crate) fn new(plan: &Plan, task_id: &str) -> SimController {
         SimController {
             task_id: task_id.to_owned(),
-            course: plan.course(task_id),
-            began: Mutex::new(None),
+            timeline: plan.timeline(task_id),
+            started: Mutex::new(None),
         }
     }
 }
 
-/// What a stage that has taken its time results in.
-pub(super) fn outcome(stage: Stage, what: &str) -> Result<(), TaskError> {
-    match stage.fails {
-        true => Err(TaskError::fatal(format!("simulated failure to {what}"))),
-        false => Ok(()),
+/// Returns the result of a completed stage.
+pub(crate) fn outcome(stage: Stage, what: &str) -> Result<(), TaskError> {
+    if stage.fails {
+        Err(TaskError::fatal(format!("simulated failure to {what}")))
+    } else {
+        Ok(())
     }
 }
 
-/// What the end of the run results in.
-pub(super) fn exit(code: i32) -> Result<(), TaskError> {
+/// Maps an exit code to the task's result.
+pub(crate) fn exit(code: i32) -> Result<(), TaskError> {
     match code {
         0 => Ok(()),
         code => Err(TaskError::Exit { code, cause: None }),
@@ -51,32 +52,32 @@ impl Controller for SimController {
 
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
-            tokio::time::sleep(self.course.prepare.takes).await;
-            outcome(self.course.prepare, "prepare")
+            tokio::time::sleep(self.timeline.prepare.duration).await;
+            outcome(self.timeline.prepare, "prepare")
         })
     }
 
     fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
-            tokio::time::sleep(self.course.start.takes).await;
-            outcome(self.course.start, "start")
+            tokio::time::sleep(self.timeline.start.duration).await;
+            outcome(self.timeline.start, "start")
         })
     }
 
     fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
-            let began = *self.began.lock().get_or_insert_with(Instant::now);
-            match self.course.run {
-                Some(run) => tokio::time::sleep_until(began + run).await,
+            let started = *self.started.lock().get_or_insert_with(Instant::now);
+            match self.timeline.run {
+                Some(run) => tokio::time::sleep_until(started + run).await,
                 None => std::future::pending().await,
             }
-            exit(self.course.exit)
+            exit(self.timeline.exit)
         })
     }
 
     fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
-            tokio::time::sleep(self.course.stop).await;
+            tokio::time::sleep(self.timeline.stop).await;
             Ok(())
         })
     }

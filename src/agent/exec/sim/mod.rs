@@ -1,18 +1,16 @@
-//! The driver `sim`: tasks that only take time, for load tests and for trying things out.
+//! The `sim` executor, which simulates tasks for load tests and experiments.
 //!
-//! No process is started and nothing is kept. How long a task takes to prepare, start, run and stop, and
-//! how often that fails, says a [`Plan`]; a task may have its own in the labels of its container. The
-//! same task always takes the same course, so a run can be repeated.
+//! It starts no processes and stores nothing. A [`Plan`] sets the duration and failure rate of each
+//! step, and a task can override it with `sim.*` container labels. Outcomes are derived from the
+//! task ID, so runs are reproducible.
 //!
-//! Two things carry out plans: [`SimExecutor`] is a driver like any other, one controller per task;
-//! [`worker`] is the whole worker of a node in one small state machine, of which one process can hold
-//! thousands.
+//! [`SimExecutor`] is a regular executor with one controller per task. To fit thousands of nodes in
+//! one process, [`crate::agent::Agent::start_simulated`] uses a lightweight worker instead.
 
-mod controller;
-mod plan;
+pub(crate) mod controller;
+pub(crate) mod plan;
 #[cfg(test)]
 mod tests;
-pub(crate) mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +28,11 @@ use controller::SimController;
 
 pub use plan::{Plan, PlanError, Time};
 
-/// Prefix of the container labels that change the plan of a task.
+/// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";
-/// Engine label that counts the sessions that a load test has asked for.
+/// Engine label that a load test increments to force a new session.
 const ROUND_LABEL: &str = "sim.round";
-/// What the node claims to have, so that any service finds a place.
+/// Advertised plugins, chosen so that any service can be scheduled.
 const PLUGINS: &[(&str, &str)] = &[
     ("Log", "json-file"),
     ("Network", "bridge"),
@@ -43,7 +41,7 @@ const PLUGINS: &[(&str, &str)] = &[
     ("Volume", "local"),
 ];
 
-/// What a simulated node says it has.
+/// The advertised resources of a simulated node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capacity {
     pub cpus: u32,
@@ -59,9 +57,9 @@ impl Default for Capacity {
     }
 }
 
-/// See the module's comment.
+/// An executor of simulated tasks.
 pub struct SimExecutor {
-    plan: Plan,
+    pub(crate) plan: Plan,
     capacity: Capacity,
     round: AtomicU64,
 }
@@ -110,15 +108,15 @@ impl SimExecutor {
     }
 }
 
-/// The plan of one task: the node's, changed by the labels of its container.
-fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
+/// Applies a task's `sim.*` labels to the node's plan.
+pub(crate) fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
     let Some(Runtime::Container(container)) =
         task.spec.as_ref().and_then(|spec| spec.runtime.as_ref())
     else {
         return Ok(base.clone());
     };
     let mut plan = base.clone();
-    // In the order of their names, so that the first wrong one is always the same.
+    // Sorted, so that the reported error is deterministic.
     let labels: BTreeMap<_, _> = container.labels.iter().collect();
     for (label, value) in labels {
         if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
@@ -128,8 +126,7 @@ fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
     Ok(plan)
 }
 
-/// What the status of a simulated task names as its container.
-fn container_id(task_id: &str) -> String {
+pub(crate) fn container_id(task_id: &str) -> String {
     format!("sim-{task_id}")
 }
 

@@ -1,4 +1,4 @@
-//! How simulated tasks behave: times and failures, and the course that is drawn from them for one task.
+//! The timing and failure model of simulated tasks.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,32 +7,32 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use twox_hash::XxHash3_64;
 
-/// No drawn time is longer.
+/// Upper bound of a sampled duration.
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A setting that cannot be used.
+/// An invalid simulation setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error(
-        "{0:?} is no setting of simulated tasks; there are prepare, start, run, stop, exit, fail.prepare, \
-         fail.start, fail.run and seed"
+        "unknown simulation setting {0:?}; expected prepare, start, run, stop, exit, \
+         fail.prepare, fail.start, fail.run or seed"
     )]
     UnknownKey(String),
-    #[error("simulated tasks: {value:?} is no value for {key}: expected {expected}")]
+    #[error("simulated tasks: invalid value {value:?} for {key}: expected {expected}")]
     Value {
         key: String,
         value: String,
         expected: &'static str,
     },
     #[error("simulated tasks: {0:?} is not of the form KEY=VALUE")]
-    Form(String),
+    Syntax(String),
 }
 
-/// How long something takes.
+/// A distribution of durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Time {
     Fixed(Duration),
-    /// Any time from the first to the second, equally likely.
+    /// Uniformly distributed between two inclusive bounds.
     Uniform(Duration, Duration),
     /// Exponentially distributed around this mean.
     Exponential(Duration),
@@ -41,7 +41,7 @@ pub enum Time {
 impl FromStr for Time {
     type Err = ();
 
-    /// `2s`, `uniform(1s,3s)` or `exp(10s)`.
+    /// Parses `2s`, `uniform(1s,3s)` or `exp(10s)`.
     fn from_str(text: &str) -> Result<Time, ()> {
         let duration = |text: &str| humantime::parse_duration(text.trim()).map_err(drop);
         let inner = |name: &str| {
@@ -62,7 +62,7 @@ impl FromStr for Time {
 }
 
 impl Time {
-    fn draw(self, rng: &mut StdRng) -> Duration {
+    fn sample(self, rng: &mut StdRng) -> Duration {
         let time = match self {
             Time::Fixed(time) => time,
             Time::Uniform(from, to) => rng.random_range(from..=to),
@@ -75,7 +75,7 @@ impl Time {
     }
 }
 
-/// How simulated tasks behave. By default everything succeeds at once, and tasks run until they are stopped.
+/// The behavior of simulated tasks. By default they start instantly and run until stopped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     pub prepare: Time,
@@ -83,26 +83,26 @@ pub struct Plan {
     /// `None`: until stopped.
     pub run: Option<Time>,
     pub stop: Time,
-    /// Code with which a run ends that does not fail.
+    /// Exit code at the end of `run`.
     pub exit: i32,
     /// Probability that preparing fails; the task is rejected.
     pub fail_prepare: f64,
     /// Probability that starting fails.
     pub fail_start: f64,
-    /// Probability that the run ends with code 1 before its time, at once if it has no end.
+    /// Probability of exiting early with code 1 (immediately if `run` is unbounded).
     pub fail_run: f64,
-    /// Another seed, another course for every task.
+    /// Seed that is combined with the task ID.
     pub seed: u64,
 }
 
 impl Default for Plan {
     fn default() -> Plan {
-        let at_once = Time::Fixed(Duration::ZERO);
+        let instant = Time::Fixed(Duration::ZERO);
         Plan {
-            prepare: at_once,
-            start: at_once,
+            prepare: instant,
+            start: instant,
             run: None,
-            stop: at_once,
+            stop: instant,
             exit: 0,
             fail_prepare: 0.0,
             fail_start: 0.0,
@@ -113,12 +113,12 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// The default plan with these settings, each `KEY=VALUE`.
+    /// Applies `KEY=VALUE` settings to the default plan.
     pub fn with_settings<S: AsRef<str>>(settings: &[S]) -> Result<Plan, PlanError> {
         let mut plan = Plan::default();
         for setting in settings.iter().map(AsRef::as_ref) {
-            let form = || PlanError::Form(setting.to_owned());
-            let (key, value) = setting.split_once('=').ok_or_else(form)?;
+            let syntax_error = || PlanError::Syntax(setting.to_owned());
+            let (key, value) = setting.split_once('=').ok_or_else(syntax_error)?;
             plan.set(key, value)?;
         }
         Ok(plan)
@@ -142,28 +142,27 @@ impl Plan {
         Ok(())
     }
 
-    /// What happens to this task: the same at every call.
-    pub(super) fn course(&self, task_id: &str) -> Course {
+    /// Samples the timeline of a task. The result is deterministic.
+    pub(crate) fn timeline(&self, task_id: &str) -> Timeline {
         let seed = XxHash3_64::oneshot_with_seed(self.seed, task_id.as_bytes());
         let mut rng = StdRng::seed_from_u64(seed);
         let prepare = Stage {
-            takes: self.prepare.draw(&mut rng),
+            duration: self.prepare.sample(&mut rng),
             fails: rng.random_bool(self.fail_prepare),
         };
         let start = Stage {
-            takes: self.start.draw(&mut rng),
+            duration: self.start.sample(&mut rng),
             fails: rng.random_bool(self.fail_start),
         };
-        let stop = self.stop.draw(&mut rng);
-        let run = self.run.map(|run| run.draw(&mut rng));
-        let (run, exit) = match rng.random_bool(self.fail_run) {
-            true => {
-                let part = rng.random_range(0.0..1.0);
-                (Some(run.unwrap_or_default().mul_f64(part)), 1)
-            }
-            false => (run, self.exit),
+        let stop = self.stop.sample(&mut rng);
+        let run = self.run.map(|run| run.sample(&mut rng));
+        let (run, exit) = if rng.random_bool(self.fail_run) {
+            let part = rng.random_range(0.0..1.0);
+            (Some(run.unwrap_or_default().mul_f64(part)), 1)
+        } else {
+            (run, self.exit)
         };
-        Course {
+        Timeline {
             prepare,
             start,
             run,
@@ -173,31 +172,31 @@ impl Plan {
     }
 }
 
-/// One stage of a course.
+/// The duration and outcome of one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stage {
-    pub(super) takes: Duration,
-    pub(super) fails: bool,
+pub(crate) struct Stage {
+    pub(crate) duration: Duration,
+    pub(crate) fails: bool,
 }
 
-/// What happens to one task.
+/// The sampled behavior of one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Course {
-    pub(super) prepare: Stage,
-    pub(super) start: Stage,
+pub(crate) struct Timeline {
+    pub(crate) prepare: Stage,
+    pub(crate) start: Stage,
     /// `None`: until stopped.
-    pub(super) run: Option<Duration>,
-    pub(super) exit: i32,
-    pub(super) stop: Duration,
+    pub(crate) run: Option<Duration>,
+    pub(crate) exit: i32,
+    pub(crate) stop: Duration,
 }
 
 fn parse<T: FromStr>(
     key: &str,
     value: &str,
     expected: &'static str,
-    fits: impl Fn(&T) -> bool,
+    is_valid: impl Fn(&T) -> bool,
 ) -> Result<T, PlanError> {
-    let parsed = value.parse().ok().filter(fits);
+    let parsed = value.parse().ok().filter(is_valid);
     parsed.ok_or_else(|| PlanError::Value {
         key: key.to_owned(),
         value: value.to_owned(),
@@ -223,7 +222,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn settings_are_taken_or_refused_by_name() {
+    fn settings_are_parsed_or_rejected() {
         let settings = [
             "prepare=2s",
             "run=uniform(1s, 3s)",
@@ -236,7 +235,7 @@ mod tests {
         assert_eq!(plan.start, Time::Exponential(SECOND));
         for (setting, part) in [
             ("prepare", "KEY=VALUE"),
-            ("color=red", "\"color\" is no setting"),
+            ("color=red", "unknown simulation setting \"color\""),
             ("run=soon", "a time such as"),
             ("run=uniform(3s,1s)", "a time such as"),
             ("fail.start=1.5", "a probability"),
@@ -249,29 +248,32 @@ mod tests {
     }
 
     #[test]
-    fn a_task_always_takes_the_same_course_and_tasks_differ() {
+    fn timeline_is_deterministic_per_task() {
         let mut plan = Plan::with_settings(&["run=exp(1h)", "fail.prepare=0.3"]).unwrap();
-        let courses = |plan: &Plan| -> Vec<Course> {
+        let timelines = |plan: &Plan| -> Vec<Timeline> {
             (0..1000)
-                .map(|task| plan.course(&format!("t{task}")))
+                .map(|task| plan.timeline(&format!("t{task}")))
                 .collect()
         };
-        let first = courses(&plan);
-        assert_eq!(first, courses(&plan));
-        let failing = first.iter().filter(|course| course.prepare.fails).count();
+        let first = timelines(&plan);
+        assert_eq!(first, timelines(&plan));
+        let failing = first
+            .iter()
+            .filter(|timeline| timeline.prepare.fails)
+            .count();
         assert!((200..400).contains(&failing), "{failing} of 1000");
         assert_ne!(first[0].run, first[1].run);
         plan.seed = 1;
-        assert_ne!(first, courses(&plan));
+        assert_ne!(first, timelines(&plan));
     }
 
     #[test]
-    fn a_run_that_fails_ends_before_its_time() {
+    fn failing_run_exits_early() {
         let plan = Plan::with_settings(&["run=10s", "exit=3", "fail.run=1"]).unwrap();
-        let course = plan.course("t");
-        assert!(course.run.unwrap() < 10 * SECOND);
-        assert_eq!(course.exit, 1);
+        let timeline = plan.timeline("t");
+        assert!(timeline.run.unwrap() < 10 * SECOND);
+        assert_eq!(timeline.exit, 1);
         let endless = Plan::with_settings(&["fail.run=1"]).unwrap();
-        assert_eq!(endless.course("t").run, Some(Duration::ZERO));
+        assert_eq!(endless.timeline("t").run, Some(Duration::ZERO));
     }
 }

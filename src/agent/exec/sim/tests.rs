@@ -24,25 +24,25 @@ fn task(labels: &[(&str, &str)]) -> Arc<Task> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn labels_of_the_container_change_what_the_node_does() {
+async fn container_labels_override_plan() {
     let plan = Plan::with_settings(&["prepare=1m", "run=1m"]).unwrap();
     let executor = SimExecutor::new(plan, Capacity::default());
     let labels = [("sim.prepare", "2s"), ("sim.exit", "3"), ("color", "red")];
     let controller = executor.controller(task(&labels)).await.unwrap();
-    let begin = Instant::now();
+    let started_at = Instant::now();
     controller.prepare().await.unwrap();
-    assert_eq!(begin.elapsed(), Duration::from_secs(2));
+    assert_eq!(started_at.elapsed(), Duration::from_secs(2));
     controller.start().await.unwrap();
-    // Interrupted and asked again, the run goes on from where it began.
+    // A cancelled wait does not restart the run.
     let wait = tokio::time::timeout(Duration::from_secs(20), controller.wait()).await;
     assert!(wait.is_err());
     let ended = controller.wait().await.unwrap_err();
     assert_eq!(ended, exit_error(3));
-    assert_eq!(begin.elapsed(), Duration::from_secs(62));
+    assert_eq!(started_at.elapsed(), Duration::from_secs(62));
 
-    let refused = executor.controller(task(&[("sim.run", "soon")])).await;
-    let text = refused.map(drop).unwrap_err().to_string();
-    assert!(text.contains("\"soon\" is no value for run"), "{text}");
+    let result = executor.controller(task(&[("sim.run", "soon")])).await;
+    let text = result.map(drop).unwrap_err().to_string();
+    assert!(text.contains("invalid value \"soon\" for run"), "{text}");
 }
 
 fn exit_error(code: i32) -> TaskError {
@@ -50,12 +50,12 @@ fn exit_error(code: i32) -> TaskError {
 }
 
 #[tokio::test]
-async fn the_node_takes_any_service_and_another_round_is_another_description() {
+async fn description_accepts_any_service_and_changes_per_round() {
     let executor = SimExecutor::new(Plan::default(), Capacity::default());
     let before = executor.describe().await.unwrap();
     let plugins = before.engine.clone().unwrap().plugins;
     assert!(plugins.iter().any(|plugin| plugin.name == "overlay"));
-    // A node that names its executor is left to tasks made for that.
+    // Advertising an executor plugin would restrict the tasks that the node gets.
     assert!(plugins.iter().all(|plugin| plugin.r#type != "Executor"));
     assert_eq!(executor.describe().await.unwrap(), before);
     executor.next_round();

@@ -1,12 +1,11 @@
-//! Backups of this manager: when somebody asks for one, and on a schedule.
+//! Online backups, on demand and on a schedule.
 //!
-//! Every manager makes its own, whoever leads. One is written at a time, on a thread of its own that gives way
-//! to everything else; the manager goes on writing meanwhile. The tables are copied at one moment, while the
-//! keys in the node key file cannot change, below `raft/backup` of the state directory (second names for
-//! files, no space); from there they are written to their place, read back, and only then get their name.
-//! Afterwards the oldest of this node's backups go.
+//! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
+//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) while the key file is
+//! locked, copies it to the destination, verifies the copy, and only then gives it its final name.
+//! Scheduled backups then prune this node's oldest ones.
 //!
-//! A failure never hurts the manager: it is logged, shown in the status, and tried again later.
+//! A failure does not affect the manager. It is logged, shown in the status and retried.
 
 mod schedule;
 mod stopped;
@@ -34,49 +33,46 @@ use crate::storage::{Store, Table, files};
 
 pub use stopped::{StoppedBackup, StoppedPlan, back_up_stopped};
 
-/// Where the copy of the tables lies while a backup is written, below `raft/`.
+/// Directory under `raft/` that holds the checkpoint during a backup.
 const STAGING: &str = "backup";
-/// Longest sleep of the schedule: it looks at the clock again, which may have been set.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// Wait until a manager that has just started has a state to back up.
+/// Interval for rereading the wall clock, in case it has been changed.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Poll interval while the manager has no state yet.
 const STATE_WAIT: Duration = Duration::from_secs(1);
-/// Largest file that holds a passphrase.
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
-/// Which backups a manager makes by itself.
+/// The backup schedule of a manager.
 #[derive(Debug, Clone, Default)]
 pub struct BackupOptions {
-    /// Where they go; without it only those are made that name a directory.
+    /// Default destination. If unset, each request must name one.
     pub directory: Option<PathBuf>,
-    /// Time from one to the next; none are made by themselves without it.
+    /// Interval between scheduled backups. `None` disables them.
     pub interval: Option<Duration>,
-    /// How many of its own a manager keeps, at least 1.
+    /// Number of this node's backups to retain, at least 1.
     pub keep: usize,
-    /// File with the passphrase that seals them. Read for each backup.
+    /// File with the encryption passphrase, reread for each backup.
     pub passphrase_file: Option<PathBuf>,
 }
 
-/// Why a backup was not made.
+/// An error creating a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupFailure {
-    #[error("another backup is being written; try again when it is finished")]
+    #[error("another backup is in progress; try again when it has finished")]
     Busy,
-    #[error("no directory for backups: name one, or start swarmd with --backup-dir")]
+    #[error("no backup directory: specify one, or start swarmd with --backup-dir")]
     NoDirectory,
     #[error("the backup directory {0} must be an absolute path")]
     Relative(PathBuf),
-    #[error(
-        "the backup directory {0} lies in the state directory, which a backup is to outlive; choose another one"
-    )]
+    #[error("the backup directory {0} is inside the state directory; choose another one")]
     InStateDir(PathBuf),
     #[error("cannot use the passphrase in {path}: {reason}", path = path.display())]
     Passphrase { path: PathBuf, reason: String },
-    #[error("this manager has no state yet; try again when it has joined its group")]
+    #[error("this manager has no state yet; try again after it has joined")]
     NoState,
-    /// Of a stopped node.
+    /// The state of a stopped node is unreadable.
     #[error(
-        "the state cannot be backed up as it is: {0}; if only its log is unusable, --without-log makes a backup \
-         that lacks what only the log holds"
+        "cannot back up the state: {0}; if only the raft log is unusable, --without-log \
+         omits the writes that are only in the log"
     )]
     Unusable(String),
     #[error("cannot start a thread for the backup: {0}")]
@@ -85,27 +81,27 @@ pub enum BackupFailure {
     Backup(#[from] BackupError),
 }
 
-/// What is known of the backups of this manager.
+/// The backup status of this manager.
 #[derive(Debug, Clone, Default)]
 pub struct BackupState {
     pub running: bool,
-    /// When the newest whole one in the directory was begun, in seconds since 1970.
+    /// Start time of the latest complete backup, in Unix seconds.
     pub newest_unix_s: Option<i64>,
-    /// Bytes of the last one of this process.
+    /// Size of the latest complete backup.
     pub newest_bytes: u64,
-    /// Why the last attempt failed, and when.
+    /// Error and Unix time of the last attempt, if it failed.
     pub error: Option<(String, i64)>,
-    /// When the next one is due.
+    /// Unix time of the next scheduled backup.
     pub next_unix_s: Option<i64>,
 }
 
-/// What a backup is made from.
+/// The dependencies of [`Backups`].
 pub struct BackupParts {
     pub options: BackupOptions,
     pub state_dir: Arc<StateDir>,
     pub cluster_id: String,
     pub node_id: String,
-    /// Where other members reach this one.
+    /// This manager's advertised address.
     pub address: String,
     pub keys: Arc<KeyFile>,
     pub store: Store,
@@ -114,7 +110,7 @@ pub struct BackupParts {
     pub epoch: u64,
 }
 
-/// Makes this manager's backups. Cheap to clone.
+/// The backup service of a manager. Cheap to clone.
 #[derive(Clone)]
 pub struct Backups {
     shared: Arc<Shared>,
@@ -123,13 +119,13 @@ pub struct Backups {
 struct Shared {
     parts: BackupParts,
     /// Held while a backup is written.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    busy: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<BackupState>,
     stop: CancellationToken,
 }
 
-/// What was taken from the manager at one moment.
-struct Taken {
+/// The keys and small files captured together with a checkpoint.
+struct Captured {
     ring: DekRing,
     locked: bool,
     small: Vec<SmallFile>,
@@ -141,12 +137,12 @@ impl Backups {
         let backups = Backups {
             shared: Arc::new(Shared {
                 parts,
-                turn: Arc::default(),
+                busy: Arc::default(),
                 state: Mutex::default(),
                 stop: CancellationToken::new(),
             }),
         };
-        tokio::spawn(backups.clone().keep_schedule());
+        tokio::spawn(backups.clone().run_schedule());
         backups
     }
 
@@ -158,20 +154,21 @@ impl Backups {
         self.shared.state.lock().clone()
     }
 
-    /// The directory that is meant: the given one, or the one that the manager was started with.
+    /// Returns `given` or the configured directory, which must be absolute.
     pub fn directory(&self, given: Option<PathBuf>) -> Result<PathBuf, BackupFailure> {
         let configured = || self.options().directory.clone();
         let directory = given
             .or_else(configured)
             .ok_or(BackupFailure::NoDirectory)?;
-        match directory.is_absolute() {
-            true => Ok(directory),
-            false => Err(BackupFailure::Relative(directory)),
+        if directory.is_absolute() {
+            Ok(directory)
+        } else {
+            Err(BackupFailure::Relative(directory))
         }
     }
 
-    /// Writes a backup and reads it back. `observe` is told how far it is. It is given up when the future is
-    /// dropped.
+    /// Writes and verifies a backup, reporting progress to `observe`. Dropping the future cancels
+    /// it.
     pub async fn create(
         &self,
         given: Option<PathBuf>,
@@ -181,29 +178,30 @@ impl Backups {
         let configured = given.is_none();
         let directory = self.directory(given)?;
         require_outside(&self.shared.parts.state_dir, &directory)?;
-        let turn = self.shared.turn.clone().try_lock_owned();
-        let turn = turn.map_err(|_| BackupFailure::Busy)?;
-        let given_up = CancellationToken::new();
-        let _on_drop = given_up.clone().drop_guard();
+        let busy = self.shared.busy.clone().try_lock_owned();
+        let busy = busy.map_err(|_| BackupFailure::Busy)?;
+        let cancel = CancellationToken::new();
+        let _on_drop = cancel.clone().drop_guard();
         let shared = self.shared.clone();
         let written = throttle::run("backup", move || {
             let stop = shared.stop.clone();
-            let mut courtesy = IoThrottle::new(shared.parts.store.clone());
+            let mut throttle = IoThrottle::new(shared.parts.store.clone());
             let mut observe = |progress| {
-                courtesy.rest();
+                throttle.rest();
                 observe(progress);
-                match given_up.is_cancelled() || stop.is_cancelled() {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if cancel.is_cancelled() || stop.is_cancelled() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             };
             shared.state.lock().running = true;
             let written = shared
                 .passphrase(passphrase, configured)
                 .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
-            shared.note(&directory, &written);
-            shared.show();
-            drop(turn);
+            shared.record_result(&directory, &written);
+            shared.update_metrics();
+            drop(busy);
             written
         });
         written
@@ -212,28 +210,28 @@ impl Backups {
             .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
     }
 
-    /// The backups in a directory.
+    /// Lists the backups in `directory`.
     pub async fn list(&self, directory: PathBuf) -> Result<Vec<Listed>, BackupFailure> {
         let listing = tokio::task::spawn_blocking(move || backup::list(&directory));
         let listed = listing.await.unwrap_or(Err(BackupError::Cancelled));
         Ok(listed?)
     }
 
-    /// Gives up what is under way and waits for its end. Nothing holds on to the store afterwards.
+    /// Cancels any backup in progress and waits until it has released the store.
     pub async fn stop(&self) {
         self.shared.stop.cancel();
-        drop(self.shared.turn.lock().await);
+        drop(self.shared.busy.lock().await);
     }
 
-    async fn keep_schedule(self) {
+    async fn run_schedule(self) {
         let shared = &self.shared;
         let parts = &shared.parts;
-        shared.sweep().await;
+        shared.remove_staging().await;
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
         shared.find_newest(directory).await;
-        shared.show();
+        shared.update_metrics();
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -256,9 +254,9 @@ impl Backups {
             match self.create(None, None, |_| {}).await {
                 Ok(written) => {
                     failures = 0;
-                    self.thin_out(written.path).await;
+                    self.prune(written.path).await;
                 }
-                // The one that is being written counts as well.
+                // The backup in progress also counts for the schedule.
                 Err(BackupFailure::Busy) => {
                     if shared.sleep_until(unix_now() + 1).await.is_break() {
                         return;
@@ -267,14 +265,14 @@ impl Backups {
                 Err(_) if shared.stop.is_cancelled() => return,
                 Err(error) => {
                     failures += 1;
-                    tracing::error!(%error, failures, "no backup was made; trying again");
+                    tracing::error!(%error, failures, "scheduled backup failed; will retry");
                 }
             }
         }
     }
 
-    /// Removes the oldest backups of this node, now that a new one is whole.
-    async fn thin_out(&self, newest: PathBuf) {
+    /// Applies the retention limit after a successful backup.
+    async fn prune(&self, newest: PathBuf) {
         let parts = &self.shared.parts;
         let Some(directory) = parts.options.directory.clone() else {
             return;
@@ -285,11 +283,11 @@ impl Backups {
         match pruning.await {
             Ok(Ok(pruned)) => {
                 for path in pruned.removed {
-                    tracing::info!(path = %path.display(), "an old backup was removed");
+                    tracing::info!(path = %path.display(), "removed old backup");
                 }
             }
-            Ok(Err(error)) => tracing::error!(%error, "old backups are not removed"),
-            Err(error) => tracing::error!(%error, "old backups are not removed"),
+            Ok(Err(error)) => tracing::error!(%error, "failed to prune backups"),
+            Err(error) => tracing::error!(%error, "failed to prune backups"),
         }
     }
 }
@@ -299,33 +297,32 @@ impl Shared {
         self.parts.state_dir.raft().join(STAGING)
     }
 
-    /// Removes the copy of the tables that a backup left which was cut short.
-    async fn sweep(&self) {
-        let _turn = self.turn.lock().await;
+    /// Removes the checkpoint of an interrupted backup.
+    async fn remove_staging(&self) {
+        let _busy = self.busy.lock().await;
         let staging = self.staging();
-        let swept = tokio::task::spawn_blocking(move || files::remove_directory(&staging));
-        if let Ok(Err(error)) = swept.await {
-            tracing::warn!(%error, "what an interrupted backup left cannot be removed");
+        let removal = tokio::task::spawn_blocking(move || files::remove_directory(&staging));
+        if let Ok(Err(error)) = removal.await {
+            tracing::warn!(%error, "failed to remove backup staging directory");
         }
     }
 
-    /// Sleeps until this time has come on the clock, or would have come if that had not been set back; breaks if the
-    /// manager stops.
+    /// Sleeps until `unix_s`, ignoring backward clock jumps. Returns `Break` on shutdown.
     async fn sleep_until(&self, unix_s: i64) -> ControlFlow<()> {
-        let (begun, begin) = (unix_now(), Instant::now());
+        let (started, start) = (unix_now(), Instant::now());
         loop {
-            let left = schedule::left(unix_s, begun, unix_now(), begin.elapsed());
-            let sleep = tokio::time::sleep(left.min(LOOK_EVERY));
+            let remaining = schedule::remaining(unix_s, started, unix_now(), start.elapsed());
+            let sleep = tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL));
             if self.stop.run_until_cancelled(sleep).await.is_none() {
                 return ControlFlow::Break(());
             }
-            if left <= LOOK_EVERY {
+            if remaining <= CLOCK_CHECK_INTERVAL {
                 return ControlFlow::Continue(());
             }
         }
     }
 
-    /// The newest whole backup of this node says when the next is due.
+    /// Loads this node's latest complete backup, which determines when the next is due.
     async fn find_newest(&self, directory: PathBuf) {
         let listing = tokio::task::spawn_blocking(move || backup::list(&directory));
         match listing.await {
@@ -339,8 +336,8 @@ impl Shared {
                     state.newest_bytes = label.bytes;
                 }
             }
-            Ok(Err(error)) => tracing::error!(%error, "the backups that are there are not known"),
-            Err(error) => tracing::error!(%error, "the backups that are there are not known"),
+            Ok(Err(error)) => tracing::error!(%error, "failed to list backups"),
+            Err(error) => tracing::error!(%error, "failed to list backups"),
         }
     }
 
@@ -355,7 +352,7 @@ impl Shared {
         }
     }
 
-    /// Blocks until the backup is written and read back.
+    /// Writes and verifies a backup. Blocks.
     fn write(
         &self,
         directory: &Path,
@@ -369,7 +366,7 @@ impl Shared {
         let written = self.write_from(&staging, directory, passphrase, observe);
         let removed = files::remove_directory(&staging);
         if let Err(error) = removed {
-            tracing::warn!(%error, path = %staging.display(), "a copy of the tables cannot be removed");
+            tracing::warn!(%error, path = %staging.display(), "failed to remove backup staging directory");
         }
         Ok(written?)
     }
@@ -392,16 +389,16 @@ impl Shared {
         backup::remove_partials(directory, &parts.node_id)?;
         backup::require_reserve(parts.state_dir.path(), 0)?;
         create_dir(staging)?;
-        let begun = Progress {
+        let started = Progress {
             step: Step::Checkpoint,
             bytes_done: 0,
             bytes_total: 0,
         };
-        if observe(begun).is_break() {
+        if observe(started).is_break() {
             return Err(BackupError::Cancelled);
         }
-        let copy = staging.join("tables");
-        let taken = self.take(&copy)?;
+        let checkpoint = staging.join("tables");
+        let captured = self.capture(&checkpoint)?;
         let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
         let facts = Facts {
             cluster_id: parts.cluster_id.clone(),
@@ -410,7 +407,7 @@ impl Shared {
             epoch: parts.epoch,
             address: parts.address.clone(),
             term: parts.member.status().term,
-            locked: taken.locked,
+            locked: captured.locked,
             unlock_key_fingerprint: unlock_key.map(|key| key.fingerprint()),
             log_left_out: false,
         };
@@ -419,20 +416,27 @@ impl Shared {
             passphrase: passphrase.as_ref(),
             at_work: Some(parts.state_dir.path()),
         };
-        backup::write(&plan, &facts, &taken.small, &copy, &taken.ring, observe)
+        backup::write(
+            &plan,
+            &facts,
+            &captured.small,
+            &checkpoint,
+            &captured.ring,
+            observe,
+        )
     }
 
-    /// Tables, keys and certificates of one moment: nobody exchanges a key meanwhile, or what is sealed with
-    /// the one could not be opened with the other.
-    fn take(&self, copy: &Path) -> Result<Taken, BackupError> {
+    /// Captures the database, keys and certificates under the key file lock. A concurrent key
+    /// rotation could otherwise leave data that the saved keys cannot decrypt.
+    fn capture(&self, checkpoint: &Path) -> Result<Captured, BackupError> {
         let parts = &self.parts;
         parts.keys.while_unchanged(|deks, locked| {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
-            parts.store.checkpoint(copy)?;
+            parts.store.checkpoint(checkpoint)?;
             fail::fail_point!("backup::after_checkpoint");
-            Ok(Taken {
+            Ok(Captured {
                 ring,
                 locked,
                 small: backup::read_small_files(parts.state_dir.path())?,
@@ -440,8 +444,7 @@ impl Shared {
         })
     }
 
-    /// Shows on the metrics page what the status shows.
-    fn show(&self) {
+    fn update_metrics(&self) {
         let Ok(metrics) = Metrics::of_process() else {
             return;
         };
@@ -452,7 +455,7 @@ impl Shared {
         metrics.backup_failed.set(state.error.is_some().into());
     }
 
-    fn note(&self, directory: &Path, written: &Result<Written, BackupFailure>) {
+    fn record_result(&self, directory: &Path, written: &Result<Written, BackupFailure>) {
         let mut state = self.state.lock();
         state.running = false;
         match written {
@@ -462,7 +465,7 @@ impl Shared {
                     index = written.label.applied,
                     bytes = written.label.bytes,
                     sealed = written.sealed,
-                    "a backup was written and read back"
+                    "backup written and verified"
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
                     state.newest_unix_s = Some(written.label.created_unix_s);
@@ -476,33 +479,34 @@ impl Shared {
     }
 }
 
-/// The passphrase in a file.
+/// Reads a backup passphrase from a file.
 pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
-    let refused = |reason: String| BackupFailure::Passphrase {
+    let invalid = |reason: String| BackupFailure::Passphrase {
         path: path.to_owned(),
         reason,
     };
     let size = std::fs::metadata(path)
-        .map_err(|error| refused(error.to_string()))?
+        .map_err(|error| invalid(error.to_string()))?
         .len();
     if size > PASSPHRASE_FILE_BYTES_MAX {
-        return Err(refused(format!("the file has {size} bytes")));
+        return Err(invalid(format!("file is too large ({size} bytes)")));
     }
     let bytes = std::fs::read(path).map(Zeroizing::new);
-    let bytes = bytes.map_err(|error| refused(error.to_string()))?;
-    Passphrase::new(&bytes).map_err(|error| refused(error.to_string()))
+    let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
+    Passphrase::new(&bytes).map_err(|error| invalid(error.to_string()))
 }
 
-/// A backup must outlive its state directory.
+/// Rejects a destination inside the state directory, which the backup must outlive.
 fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
     let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-    match resolve(&absolute).starts_with(state_dir.path()) {
-        true => Err(BackupFailure::InStateDir(directory.to_owned())),
-        false => Ok(()),
+    if resolve(&absolute).starts_with(state_dir.path()) {
+        Err(BackupFailure::InStateDir(directory.to_owned()))
+    } else {
+        Ok(())
     }
 }
 
-/// The path without links, as far as it exists.
+/// Resolves symbolic links in the existing prefix of `path`.
 fn resolve(path: &Path) -> PathBuf {
     match (path.canonicalize(), path.parent(), path.file_name()) {
         (Ok(resolved), _, _) => resolved,

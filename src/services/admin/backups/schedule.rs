@@ -1,15 +1,15 @@
-//! When the next backup is due: a pure function of what is there and of the clock.
+//! Pure functions that compute when the next backup is due.
 
 use std::time::Duration;
 
-/// Pause after the first failure; doubles with every further one.
+/// Delay after the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_secs(60);
-/// Longest pause after a failure, unless the interval is shorter.
+/// Maximum retry delay, unless the backup interval is shorter.
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// Time until the next attempt. `newest_unix_s` is when the newest whole backup was begun; `failures` counts
-/// the attempts since then that failed. A start of the program changes nothing: what is due is read from the
-/// backups themselves. A clock that was set back delays the next one by no more than one interval.
+/// Returns the time until the next attempt, given the start of the latest complete backup and the
+/// failures since. The schedule thus survives restarts. A backward clock jump delays it by at most
+/// one interval.
 pub fn due_in(
     newest_unix_s: Option<i64>,
     now_unix_s: i64,
@@ -29,14 +29,19 @@ pub fn due_in(
     }
 }
 
-/// What is left of a wait until `due_unix_s` that began at `begun_unix_s` and has lasted for `waited`. A clock that is
-/// set forward shortens it, one that is set back does not prolong it.
-pub fn left(due_unix_s: i64, begun_unix_s: i64, now_unix_s: i64, waited: Duration) -> Duration {
+/// Returns the remainder of a wait. A forward clock jump shortens it, but a backward jump does not
+/// extend it.
+pub fn remaining(
+    due_unix_s: i64,
+    started_unix_s: i64,
+    now_unix_s: i64,
+    waited: Duration,
+) -> Duration {
     let until_due = |from: i64| {
         let seconds = u64::try_from(due_unix_s.saturating_sub(from)).unwrap_or(0);
         Duration::from_secs(seconds)
     };
-    until_due(now_unix_s).min(until_due(begun_unix_s).saturating_sub(waited))
+    until_due(now_unix_s).min(until_due(started_unix_s).saturating_sub(waited))
 }
 
 #[cfg(test)]
@@ -46,7 +51,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn the_newest_backup_says_when_the_next_is_due() {
+    fn next_backup_is_due_one_interval_after_latest() {
         assert_eq!(due_in(None, 1_000_000, HOUR, 0), Duration::ZERO);
         assert_eq!(
             due_in(Some(1_000_000), 1_000_600, HOUR, 0),
@@ -58,24 +63,24 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_outlasts_no_clock_that_is_set_back() {
-        let begun = 1_900_000_000;
-        let due = begun + 3600;
+    fn backward_clock_jump_does_not_extend_wait() {
+        let started = 1_900_000_000;
+        let due = started + 3600;
         let half = HOUR / 2;
-        assert_eq!(left(due, begun, begun, Duration::ZERO), HOUR);
-        assert_eq!(left(due, begun, begun + 1800, half), half);
+        assert_eq!(remaining(due, started, started, Duration::ZERO), HOUR);
+        assert_eq!(remaining(due, started, started + 1800, half), half);
         // Forward, and back by years.
-        assert_eq!(left(due, begun, due + 5, half), Duration::ZERO);
-        assert_eq!(left(due, begun, 1_700_000_000, half), half);
-        assert_eq!(left(due, begun, 1_700_000_000, HOUR), Duration::ZERO);
+        assert_eq!(remaining(due, started, due + 5, half), Duration::ZERO);
+        assert_eq!(remaining(due, started, 1_700_000_000, half), half);
+        assert_eq!(remaining(due, started, 1_700_000_000, HOUR), Duration::ZERO);
     }
 
     #[test]
-    fn failures_are_repeated_with_growing_pauses() {
-        let pause = |failures| due_in(None, 0, 24 * HOUR, failures);
-        assert_eq!(pause(1), RETRY_MIN);
-        assert_eq!(pause(3), 4 * RETRY_MIN);
-        assert_eq!(pause(u32::MAX), RETRY_MAX);
+    fn failures_back_off_exponentially() {
+        let delay = |failures| due_in(None, 0, 24 * HOUR, failures);
+        assert_eq!(delay(1), RETRY_MIN);
+        assert_eq!(delay(3), 4 * RETRY_MIN);
+        assert_eq!(delay(u32::MAX), RETRY_MAX);
         let often = Duration::from_secs(5);
         assert_eq!(due_in(None, 0, often, 1), often);
     }

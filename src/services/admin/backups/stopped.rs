@@ -1,7 +1,8 @@
-//! The backup of a node that is stopped.
+//! Offline backup of a stopped node.
 //!
-//! Only reads in its directory. The tables are copied beside the backup that is to be, and what the log holds
-//! beyond them is applied to the copy: after a power loss that may be writes that were acknowledged.
+//! The state directory is only read. The database is copied to the destination and unapplied log
+//! entries are replayed into the copy, because after a power loss they may include acknowledged
+//! writes.
 
 use std::fs;
 use std::path::Path;
@@ -21,27 +22,27 @@ use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, files};
 
-/// How the backup of a stopped node is made.
+/// Options for [`back_up_stopped`].
 pub struct StoppedPlan<'a> {
-    /// Holds backups.
+    /// Directory in which to create the backup.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// The node key is encrypted.
+    /// Whether the node key is encrypted.
     pub locked: bool,
-    /// Do without a log that cannot be read: what only it holds is not in the backup.
+    /// Proceeds if the raft log is unreadable, omitting the writes that are only in the log.
     pub without_log: bool,
 }
 
-/// A backup, and what the log added to it.
+/// The result of an offline backup.
 pub struct StoppedBackup {
     pub written: Written,
-    /// Entries that the tables had not seen.
+    /// Log entries replayed into the backup.
     pub applied_entries: u64,
-    /// Of these, the ones whose outcome is not known.
+    /// Replayed entries that are not known to be committed.
     pub uncertain_entries: u64,
 }
 
-/// Backs up a directory that no node is using.
+/// Backs up a state directory that is not in use.
 pub fn back_up_stopped(
     dir: &StateDir,
     ring: &DekRing,
@@ -57,7 +58,7 @@ pub fn back_up_stopped(
     let facts = facts(dir, &engines, plan)?;
     backup::prepare_directory(plan.directory)?;
     backup::remove_partials(plan.directory, &facts.node_id)?;
-    // The name of an unfinished backup: whatever happens, the next one removes it.
+    // Stage under a partial backup name, so that the next backup cleans up after a crash.
     let now = OffsetDateTime::now_utc() - Duration::SECOND;
     let name = BackupName::begin(&facts.node_id, now)?.partial();
     let staging = plan.directory.join(name.to_string());
@@ -133,14 +134,16 @@ fn facts(
             log_left_out: engines.verdict.is_err(),
         });
     }
-    // What the log would say stands in the certificate as well, all but the raft ID and the address.
+    // Without the log, use the certificate. It lacks only the raft ID and the address.
     let path = dir.certificates().join("swarm-node.crt");
     let failed = |reason: String| {
         BackupFailure::Unusable(format!("cannot read {}: {reason}", path.display()))
     };
     let text = fs::read(&path).map_err(|error| failed(error.to_string()))?;
     let bundle = Certificate::parse_bundle(&text).map_err(|error| failed(error.to_string()))?;
-    let leaf = bundle.first().ok_or_else(|| failed("it is empty".into()))?;
+    let leaf = bundle
+        .first()
+        .ok_or_else(|| failed("no certificate".into()))?;
     let subject = leaf
         .node_subject()
         .map_err(|error| failed(error.to_string()))?;

@@ -1,4 +1,4 @@
-//! An authority outside of the cluster signs: a real server, and what becomes of the nodes when it fails.
+//! Signing through an external CA, including its failures.
 
 use super::*;
 use crate::api::types::ExternalCa;
@@ -8,8 +8,8 @@ use crate::services::ca::change::decide;
 use crate::services::ca::signing::SigningLoop;
 use crate::services::leader::reconcile::{Now, Reconciler};
 
-/// A cluster that does not sign yet, and an authority that stands for its root.
-async fn outside() -> (Authority, TestAuthority) {
+/// Creates a stopped CA service and an external CA for its root.
+async fn with_external_ca() -> (Authority, TestAuthority) {
     let authority = Authority::stopped().await;
     let server = TestAuthority::start(&authority.cluster.root).await;
     let listed = ExternalCa {
@@ -25,9 +25,9 @@ async fn outside() -> (Authority, TestAuthority) {
 }
 
 #[tokio::test]
-async fn nodes_are_signed_for_outside() {
-    // The cluster's own key is not used while there is an authority outside.
-    let (mut authority, server) = outside().await;
+async fn external_ca_signs_node_certificates() {
+    // An external CA takes precedence over the cluster's key.
+    let (mut authority, server) = with_external_ca().await;
     authority.start().await;
     let (node_id, certificate) = authority.join(MANAGER_TOKEN).await;
     assert_eq!(certificate.common_name, node_id);
@@ -37,26 +37,25 @@ async fn nodes_are_signed_for_outside() {
     let name = &requests[0]["subject"]["names"][0];
     assert_eq!(name["O"], authority.cluster.id.as_str());
 
-    // What it refuses, and what nobody could sign, fails with the reason.
-    let refusal = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
-    server.set(Mood::Says(refusal.to_owned()));
+    // Rejected and malformed requests fail with the reason.
+    let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
+    server.set(Mood::Says(rejection.to_owned()));
     for (csr, text) in [
         (request(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
     ] {
-        let taken = authority.issue(stranger(), &csr, WORKER_TOKEN).await;
-        let answer = authority.status(&taken.unwrap().node_id).await.unwrap();
-        let status = answer.status.unwrap();
+        let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
+        let response = authority.status(&accepted.unwrap().node_id).await.unwrap();
+        let status = response.status.unwrap();
         assert_eq!(status.state(), State::Failed);
         assert!(status.err.contains(text), "{}", status.err);
     }
     assert_eq!(server.requests().len(), 2);
 }
 
-// A failure that may pass leaves the request as it is; it is tried again with the next tick.
 #[tokio::test]
-async fn requests_wait_for_an_authority() {
-    let (authority, server) = outside().await;
+async fn transient_failures_are_retried() {
+    let (authority, server) = with_external_ca().await;
     for number in 0..20 {
         let id = format!("node{number:02}");
         let node = Node {
@@ -72,7 +71,7 @@ async fn requests_wait_for_an_authority() {
         authority.store.update(|tx| tx.create(node)).await.unwrap();
     }
     let shared = authority.service.shared.clone();
-    let run = Run::start(shared.clone()).unwrap();
+    let run = RunGuard::start(shared.clone()).unwrap();
     let mut signing = SigningLoop::new(shared, run.running.clone());
     let store = authority.store.store();
     store
@@ -89,41 +88,40 @@ async fn requests_wait_for_an_authority() {
     };
 
     server.set(Mood::Fails(500));
-    let begin = Now::system();
-    let work = signing.plan(begin).unwrap();
+    let start = Now::system();
+    let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
-    signing.settle(outcome, begin);
-    // Nobody else is tried before the tick: the authority is spared.
+    signing.settle(outcome, start);
+    // The remaining requests are deferred too, to spare the CA.
     assert_eq!((issued().len(), server.requests().len()), (0, 16));
     assert!(signing.plan(Now::system()).is_none());
     let tick = signing.next_due().unwrap();
-    assert_eq!(tick - begin.instant, Duration::from_secs(10));
+    assert_eq!(tick - start.instant, Duration::from_secs(10));
 
     server.set(Mood::Signs);
     let later = Now {
         instant: tick,
-        ..begin
+        ..start
     };
     let work = signing.plan(later).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
-    // Those who had no turn come first.
+    // Nodes that were not tried go first.
     assert!(issued().ends_with(&[16, 17, 18, 19]));
     let work = signing.plan(later).unwrap();
     SigningLoop::perform(store.clone(), work).await.unwrap();
     assert_eq!(issued().len(), 20);
 }
 
-// 02-A30, spec 02 section 12.3: from a key of the cluster's own to one that is elsewhere.
 #[tokio::test]
-async fn the_root_may_move_outside() {
+async fn root_rotates_to_external_ca() {
     let mut authority = Authority::stopped().await;
     let now = Clock::system().now();
     let other = RootCa::generate(now).unwrap();
     let both = [authority.cluster.root.roots_pem(), other.roots_pem()].concat();
     let both = RootCa::trusting(&both, now).unwrap();
     let server = TestAuthority::start_for(&other, &both).await;
-    let wanted = CaConfig {
+    let config = CaConfig {
         signing_ca_cert: other.roots_pem().to_vec(),
         external_cas: vec![ExternalCa {
             url: server.url.clone(),
@@ -133,7 +131,7 @@ async fn the_root_may_move_outside() {
         ..Default::default()
     };
     let cluster = authority.cluster_object();
-    let root = decide(&cluster, &wanted, &authority._node.security).await;
+    let root = decide(&cluster, &config, &authority._node.security).await;
     let root = root.unwrap().unwrap();
     assert!(root.root_rotation.as_ref().unwrap().ca_key.is_empty());
     let change = |cluster: &mut Cluster| {
@@ -144,23 +142,23 @@ async fn the_root_may_move_outside() {
         let spec = cluster.spec.get_or_insert_default();
         spec.ca_config = Some(CaConfig {
             signing_ca_cert: Vec::new(),
-            ..wanted
+            ..config
         });
     };
     authority.change_cluster(change).await;
     authority.start().await;
-    // Good under the old root, which vouches for the new one, and under the new one.
+    // The certificate verifies under both the old and the new root.
     let (node_id, _) = authority.join(WORKER_TOKEN).await;
     assert_eq!(server.requests().len(), 1);
     let chain = authority.node(&node_id).certificate.clone().unwrap();
     other.verify(&chain.certificate, now, false).unwrap();
-    assert_eq!(Parsed::parse_bundle(&chain.certificate).unwrap().len(), 2);
+    assert_eq!(X509::parse_bundle(&chain.certificate).unwrap().len(), 2);
 }
 
-// A certificate that its node would refuse is not handed on; the node waits until the authority is set right.
+// The request stays pending until the external CA is fixed.
 #[tokio::test]
-async fn unfit_certificates_are_held_back() {
-    let (mut authority, server) = outside().await;
+async fn invalid_external_certificate_is_not_stored() {
+    let (mut authority, server) = with_external_ca().await;
     let foreign = TestCluster::new();
     let csr = request();
     let names = crate::identity::pki::issue::NodeNames {
@@ -169,23 +167,23 @@ async fn unfit_certificates_are_held_back() {
         organization: "y",
     };
     let now = Clock::system().now();
-    let made = foreign.root.issue(&csr, names, now).unwrap();
-    let made = String::from_utf8(made).unwrap();
-    let answer = serde_json::json!({"success": true, "result": {"certificate": made}});
-    server.set(Mood::Says(answer.to_string()));
+    let certificate = foreign.root.issue(&csr, names, now).unwrap();
+    let certificate = String::from_utf8(certificate).unwrap();
+    let response = serde_json::json!({"success": true, "result": {"certificate": certificate}});
+    server.set(Mood::Says(response.to_string()));
     authority.start().await;
-    let taken = authority.issue(stranger(), &csr, WORKER_TOKEN).await;
-    let node_id = taken.unwrap().node_id;
-    let asked = async {
+    let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
+    let node_id = accepted.unwrap().node_id;
+    let requested = async {
         while server.requests().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(SOON, asked).await.unwrap();
+    tokio::time::timeout(TIMEOUT, requested).await.unwrap();
     server.set(Mood::Signs);
     let state = authority.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
-    // Another life of certificates makes another signer, which tries at once.
+    // Changing the lifetime reloads the signer, which retries immediately.
     let expiry = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         let config = spec.ca_config.get_or_insert_default();

@@ -1,4 +1,4 @@
-//! A whole node joins over the network: root download, certificate, renewal.
+//! Root download, issuance and renewal over the network.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,7 +15,7 @@ use crate::identity::enroll::start::{StartError, StartOptions, load_or_create};
 use crate::identity::tls::connect::Address;
 use crate::services::server::{Listener, bind_remote, serve};
 
-/// An authority with tokens that can be parsed, and its remote port.
+/// A CA service with well-formed tokens, listening on a TCP port.
 pub(super) struct Remote {
     pub authority: Authority,
     pub address: String,
@@ -62,13 +62,13 @@ impl Remote {
             join_token: Some(token.to_owned()),
             ..StartOptions::new(dir)
         };
-        tokio::time::timeout(SOON * 2, load_or_create(&options))
+        tokio::time::timeout(TIMEOUT * 2, load_or_create(&options))
             .await
             .expect("joined in time")
     }
 
-    /// Nobody signs until the key is there again.
-    async fn lose_key(&mut self) {
+    /// Removes the CA key, so that requests stay pending.
+    async fn remove_ca_key(&mut self) {
         self.authority.stop().await;
         self.authority
             .change_cluster(|cluster| root(cluster).ca_key.clear())
@@ -82,7 +82,7 @@ impl Authority {
         self.listen_as(&self._node.security, listener, stop);
     }
 
-    /// Answers on another port, with the credentials of another manager.
+    /// Serves on another listener with another manager's credentials.
     pub fn listen_as(
         &self,
         security: &Arc<SecurityConfig>,
@@ -104,7 +104,7 @@ impl Authority {
 }
 
 #[tokio::test]
-async fn a_worker_joins_and_stays() {
+async fn worker_joins_and_persists_identity() {
     let remote = Remote::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_worker_joins_and_stays() {
 }
 
 #[tokio::test]
-async fn a_manager_asks_for_the_unlock_key() {
+async fn joining_manager_fetches_unlock_key() {
     let remote = Remote::new().await;
     let lock = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
@@ -154,21 +154,18 @@ async fn a_manager_asks_for_the_unlock_key() {
 }
 
 #[tokio::test]
-async fn another_clusters_token() {
+async fn token_of_another_cluster_is_rejected() {
     let remote = Remote::new().await;
     let other = TestCluster::new();
     let token = JoinToken::generate(other.root.digest(), false).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let begin = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let error = remote
         .join(dir.path(), token.as_str())
         .await
         .unwrap_err()
         .to_string();
-    assert!(
-        begin.elapsed() < Duration::from_secs(2),
-        "no attempt in vain"
-    );
+    assert!(start.elapsed() < Duration::from_secs(2), "must not retry");
     for root in [&other.root, &remote.authority.cluster.root] {
         let digest = root.digest_text().replace("sha256:", "");
         assert!(error.contains(&digest), "{error}");
@@ -180,9 +177,8 @@ async fn another_clusters_token() {
     assert!(!dir.path().join("certificates/swarm-root-ca.crt").exists());
 }
 
-// What is left of an attempt to join another cluster is not in the way.
 #[tokio::test]
-async fn a_node_turns_to_another_cluster() {
+async fn failed_join_does_not_block_joining_another_cluster() {
     let (first, second) = (Remote::new().await, Remote::new().await);
     let dir = tempfile::tempdir().unwrap();
     let digest = first.authority.cluster.root.digest();
@@ -193,12 +189,12 @@ async fn a_node_turns_to_another_cluster() {
     assert_eq!(joined.current().cluster_id(), second.authority.cluster.id);
 }
 
-// What certificates allow for is tolerated; more is told at once, with both times.
+// Skew within the backdating is tolerated. More fails immediately and reports both times.
 #[tokio::test]
-async fn joining_with_a_wrong_clock() {
+async fn join_with_clock_skew() {
     let remote = Remote::new().await;
     const MINUTE: i64 = 60;
-    for (offset_secs, refusal) in [
+    for (offset_secs, expected_error) in [
         (-3 * MINUTE, None),
         (30 * MINUTE, None),
         (-24 * 60 * MINUTE, Some("not valid before 20")),
@@ -211,18 +207,15 @@ async fn joining_with_a_wrong_clock() {
             clock: Clock::with_offset(offset_secs),
             ..StartOptions::new(dir.path())
         };
-        let begin = std::time::Instant::now();
+        let start = std::time::Instant::now();
         let joined = load_or_create(&options).await;
-        match (joined, refusal) {
+        match (joined, expected_error) {
             (Ok(_), None) => {}
             (Err(error), Some(text)) => {
                 let error = error.to_string();
                 assert!(error.contains(text), "{error}");
-                assert!(error.contains("the clock here shows 20"), "{error}");
-                assert!(
-                    begin.elapsed() < Duration::from_secs(5),
-                    "no attempts in vain"
-                );
+                assert!(error.contains("local time is 20"), "{error}");
+                assert!(start.elapsed() < Duration::from_secs(5), "must not retry");
             }
             (joined, _) => panic!("{offset_secs} s: {joined:?}"),
         }
@@ -230,7 +223,7 @@ async fn joining_with_a_wrong_clock() {
 }
 
 #[tokio::test]
-async fn a_second_root_makes_old_tokens_useless() {
+async fn changed_root_bundle_invalidates_old_digest() {
     let remote = Remote::new().await;
     let both = [
         remote.authority.cluster.root.roots_pem(),
@@ -252,7 +245,7 @@ async fn a_second_root_makes_old_tokens_useless() {
         matches!(error, join::JoinError::Fingerprint { .. }),
         "{error}"
     );
-    let new = crate::identity::enroll::token::sha256(&both);
+    let new = crate::identity::pki::cert::sha256(&both);
     let roots = join::download_root(&manager, Some(&new), &clock)
         .await
         .unwrap();
@@ -260,7 +253,7 @@ async fn a_second_root_makes_old_tokens_useless() {
 }
 
 #[tokio::test]
-async fn a_failed_request_says_why() {
+async fn failed_request_reports_reason() {
     let remote = Remote::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
@@ -273,70 +266,70 @@ async fn a_failed_request_says_why() {
         .await
         .unwrap();
     let manager = Address::tcp(&remote.address);
-    let applicant = join::JoinCredential::Member(security.clone());
+    let credential = join::JoinCredential::Member(security.clone());
     let root = security.current().root().clone();
-    let error = join::obtain_certificate(&manager, &root, &applicant, security.clock()).await;
+    let error = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;
     let error = error.unwrap_err().to_string();
     let expected = format!("node {node_id} not found when attempting to renew certificate");
     assert!(error.contains(&expected), "{error}");
 }
 
-/// A manager that is away when it is dialled for the second time.
-struct AwayOnce {
+/// A manager that is unreachable on the second dial.
+struct FailsOnce {
     address: Address,
-    dialled: AtomicU32,
-    away: Notify,
+    dials: AtomicU32,
+    failed: Notify,
 }
 
-impl join::Managers for AwayOnce {
+impl join::Managers for FailsOnce {
     fn pick(&self, _remote_only: bool) -> Option<Address> {
-        if self.dialled.fetch_add(1, Ordering::Relaxed) != 1 {
+        if self.dials.fetch_add(1, Ordering::Relaxed) != 1 {
             return Some(self.address.clone());
         }
-        self.away.notify_one();
+        self.failed.notify_one();
         Some(Address::Unix("/nobody/listens/here".into()))
     }
 
-    fn observe(&self, _address: &Address, _good: bool) {}
+    fn observe(&self, _address: &Address, _success: bool) {}
 }
 
 #[tokio::test]
-async fn a_node_that_loses_its_manager_joins_once() {
+async fn retried_join_creates_one_node() {
     let mut remote = Remote::new().await;
-    let managers = Arc::new(AwayOnce {
+    let managers = Arc::new(FailsOnce {
         address: Address::tcp(&remote.address),
-        dialled: AtomicU32::new(0),
-        away: Notify::new(),
+        dials: AtomicU32::new(0),
+        failed: Notify::new(),
     });
-    let applicant = join::JoinCredential::Token {
+    let credential = join::JoinCredential::Token {
         token: remote.worker_token.clone(),
         availability: 0,
     };
-    remote.lose_key().await;
+    remote.remove_ca_key().await;
     let authority = &mut remote.authority;
     let mut nodes = authority.store.watch(&[Interest::Table(Table::Node)]);
-    let (asked, trusted) = (managers.clone(), authority.cluster.root.clone());
+    let (source, trusted) = (managers.clone(), authority.cluster.root.clone());
     let joining = tokio::spawn(async move {
-        join::obtain_certificate(&*asked, &trusted, &applicant, &Clock::system()).await
+        join::obtain_certificate(&*source, &trusted, &credential, &Clock::system()).await
     });
     nodes.recv().await.unwrap();
     authority.stop().await;
-    managers.away.notified().await;
+    managers.failed.notified().await;
 
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
         .change_cluster(|cluster| root(cluster).ca_key = key)
         .await;
     authority.start().await;
-    let joined = tokio::time::timeout(SOON, joining).await.unwrap();
+    let joined = tokio::time::timeout(TIMEOUT, joining).await.unwrap();
     joined.unwrap().unwrap();
     assert_eq!(authority.store.len(Table::Node), 1);
 }
 
 #[tokio::test]
-async fn a_node_that_is_removed_while_it_waits_gives_up() {
+async fn join_fails_if_node_is_removed_while_pending() {
     let mut remote = Remote::new().await;
-    remote.lose_key().await;
+    remote.remove_ca_key().await;
     let store = &remote.authority.store;
     let mut nodes = store.watch(&[Interest::Table(Table::Node)]);
     let removing = async {
@@ -357,7 +350,7 @@ async fn a_node_that_is_removed_while_it_waits_gives_up() {
 }
 
 #[tokio::test]
-async fn a_member_renews() {
+async fn member_renews_certificate() {
     let remote = Remote::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
@@ -369,7 +362,10 @@ async fn a_member_renews() {
     renewer.trigger().request();
     let running = tokio::spawn(renewer.run(cancel.clone()));
     let renewed = outcome.wait_for(|outcome| outcome.renewed == 1);
-    tokio::time::timeout(SOON, renewed).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, renewed)
+        .await
+        .unwrap()
+        .unwrap();
     let after = security.key_file().read().unwrap();
     assert_ne!(before.key, after.key);
     assert_ne!(before.certificate_pem, after.certificate_pem);
@@ -377,26 +373,28 @@ async fn a_member_renews() {
     running.await.unwrap();
 }
 
-// Renewals go on until the managers issue a certificate of the role that is awaited.
 #[tokio::test]
-async fn another_role_is_awaited() {
+async fn renewal_repeats_until_expected_role_is_issued() {
     let remote = Remote::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
     let renewer = Renewer::new(security.clone(), managers);
-    let (mut outcome, wishes) = (renewer.outcome(), renewer.trigger());
+    let (mut outcome, trigger) = (renewer.outcome(), renewer.trigger());
     let cancel = CancellationToken::new();
-    wishes.expect(Role::Manager);
+    trigger.expect(Role::Manager);
     let running = tokio::spawn(renewer.run(cancel.clone()));
-    let in_vain = outcome.wait_for(|outcome| outcome.failures == 2);
-    let in_vain = tokio::time::timeout(SOON, in_vain).await.unwrap().unwrap();
-    let error = in_vain.error.clone().unwrap().to_string();
+    let failed = outcome.wait_for(|outcome| outcome.failures == 2);
+    let failed = tokio::time::timeout(TIMEOUT, failed)
+        .await
+        .unwrap()
+        .unwrap();
+    let error = failed.error.clone().unwrap().to_string();
     assert!(
-        error.contains("not yet issue a certificate of a swarm-manager"),
+        error.contains("has not issued a swarm-manager certificate yet"),
         "{error}"
     );
-    drop(in_vain);
+    drop(failed);
     assert_eq!(security.current().role(), Role::Worker);
 
     let promoted = |node: &mut Node| node.role = NodeRole::Manager as i32;
@@ -406,17 +404,22 @@ async fn another_role_is_awaited() {
         .await;
     let mut credentials = security.subscribe();
     let manager = credentials.wait_for(|credentials| credentials.role() == Role::Manager);
-    tokio::time::timeout(SOON, manager).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, manager)
+        .await
+        .unwrap()
+        .unwrap();
     let settled = outcome.wait_for(|outcome| outcome.failures == 0);
-    tokio::time::timeout(SOON, settled).await.unwrap().unwrap();
-    assert_eq!(wishes.expected(), None);
+    tokio::time::timeout(TIMEOUT, settled)
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(trigger.expected(), None);
     cancel.cancel();
     running.await.unwrap();
 }
 
-// A manager renews through its own control socket.
 #[tokio::test]
-async fn the_own_manager_is_asked_first() {
+async fn manager_renews_through_control_socket() {
     let remote = Remote::new().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
@@ -431,12 +434,12 @@ async fn the_own_manager_is_asked_first() {
     };
     authority.store.update(|tx| tx.create(own)).await.unwrap();
     let security = authority._node.security.clone();
-    let applicant = join::JoinCredential::Member(security.clone());
+    let credential = join::JoinCredential::Member(security.clone());
     let root = security.current().root().clone();
     let manager = Address::Unix(path);
-    let obtained = join::obtain_certificate(&manager, &root, &applicant, security.clock()).await;
+    let obtained = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;
     let obtained = obtained.unwrap();
-    let leaf = Parsed::parse_bundle(&obtained.pair.certificate_pem)
+    let leaf = X509::parse_bundle(&obtained.pair.certificate_pem)
         .unwrap()
         .swap_remove(0);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! The CA over a real store: requests, signatures, waits and refusals.
+//! Tests of the CA service against a real store.
 
 mod external;
 mod joining;
@@ -21,15 +21,15 @@ use crate::api::types::{
     NodeSpec, RootCa as StoredRoot,
 };
 use crate::identity::PrivateKey;
-use crate::identity::pki::cert::Certificate as Parsed;
+use crate::identity::pki::cert::Certificate as X509;
 use crate::identity::pki::issue::signing_request;
 use crate::identity::testutil::{TestCluster, TestNode};
 use crate::storage::testutil::TestStore;
 
 const WORKER_TOKEN: &str = "SWMTKN-1-worker";
 const MANAGER_TOKEN: &str = "SWMTKN-1-manager";
-/// Nothing in these tests takes longer than moments, but the machine may have other things to do.
-const SOON: Duration = Duration::from_secs(60);
+/// A generous timeout, for loaded machines.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Authority {
     service: CaService,
@@ -45,7 +45,7 @@ struct SigningRun {
 }
 
 impl Authority {
-    /// A cluster whose object is stored, and a manager that does not sign yet.
+    /// Stores a cluster object without starting the signing loop.
     async fn stopped() -> Authority {
         let cluster = TestCluster::new();
         let node = cluster.node("manager", Role::Manager);
@@ -147,37 +147,39 @@ impl Authority {
         token: &str,
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let mut request = Request::new(IssueNodeCertificateRequest {
-            // Ignored, whatever it says.
+            // The requested role is ignored.
             role: NodeRole::Manager as i32,
             csr: csr.to_vec(),
             token: token.to_owned(),
             availability: Availability::Drain as i32,
         });
         request.extensions_mut().insert(caller);
-        let answer = self.service.issue_node_certificate(request).await?;
-        Ok(answer.into_inner())
+        let response = self.service.issue_node_certificate(request).await?;
+        Ok(response.into_inner())
     }
 
     async fn status(&self, node_id: &str) -> Result<NodeCertificateStatusResponse, Status> {
         let request = Request::new(NodeCertificateStatusRequest {
             node_id: node_id.to_owned(),
         });
-        let answer = self.service.node_certificate_status(request);
-        let answer = tokio::time::timeout(SOON, answer).await.expect("an answer");
-        Ok(answer?.into_inner())
+        let response = self.service.node_certificate_status(request);
+        let response = tokio::time::timeout(TIMEOUT, response)
+            .await
+            .expect("a response");
+        Ok(response?.into_inner())
     }
 
     /// Joins a node and returns its ID and certificate.
-    async fn join(&self, token: &str) -> (String, Parsed) {
+    async fn join(&self, token: &str) -> (String, X509) {
         let csr = request();
-        let node_id = self.issue(stranger(), &csr, token).await.unwrap().node_id;
+        let node_id = self.issue(anonymous(), &csr, token).await.unwrap().node_id;
         (node_id.clone(), self.issued(&node_id, &csr).await)
     }
 
-    async fn issued(&self, node_id: &str, csr: &[u8]) -> Parsed {
-        let answer = self.status(node_id).await.unwrap();
-        assert_eq!(answer.status.unwrap().state(), State::Issued);
-        let record = answer.certificate.unwrap();
+    async fn issued(&self, node_id: &str, csr: &[u8]) -> X509 {
+        let response = self.status(node_id).await.unwrap();
+        assert_eq!(response.status.unwrap().state(), State::Issued);
+        let record = response.certificate.unwrap();
         assert_eq!(record.csr, csr);
         let now = Clock::system().now();
         let verified = self
@@ -200,11 +202,11 @@ fn request() -> Vec<u8> {
     signing_request(&PrivateKey::generate().unwrap()).unwrap()
 }
 
-fn stranger() -> Caller {
-    stranger_at("192.0.2.1:5000")
+fn anonymous() -> Caller {
+    anonymous_at("192.0.2.1:5000")
 }
 
-fn stranger_at(address: &str) -> Caller {
+fn anonymous_at(address: &str) -> Caller {
     Caller {
         node_id: String::new(),
         organization: String::new(),
@@ -219,7 +221,7 @@ fn member(node_id: &str, role: NodeRole) -> Caller {
     Caller {
         node_id: node_id.into(),
         role: Some(role),
-        ..stranger()
+        ..anonymous()
     }
 }
 
@@ -231,7 +233,7 @@ fn state(state: State) -> Option<IssuanceStatus> {
 }
 
 #[tokio::test]
-async fn tokens_decide_the_role() {
+async fn token_determines_role() {
     let authority = Authority::running().await;
     for (token, role, unit) in [
         (WORKER_TOKEN, NodeRole::Worker, "swarm-worker"),
@@ -253,7 +255,7 @@ async fn tokens_decide_the_role() {
 }
 
 #[tokio::test]
-async fn requests_that_are_refused() {
+async fn invalid_requests_are_rejected() {
     let authority = Authority::running().await;
     let before = authority.store.len(Table::Node);
     for (csr, token, text) in [
@@ -270,28 +272,28 @@ async fn requests_that_are_refused() {
             "A valid join token is necessary to join this cluster",
         ),
     ] {
-        let refused = authority.issue(stranger(), &csr, token).await.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        assert!(refused.message().contains(text), "{refused:?}");
+        let error = authority.issue(anonymous(), &csr, token).await.unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument);
+        assert!(error.message().contains(text), "{error:?}");
     }
     assert_eq!(authority.store.len(Table::Node), before);
 }
 
 #[tokio::test]
-async fn renewals_follow_the_record() {
+async fn renewal_uses_stored_role() {
     let authority = Authority::running().await;
     let (node_id, _) = authority.join(WORKER_TOKEN).await;
     let csr = request();
     let caller = member(&node_id, NodeRole::Worker);
-    let answer = authority.issue(caller.clone(), &csr, "").await.unwrap();
-    assert_eq!(answer.node_id, node_id);
-    assert_eq!(answer.node_membership, Membership::Accepted as i32);
+    let response = authority.issue(caller.clone(), &csr, "").await.unwrap();
+    assert_eq!(response.node_id, node_id);
+    assert_eq!(response.node_membership, Membership::Accepted as i32);
     assert_eq!(
         authority.issued(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
 
-    // The role on record counts, not the wanted one and not the old certificate.
+    // Neither the desired role nor the old certificate's role applies.
     let desired = |node: &mut Node| {
         node.spec.get_or_insert_default().desired_role = NodeRole::Manager as i32;
     };
@@ -318,29 +320,29 @@ async fn renewals_follow_the_record() {
         .update(move |tx| tx.delete::<Node>(&id))
         .await
         .unwrap();
-    let refused = authority.issue(caller, &csr, "").await.unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
+    let error = authority.issue(caller, &csr, "").await.unwrap_err();
+    assert_eq!(error.code(), Code::NotFound);
     let text = format!("node {node_id} not found when attempting to renew certificate");
-    assert_eq!(refused.message(), text);
+    assert_eq!(error.message(), text);
 }
 
 #[tokio::test]
-async fn garbage_is_taken_and_then_fails() {
+async fn malformed_csr_fails_asynchronously() {
     let authority = Authority::running().await;
-    let taken = authority
-        .issue(stranger(), b"random garbage", WORKER_TOKEN)
+    let accepted = authority
+        .issue(anonymous(), b"random garbage", WORKER_TOKEN)
         .await
         .unwrap();
-    let answer = authority.status(&taken.node_id).await.unwrap();
-    let status = answer.status.unwrap();
+    let response = authority.status(&accepted.node_id).await.unwrap();
+    let status = response.status.unwrap();
     assert_eq!(status.state(), State::Failed);
     assert!(status.err.contains("CSR Decode failed"), "{}", status.err);
-    assert!(answer.certificate.unwrap().certificate.is_empty());
-    // A node that failed may ask again.
+    assert!(response.certificate.unwrap().certificate.is_empty());
+    // The node may retry after a failure.
     let csr = request();
-    let caller = member(&taken.node_id, NodeRole::Worker);
+    let caller = member(&accepted.node_id, NodeRole::Worker);
     authority.issue(caller, &csr, "").await.unwrap();
-    authority.issued(&taken.node_id, &csr).await;
+    authority.issued(&accepted.node_id, &csr).await;
 }
 
 fn root(cluster: &mut Cluster) -> &mut StoredRoot {
@@ -348,14 +350,14 @@ fn root(cluster: &mut Cluster) -> &mut StoredRoot {
 }
 
 #[tokio::test]
-async fn waiting_for_a_certificate() {
+async fn status_call_waits_for_final_state() {
     let authority = Authority::running().await;
-    let refused = authority.status("").await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    let refused = authority.status("nobody").await.unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
+    let error = authority.status("").await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
+    let error = authority.status("nobody").await.unwrap_err();
+    assert_eq!(error.code(), Code::NotFound);
 
-    // Pending and not accepted: nobody signs, the call waits.
+    // A node that is not accepted stays pending.
     let node = Node {
         id: "waiting".into(),
         certificate: Some(crate::api::types::Certificate {
@@ -373,10 +375,10 @@ async fn waiting_for_a_certificate() {
         let request = NodeCertificateStatusRequest {
             node_id: "waiting".into(),
         };
-        let answer = service.node_certificate_status(Request::new(request)).await;
-        answer.map(|answer| (answer.into_inner(), std::time::Instant::now()))
+        let response = service.node_certificate_status(Request::new(request)).await;
+        response.map(|response| (response.into_inner(), std::time::Instant::now()))
     });
-    // A change that settles nothing does not end it.
+    // An unrelated change does not end the wait.
     let label = |node: &mut Node| node.vxlanudp_port = 1;
     authority.change_node("waiting", label).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -386,56 +388,58 @@ async fn waiting_for_a_certificate() {
     };
     let changed = std::time::Instant::now();
     authority.change_node("waiting", accept).await;
-    let answer = tokio::time::timeout(SOON, waiting).await.unwrap().unwrap();
-    let (answer, answered) = answer.unwrap();
-    assert_eq!(answer.status.unwrap().state(), State::Issued);
-    // The bound is 100 ms; the machine that runs this has other things to do.
-    assert!(answered - changed < Duration::from_secs(1));
+    let response = tokio::time::timeout(TIMEOUT, waiting)
+        .await
+        .unwrap()
+        .unwrap();
+    let (response, returned_at) = response.unwrap();
+    assert_eq!(response.status.unwrap().state(), State::Issued);
+    // The target is 100 ms; allow for a loaded machine.
+    assert!(returned_at - changed < Duration::from_secs(1));
 
-    // ROTATE is an order to the node, not a state of the request.
-    let before = answer.certificate.unwrap().certificate;
+    // ROTATE asks the node to renew. The existing certificate is still returned.
+    let before = response.certificate.unwrap().certificate;
     let rotate = |node: &mut Node| {
         node.certificate.get_or_insert_default().status = state(State::Rotate);
     };
     authority.change_node("waiting", rotate).await;
-    let answer = authority.status("waiting").await.unwrap();
-    assert_eq!(answer.status.unwrap().state(), State::Rotate);
-    assert_eq!(answer.certificate.unwrap().certificate, before);
+    let response = authority.status("waiting").await.unwrap();
+    assert_eq!(response.status.unwrap().state(), State::Rotate);
+    assert_eq!(response.certificate.unwrap().certificate, before);
 }
 
-// 02 section 9.2
 #[tokio::test]
-async fn a_replaced_token_stops_at_once() {
+async fn rotated_token_is_rejected_immediately() {
     let authority = Authority::running().await;
     let replace = |cluster: &mut Cluster| {
         root(cluster).join_tokens.get_or_insert_default().worker = "SWMTKN-1-new".into();
     };
     authority.change_cluster(replace).await;
-    let refused = authority
-        .issue(stranger(), &request(), WORKER_TOKEN)
+    let error = authority
+        .issue(anonymous(), &request(), WORKER_TOKEN)
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert_eq!(error.code(), Code::InvalidArgument);
     authority.join("SWMTKN-1-new").await;
     authority.join(MANAGER_TOKEN).await;
 }
 
 #[tokio::test]
-async fn guessing_is_slowed_down() {
+async fn token_guessing_is_rate_limited() {
     let authority = Authority::running().await;
     let csr = request();
     for _ in 0..attempts::FAILURES_MAX {
-        let refused = authority
-            .issue(stranger(), &csr, "guess")
+        let error = authority
+            .issue(anonymous(), &csr, "guess")
             .await
             .unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
+        assert_eq!(error.code(), Code::InvalidArgument);
     }
     for token in ["guess", WORKER_TOKEN] {
-        let refused = authority.issue(stranger(), &csr, token).await.unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted);
+        let error = authority.issue(anonymous(), &csr, token).await.unwrap_err();
+        assert_eq!(error.code(), Code::ResourceExhausted);
     }
-    let elsewhere = stranger_at("192.0.2.2:5000");
+    let elsewhere = anonymous_at("192.0.2.2:5000");
     authority
         .issue(elsewhere, &csr, WORKER_TOKEN)
         .await
@@ -443,17 +447,17 @@ async fn guessing_is_slowed_down() {
 }
 
 #[tokio::test]
-async fn the_unlock_key() {
+async fn unlock_key_is_returned_only_with_autolock() {
     let authority = Authority::running().await;
-    let ask = || async {
-        let answer = authority
+    let call = || async {
+        let response = authority
             .service
             .get_unlock_key(Request::new(Default::default()))
             .await;
-        let answer = answer.unwrap().into_inner();
-        (answer.unlock_key, answer.version.unwrap().index)
+        let response = response.unwrap().into_inner();
+        (response.unlock_key, response.version.unwrap().index)
     };
-    let stamp = || {
+    let version = || {
         let id = authority.cluster.id.clone();
         authority
             .store
@@ -462,7 +466,7 @@ async fn the_unlock_key() {
             .unwrap()
             .version()
     };
-    assert_eq!(ask().await, (Vec::new(), stamp()));
+    assert_eq!(call().await, (Vec::new(), version()));
     let key = |subsystem: &str, key: u8| EncryptionKey {
         subsystem: subsystem.into(),
         key: vec![key; 32],
@@ -472,7 +476,7 @@ async fn the_unlock_key() {
     authority
         .change_cluster(|cluster| cluster.unlock_keys = keys)
         .await;
-    assert_eq!(ask().await, (Vec::new(), stamp()));
+    assert_eq!(call().await, (Vec::new(), version()));
     let lock = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         spec.encryption_config = Some(EncryptionConfig {
@@ -480,11 +484,11 @@ async fn the_unlock_key() {
         });
     };
     authority.change_cluster(lock).await;
-    assert_eq!(ask().await, (vec![2; 32], stamp()));
+    assert_eq!(call().await, (vec![2; 32], version()));
 }
 
 #[test]
-fn deadlines_in_headers() {
+fn parses_grpc_timeout() {
     for (text, expected) in [
         ("5S", Some(Duration::from_secs(5))),
         ("4999713u", Some(Duration::from_micros(4_999_713))),

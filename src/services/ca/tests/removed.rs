@@ -1,4 +1,4 @@
-//! Nodes that are removed, and taken back, or told to renew: the calls of an operator and those of the nodes.
+//! Node removal, restoration and forced certificate renewal.
 
 use super::joining::Remote;
 use super::tokens::control;
@@ -32,12 +32,12 @@ async fn remove(control: &ControlService, node_id: &str) {
 
 async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode, Status> {
     let node_id = node_id.to_owned();
-    let answer = control.restore_node(Request::new(RestoreNodeRequest { node_id }));
-    Ok(answer.await?.into_inner().node.unwrap())
+    let response = control.restore_node(Request::new(RestoreNodeRequest { node_id }));
+    Ok(response.await?.into_inner().node.unwrap())
 }
 
 #[tokio::test]
-async fn a_removed_node_is_listed_and_taken_back() {
+async fn removed_node_is_listed_and_restored() {
     let remote = Remote::new().await;
     let authority = &remote.authority;
     let control = control(authority);
@@ -47,11 +47,11 @@ async fn a_removed_node_is_listed_and_taken_back() {
     let id = credentials.node_id().to_owned();
     let renew = || async {
         let managers = Address::tcp(&remote.address);
-        let (root, applicant) = (
+        let (root, credential) = (
             credentials.root().clone(),
             JoinCredential::Member(security.clone()),
         );
-        join::obtain_certificate(&managers, &root, &applicant, security.clock()).await
+        join::obtain_certificate(&managers, &root, &credential, security.clock()).await
     };
     authority
         .change_node(&id, |node| {
@@ -68,8 +68,11 @@ async fn a_removed_node_is_listed_and_taken_back() {
     let listed = removed(&control).await;
     assert_eq!(listed.len(), 1);
     assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
-    let ends = listed[0].certificate_expires_unix_seconds;
-    assert!((ends - credentials.validity().1).abs() <= 60, "{listed:?}");
+    let expires = listed[0].certificate_expires_unix_seconds;
+    assert!(
+        (expires - credentials.validity().1).abs() <= 60,
+        "{listed:?}"
+    );
     let expected = RemovedNode {
         node_id: id.clone(),
         name: "db-1".into(),
@@ -77,8 +80,8 @@ async fn a_removed_node_is_listed_and_taken_back() {
         ..listed[0].clone()
     };
     assert_eq!(listed[0], expected);
-    let refused = renew().await.unwrap_err().to_string();
-    assert!(refused.contains("join token"), "{refused}");
+    let error = renew().await.unwrap_err().to_string();
+    assert!(error.contains("join token"), "{error}");
 
     restore(&control, &id).await.unwrap();
     assert!(removed(&control).await.is_empty());
@@ -94,30 +97,30 @@ async fn a_removed_node_is_listed_and_taken_back() {
     let again = restore(&control, &id).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
 
-    // Without a certificate that is good it could not come back.
+    // A node with an expired certificate cannot be restored.
     remove(&control, &id).await;
     let clock = authority._node.security.clock();
     clock.set_offset(100 * 86_400);
-    let refused = restore(&control, &id).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("expired"), "{refused}");
+    let error = restore(&control, &id).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(error.message().contains("expired"), "{error}");
     assert_eq!(removed(&control).await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_node_is_told_to_renew() {
+async fn operator_requests_renewal() {
     let authority = Authority::running().await;
     let control = control(&authority);
     let (id, _) = authority.join(WORKER_TOKEN).await;
     let issued = authority.node(&id).certificate.clone().unwrap();
-    let ask = |node_id: &str| {
+    let call = |node_id: &str| {
         let node_id = node_id.to_owned();
         control.renew_node_certificate(Request::new(RenewNodeCertificateRequest { node_id }))
     };
-    ask(&id).await.unwrap();
-    let told = authority.node(&id).certificate.clone().unwrap();
-    assert_eq!(told.status.unwrap().state(), State::Rotate);
-    assert_eq!(told.certificate, issued.certificate);
-    let unknown = ask("nobody").await.unwrap_err();
+    call(&id).await.unwrap();
+    let updated = authority.node(&id).certificate.clone().unwrap();
+    assert_eq!(updated.status.unwrap().state(), State::Rotate);
+    assert_eq!(updated.certificate, issued.certificate);
+    let unknown = call("nobody").await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
 }

@@ -1,4 +1,4 @@
-//! Replacing the root: the loop over the nodes in virtual steps, and whole nodes that go over.
+//! Root rotation, both step by step and with real clients.
 
 use std::time::SystemTime;
 
@@ -16,44 +16,44 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::server::bind_remote;
 use crate::storage::{By, Subscription};
 
-/// The loop of a leader, one step at a time.
+/// A manually stepped rotation reconciler.
 pub(super) struct Steps<'a> {
     authority: &'a Authority,
-    machine: Rotation,
-    news: Subscription,
+    reconciler: Rotation,
+    events: Subscription,
 }
 
 impl<'a> Steps<'a> {
-    /// A leader that looks once and then very much later.
+    /// Creates a reconciler whose interval is so long that it runs only one batch.
     pub(super) fn new(authority: &'a Authority) -> Steps<'a> {
         Steps::at(authority, Clock::system())
     }
 
     fn at(authority: &'a Authority, clock: Clock) -> Steps<'a> {
         let hours = Duration::from_secs(100 * 3600);
-        let mut machine = Rotation::new(authority.cluster.id.clone(), clock, hours);
+        let mut reconciler = Rotation::new(authority.cluster.id.clone(), clock, hours);
         let store = authority.store.store();
-        let interests = machine.interests();
-        let (loaded, news) =
-            store.view_and_watch(&interests, |view| machine.load(view, Now::system()));
+        let interests = reconciler.interests();
+        let (loaded, events) =
+            store.view_and_watch(&interests, |view| reconciler.load(view, Now::system()));
         loaded.unwrap();
         Steps {
             authority,
-            machine,
-            news,
+            reconciler,
+            events,
         }
     }
 
-    /// Hears the news and does what is due now. Says whether there was anything.
+    /// Delivers pending events and performs due work. Returns whether there was any.
     pub(super) async fn step(&mut self) -> bool {
-        while let Some(batch) = self.news.try_recv().unwrap() {
-            self.machine.observe(&batch, Now::system());
+        while let Some(batch) = self.events.try_recv().unwrap() {
+            self.reconciler.observe(&batch, Now::system());
         }
-        let due = self.machine.next_due();
+        let due = self.reconciler.next_due();
         if due.is_none_or(|due| due > tokio::time::Instant::now()) {
             return false;
         }
-        let Some(work) = self.machine.plan(Now::system()) else {
+        let Some(work) = self.reconciler.plan(Now::system()) else {
             return false;
         };
         let store = self.authority.store.store();
@@ -69,16 +69,16 @@ impl Authority {
         cluster.unwrap().unwrap().root_ca.clone().unwrap()
     }
 
-    /// Begins a rotation to a new root, as an update of the cluster does.
+    /// Starts a rotation to a new root, as `UpdateCluster` does.
     pub(super) async fn rotate(&self) -> Next {
         let id = &self.cluster.id;
         let cluster = self.store.view(|view| view.get::<Cluster>(id));
         let cluster = cluster.unwrap().unwrap();
-        let wanted = CaConfig {
+        let config = CaConfig {
             force_rotate: self.stored_root().last_forced_rotation + 1,
             ..Default::default()
         };
-        let root = decide(&cluster, &wanted, &self._node.security).await;
+        let root = decide(&cluster, &config, &self._node.security).await;
         let root = root.unwrap().unwrap();
         let next = root.root_rotation.clone().unwrap();
         self.change_cluster(|cluster| cluster.root_ca = Some(root))
@@ -86,25 +86,25 @@ impl Authority {
         next
     }
 
-    /// Nodes whose certificates are in this state.
+    /// Counts the nodes whose certificate is in `state`.
     fn count(&self, state: State) -> usize {
         let nodes = self.store.view(|view| view.find::<Node>(By::All)).unwrap();
-        let is_so = |node: &&Arc<Node>| certificate_state(node) == state;
-        nodes.iter().filter(is_so).count()
+        let in_state = |node: &&Arc<Node>| certificate_state(node) == state;
+        nodes.iter().filter(in_state).count()
     }
 
-    /// The node reports that its certificate comes from a root.
-    async fn went_over(&self, node_id: &str, root: &[u8]) {
-        let root = Parsed::parse_bundle(root).unwrap().swap_remove(0);
+    /// Reports `root` as the issuer of the node's certificate.
+    async fn report_issuer(&self, node_id: &str, root: &[u8]) {
+        let root = X509::parse_bundle(root).unwrap().swap_remove(0);
         let info = NodeTlsInfo {
             cert_issuer_subject: root.subject,
             cert_issuer_public_key: root.public_key_info,
             ..Default::default()
         };
-        self.reports(node_id, info).await;
+        self.report_tls_info(node_id, info).await;
     }
 
-    async fn reports(&self, node_id: &str, info: NodeTlsInfo) {
+    async fn report_tls_info(&self, node_id: &str, info: NodeTlsInfo) {
         let change = |node: &mut Node| {
             node.description = Some(NodeDescription {
                 tls_info: Some(info),
@@ -122,7 +122,7 @@ fn certificate_state(node: &Node) -> State {
 }
 
 #[tokio::test]
-async fn thirty_nodes_at_a_time() {
+async fn renews_thirty_nodes_per_batch() {
     let authority = Authority::stopped().await;
     let ids: Vec<String> = (0..63).map(|number| format!("node{number:02}")).collect();
     for (number, id) in ids.iter().enumerate() {
@@ -143,31 +143,31 @@ async fn thirty_nodes_at_a_time() {
     assert!(!steps.step().await, "there is no rotation");
     let first = authority.rotate().await;
     assert!(steps.step().await);
-    assert!(!steps.step().await, "one look, whoever has changed");
+    assert!(!steps.step().await, "one batch per interval");
     assert_eq!(authority.count(State::Rotate), 1 + 30);
     for (id, before) in ids.iter().zip(&before) {
-        assert_eq!(authority.node(id), *before, "neither told nor written");
+        assert_eq!(authority.node(id), *before, "busy nodes are untouched");
     }
 
-    // Half have gone over when another root takes the place of the next one: they have to go again.
+    // Changing the target midway makes rotated nodes renew again.
     for id in &ids[..31] {
-        authority.went_over(id, &first.ca_cert).await;
+        authority.report_issuer(id, &first.ca_cert).await;
     }
     let second = authority.rotate().await;
     assert!(steps.step().await);
     assert_eq!(authority.count(State::Rotate), 2 + 30);
-    let told = ids[..30]
+    let states = ids[..30]
         .iter()
         .map(|id| certificate_state(&authority.node(id)));
-    assert!(told.into_iter().all(|state| state == State::Rotate));
+    assert!(states.into_iter().all(|state| state == State::Rotate));
 
-    // All but one go over. Whoever leads next sees the same.
+    // All but one node rotate. A new leader sees the same state.
     for id in &ids[1..] {
-        authority.went_over(id, &second.ca_cert).await;
+        authority.report_issuer(id, &second.ca_cert).await;
     }
     assert!(!steps.step().await);
     let mut steps = Steps::new(&authority);
-    assert!(!steps.step().await, "it was told already");
+    assert!(!steps.step().await, "renewal already requested");
     assert_eq!(certificate_state(&authority.node(&ids[0])), State::Rotate);
     assert!(authority.stored_root().root_rotation.is_some());
     let (cluster, nodes) = objects(&authority);
@@ -175,7 +175,7 @@ async fn thirty_nodes_at_a_time() {
     assert_eq!((progress.nodes, progress.gone_over()), (63, 62));
     assert_eq!(progress.left[0].node_id, ids[0]);
 
-    // The removal of the last one ends the rotation at once.
+    // Removing the last pending node completes the rotation immediately.
     let last = ids[0].clone();
     authority
         .store
@@ -192,18 +192,17 @@ async fn thirty_nodes_at_a_time() {
     assert!(!steps.step().await);
 }
 
-// Nothing in a cluster outlives its root: somebody has to be reminded in time.
 #[tokio::test]
-async fn the_end_of_the_root_is_announced() {
+async fn warns_before_root_expires() {
     let authority = Authority::stopped().await;
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
     for (days, left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
         let steps = Steps::at(&authority, at(days));
-        assert_eq!(steps.machine.days_left(), left, "day {days}");
+        assert_eq!(steps.reconciler.days_left(), left, "day {days}");
     }
     authority.rotate().await;
     let steps = Steps::at(&authority, at(7220));
-    assert_eq!(steps.machine.days_left(), None, "it is being replaced");
+    assert_eq!(steps.reconciler.days_left(), None, "rotation in progress");
 }
 
 fn objects(authority: &Authority) -> (Cluster, Vec<Node>) {
@@ -216,9 +215,8 @@ fn objects(authority: &Authority) -> (Cluster, Vec<Node>) {
     (Cluster::clone(&cluster.unwrap()), nodes)
 }
 
-// Who holds a rotation up, and what helps.
 #[tokio::test]
-async fn a_rotation_tells_what_it_waits_for() {
+async fn progress_explains_pending_nodes() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
     let authority = Authority::stopped().await;
     let described = |hostname: &str, tls_info| {
@@ -262,9 +260,9 @@ async fn a_rotation_tells_what_it_waits_for() {
         "has never registered",
         "is DOWN; start it, or remove it",
         "its engine is too old",
-        "was told to renew",
-        "waits for its certificate",
-        "waits for its turn",
+        "was asked to renew",
+        "is waiting for its certificate",
+        "is queued for renewal",
     ];
     for (reason, expected) in reasons.iter().zip(expected) {
         assert!(reason.contains(expected), "{reason}");
@@ -272,7 +270,7 @@ async fn a_rotation_tells_what_it_waits_for() {
     assert_eq!(left.len(), expected.len());
 }
 
-/// A node that joined, and what it does to renew its certificate.
+/// A node that has joined.
 struct Member {
     security: Arc<SecurityConfig>,
     _dir: tempfile::TempDir,
@@ -287,7 +285,7 @@ impl Member {
         }
     }
 
-    /// The manager whose authority it is, as a node of the cluster.
+    /// Registers the CA's own manager as a node.
     async fn of(authority: &Authority) -> Member {
         let security = authority._node.security.clone();
         let node = Node {
@@ -302,15 +300,15 @@ impl Member {
         }
     }
 
-    /// Renews until the certificate comes from the next root, and is good under both.
-    async fn goes_over(&self, remote: &Remote, roots: [&Vec<u8>; 2]) {
+    /// Renews until the new root has issued the certificate, then verifies it under both roots.
+    async fn rotate(&self, remote: &Remote, roots: [&Vec<u8>; 2]) {
         // The signer follows the cluster a moment later.
         let both = async {
-            while Parsed::parse_bundle(&self.chain()).unwrap().len() < 2 {
+            while X509::parse_bundle(&self.chain()).unwrap().len() < 2 {
                 self.renew(remote).await.unwrap();
             }
         };
-        tokio::time::timeout(SOON, both).await.unwrap();
+        tokio::time::timeout(TIMEOUT, both).await.unwrap();
         let now = SystemTime::now();
         for root in roots {
             let root = RootCa::trusting(root, now).unwrap();
@@ -327,7 +325,7 @@ impl Member {
         renewer.trigger().request();
         let running = tokio::spawn(renewer.run(cancel.clone()));
         let ended = outcome.wait_for(|outcome| outcome.renewed + u64::from(outcome.failures) > 0);
-        let ended = tokio::time::timeout(SOON * 3, ended).await.unwrap();
+        let ended = tokio::time::timeout(TIMEOUT * 3, ended).await.unwrap();
         let error = ended.unwrap().error.clone();
         cancel.cancel();
         running.await.unwrap();
@@ -336,7 +334,9 @@ impl Member {
         }
         let now = self.security.current();
         let authority = &remote.authority;
-        authority.reports(now.node_id(), now.tls_info()).await;
+        authority
+            .report_tls_info(now.node_id(), now.tls_info())
+            .await;
         Ok(())
     }
 
@@ -349,15 +349,14 @@ impl Member {
     }
 }
 
-async fn root_given_out(remote: &Remote) -> Vec<u8> {
+async fn served_root(remote: &Remote) -> Vec<u8> {
     let request = Request::new(Default::default());
-    let answer = remote.authority.service.get_root_ca_certificate(request);
-    answer.await.unwrap().into_inner().certificate
+    let response = remote.authority.service.get_root_ca_certificate(request);
+    response.await.unwrap().into_inner().certificate
 }
 
-// Nodes go over, one is away at the end, and nobody is locked out.
 #[tokio::test]
-async fn whole_nodes_go_over() {
+async fn nodes_that_miss_end_of_rotation_keep_access() {
     let remote = Remote::new().await;
     let authority = &remote.authority;
     let worker = Member::join(&remote, &remote.worker_token).await;
@@ -366,68 +365,67 @@ async fn whole_nodes_go_over() {
     let next = authority.rotate().await;
     let during = authority.stored_root();
     assert_eq!(during.join_tokens, old.join_tokens);
-    assert_eq!(root_given_out(&remote).await, old.ca_cert);
+    assert_eq!(served_root(&remote).await, old.ca_cert);
 
-    // A connection from before, which has to outlive all of it.
+    // This connection must survive the rotation.
     let address = Address::tcp(&remote.address);
     let open = connect(&address, Protection::node(&worker.security));
     let mut open = crate::api::types::ca_client::CaClient::new(open.await.unwrap());
 
     let server = Member::of(authority).await;
     for member in [&worker, &manager] {
-        member
-            .goes_over(&remote, [&old.ca_cert, &next.ca_cert])
-            .await;
+        member.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
     }
     let mut steps = Steps::new(authority);
     assert!(steps.step().await);
     assert_eq!(authority.count(State::Rotate), 1);
-    server
-        .goes_over(&remote, [&old.ca_cert, &next.ca_cert])
-        .await;
+    server.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
     assert!(steps.step().await);
     let new = authority.stored_root();
-    assert_eq!(root_given_out(&remote).await, next.ca_cert);
+    assert_eq!(served_root(&remote).await, next.ca_cert);
     let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
     assert!(tokens.worker != old_tokens.worker && tokens.manager != old_tokens.manager);
-    let digest = crate::identity::enroll::token::sha256(&next.ca_cert);
+    let digest = crate::identity::pki::cert::sha256(&next.ca_cert);
     assert_eq!(JoinToken::parse(&tokens.worker).unwrap().digest, digest);
 
-    // Neither has heard of the end. What the new root signs now is unknown to both: the worker asks for the
-    // root, a manager reports it and hears of it from its group.
-    let signer_knows = async {
+    // Neither node has seen the rotation end, so neither can verify new certificates. The worker
+    // fetches the root. The manager fails, because it learns the root through raft.
+    let signer_reloaded = async {
         let csr = request();
         loop {
             let caller = member(manager.security.current().node_id(), NodeRole::Manager);
             let id = authority.issue(caller, &csr, "").await.unwrap().node_id;
-            let answer = authority.status(&id).await.unwrap();
-            let bundle = answer.certificate.unwrap().certificate;
-            if Parsed::parse_bundle(&bundle).unwrap().len() == 1 {
+            let response = authority.status(&id).await.unwrap();
+            let bundle = response.certificate.unwrap().certificate;
+            if X509::parse_bundle(&bundle).unwrap().len() == 1 {
                 return;
             }
         }
     };
-    tokio::time::timeout(SOON, signer_knows).await.unwrap();
+    tokio::time::timeout(TIMEOUT, signer_reloaded)
+        .await
+        .unwrap();
     worker.renew(&remote).await.unwrap();
     assert_eq!(worker.root_file(), next.ca_cert);
-    assert_eq!(Parsed::parse_bundle(&worker.chain()).unwrap().len(), 1);
+    assert_eq!(X509::parse_bundle(&worker.chain()).unwrap().len(), 1);
     let error = manager.renew(&remote).await.unwrap_err();
     assert!(error.contains("unknown authority"), "{error}");
     assert_eq!(manager.root_file(), old.ca_cert);
 
-    // The manager, which knows the old root only, trusts the worker, whose certificate says nothing of the old
-    // one; and the other way round.
+    // The manager has only the old root and the worker no intermediate, yet they trust each other.
     let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let behind = Address::tcp(&listener.local_addr().unwrap().to_string());
+    let stale_manager = Address::tcp(&listener.local_addr().unwrap().to_string());
     let stop = CancellationToken::new();
     authority.listen_as(&manager.security, listener, stop.clone());
-    connect(&behind, Protection::node(&worker.security))
+    connect(&stale_manager, Protection::node(&worker.security))
         .await
         .unwrap();
-    let trusted = join::present_root(&behind, &worker.security).await.unwrap();
+    let trusted = join::present_root(&stale_manager, &worker.security)
+        .await
+        .unwrap();
     assert_eq!(trusted.roots_pem(), next.ca_cert);
 
-    // When it hears of the new root it renews, and still shows who vouched for that.
+    // After learning the new root, the manager renews and keeps the cross-signed intermediate.
     let new_root = RootCa::trusting(&next.ca_cert, SystemTime::now()).unwrap();
     manager.security.replace_root(new_root).unwrap();
     manager.renew(&remote).await.unwrap();
@@ -437,15 +435,14 @@ async fn whole_nodes_go_over() {
         .unwrap();
     stop.cancel();
 
-    // Nothing of this has ended a connection.
+    // The original connection still works.
     open.get_root_ca_certificate(Request::new(Default::default()))
         .await
         .unwrap();
 }
 
-// Who still has a certificate of the old root alone is refused once the new one is in force.
 #[tokio::test]
-async fn certificates_of_the_old_root_end_with_it() {
+async fn old_certificates_are_rejected_after_rotation() {
     let remote = Remote::new().await;
     let authority = &remote.authority;
     let late = Member::join(&remote, &remote.worker_token).await;
@@ -468,20 +465,20 @@ async fn certificates_of_the_old_root_end_with_it() {
     let both = [authority.cluster.root.roots_pem(), new_root.roots_pem()].concat();
     let both = RootCa::trusting(&both, SystemTime::now()).unwrap();
     let address = Address::tcp(&remote.address);
-    let ask = |security: Arc<SecurityConfig>| {
+    let call = |security: Arc<SecurityConfig>| {
         let address = address.clone();
         async move { join::present_root(&address, &security).await }
     };
     late.security.replace_root(both.clone()).unwrap();
-    ask(late.security.clone()).await.unwrap();
+    call(late.security.clone()).await.unwrap();
 
     // Root and certificate are swapped while the port stays open.
     server.replace_root(both).unwrap();
     let pair = cluster.pair("manager", Role::Manager);
     server.replace_certificate(&pair).unwrap();
     server.replace_root(new_root.without_signer()).unwrap();
-    let refused = ask(late.security.clone()).await;
-    assert!(refused.is_err());
+    let error = call(late.security.clone()).await;
+    assert!(error.is_err());
     let fresh = cluster.node("fresh", Role::Worker);
-    ask(fresh.security.clone()).await.unwrap();
+    call(fresh.security.clone()).await.unwrap();
 }

@@ -1,21 +1,21 @@
-//! The signing loop: its life, its failures, and how it follows the cluster object.
+//! Lifecycle, failures and reconfiguration of the signing loop.
 
 use super::*;
 use crate::services::ca::signing::SigningLoop;
 use crate::services::leader::reconcile::{Now, Reconciler};
 
 #[tokio::test]
-async fn waits_end_with_the_run_and_with_the_deadline() {
+async fn status_call_ends_on_deadline_or_stop() {
     let mut authority = Authority::stopped().await;
     authority
         .change_cluster(|cluster| root(cluster).ca_key.clear())
         .await;
     authority.start().await;
     let joined = authority
-        .issue(stranger(), &request(), WORKER_TOKEN)
+        .issue(anonymous(), &request(), WORKER_TOKEN)
         .await
         .unwrap();
-    let ask = |timeout: Option<Duration>| {
+    let call = |timeout: Option<Duration>| {
         let service = authority.service.clone();
         let mut request = Request::new(NodeCertificateStatusRequest {
             node_id: joined.node_id.clone(),
@@ -25,41 +25,41 @@ async fn waits_end_with_the_run_and_with_the_deadline() {
         }
         tokio::spawn(async move { service.node_certificate_status(request).await })
     };
-    let refused = ask(Some(Duration::from_millis(300)))
+    let error = call(Some(Duration::from_millis(300)))
         .await
         .unwrap()
         .unwrap_err();
-    assert_eq!(refused.code(), Code::DeadlineExceeded);
+    assert_eq!(error.code(), Code::DeadlineExceeded);
 
-    let waiting = ask(None);
-    let removed = ask(None);
+    let waiting = call(None);
+    let removed = call(None);
     tokio::task::yield_now().await;
     authority.stop().await;
-    let refused = waiting.await.unwrap().unwrap_err();
-    // Depending on who came first.
+    let error = waiting.await.unwrap().unwrap_err();
+    // The code depends on whether the call started before the stop.
     assert!(
-        matches!(refused.code(), Code::Cancelled | Code::Aborted),
-        "{refused:?}"
+        matches!(error.code(), Code::Cancelled | Code::Aborted),
+        "{error:?}"
     );
     assert!(removed.await.unwrap().is_err());
 }
 
 #[tokio::test]
-async fn the_life_of_the_signer() {
+async fn signer_starts_and_stops() {
     let mut authority = Authority::stopped().await;
-    let refused = authority
-        .issue(stranger(), &request(), WORKER_TOKEN)
+    let error = authority
+        .issue(anonymous(), &request(), WORKER_TOKEN)
         .await
         .unwrap_err();
     assert_eq!(
-        (refused.code(), refused.message()),
+        (error.code(), error.message()),
         (Code::Aborted, "CA signer is stopped")
     );
     assert_eq!(
         authority.status("any").await.unwrap_err().code(),
         Code::Aborted
     );
-    // The root is given out whether or not this manager signs.
+    // The root is served even while the signer is stopped.
     let root = authority
         .service
         .get_root_ca_certificate(Request::new(Default::default()))
@@ -72,7 +72,9 @@ async fn the_life_of_the_signer() {
 
     for _ in 0..2 {
         authority.start().await;
-        let twice = Run::start(authority.service.shared.clone()).err().unwrap();
+        let twice = RunGuard::start(authority.service.shared.clone())
+            .err()
+            .unwrap();
         assert_eq!(twice.to_string(), "CA signer is already running");
         authority.join(WORKER_TOKEN).await;
         authority.stop().await;
@@ -80,14 +82,14 @@ async fn the_life_of_the_signer() {
 }
 
 #[tokio::test]
-async fn the_state_of_requests_is_in_the_store() {
+async fn pending_request_survives_leader_change() {
     let mut authority = Authority::running().await;
     let csr = request();
     authority
         .change_cluster(|cluster| root(cluster).ca_key.clear())
         .await;
     let joined = authority
-        .issue(stranger(), &csr, WORKER_TOKEN)
+        .issue(anonymous(), &csr, WORKER_TOKEN)
         .await
         .unwrap();
     authority.stop().await;
@@ -100,7 +102,7 @@ async fn the_state_of_requests_is_in_the_store() {
             .status,
         state(State::Pending)
     );
-    // The next leader, who finds the key again, signs at once.
+    // The next leader has the key and signs immediately.
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
         .change_cluster(|cluster| root(cluster).ca_key = key)
@@ -110,7 +112,7 @@ async fn the_state_of_requests_is_in_the_store() {
 }
 
 #[tokio::test]
-async fn a_key_that_turns_up_later() {
+async fn pending_request_is_signed_when_key_appears() {
     let mut authority = Authority::stopped().await;
     authority
         .change_cluster(|cluster| root(cluster).ca_key.clear())
@@ -118,7 +120,7 @@ async fn a_key_that_turns_up_later() {
     authority.start().await;
     let csr = request();
     let joined = authority
-        .issue(stranger(), &csr, WORKER_TOKEN)
+        .issue(anonymous(), &csr, WORKER_TOKEN)
         .await
         .unwrap();
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
@@ -129,75 +131,72 @@ async fn a_key_that_turns_up_later() {
 }
 
 #[tokio::test]
-async fn a_root_that_cannot_be_used() {
+async fn unusable_root_makes_ca_unavailable() {
     let mut authority = Authority::stopped().await;
     authority
         .change_cluster(|cluster| root(cluster).ca_key = b"garbage".to_vec())
         .await;
     authority.start().await;
-    let refused = authority
-        .issue(stranger(), &request(), WORKER_TOKEN)
+    let error = authority
+        .issue(anonymous(), &request(), WORKER_TOKEN)
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable);
+    assert_eq!(error.code(), Code::Unavailable);
     assert!(
-        refused.message().contains("malformed private key"),
-        "{refused:?}"
+        error.message().contains("malformed private key"),
+        "{error:?}"
     );
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
         .change_cluster(|cluster| root(cluster).ca_key = key)
         .await;
-    let mut taken = authority.issue(stranger(), &request(), WORKER_TOKEN).await;
-    while taken.is_err() {
+    let mut accepted = authority.issue(anonymous(), &request(), WORKER_TOKEN).await;
+    while accepted.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        taken = authority.issue(stranger(), &request(), WORKER_TOKEN).await;
+        accepted = authority.issue(anonymous(), &request(), WORKER_TOKEN).await;
     }
-    // Broken again: what was loaded stays.
+    // A later bad key leaves the loaded signer in place.
     authority
         .change_cluster(|cluster| root(cluster).ca_key = b"garbage".to_vec())
         .await;
     authority.join(WORKER_TOKEN).await;
 }
 
-// What was wrong with this manager is set right, and nothing changes in the cluster object.
+// The local clock is fixed without any change to the cluster object.
 #[tokio::test]
-async fn a_root_that_can_be_used_later() {
+async fn failed_signer_load_is_retried() {
     let authority = Authority::stopped().await;
     let shared = authority.service.shared.clone();
-    let run = Run::start(shared.clone()).unwrap();
+    let run = RunGuard::start(shared.clone()).unwrap();
     let mut signing = SigningLoop::new(shared, run.running.clone());
     let clock = authority._node.security.clock();
     clock.set_offset(-24 * 3600);
-    let begin = Now::system();
+    let start = Now::system();
     let store = authority.store.store();
-    store.view(|view| signing.load(view, begin)).unwrap();
-    let ask = || async { authority.issue(stranger(), &request(), WORKER_TOKEN).await };
-    let refused = ask().await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable);
-    assert!(
-        refused.message().contains("not valid before"),
-        "{refused:?}"
-    );
+    store.view(|view| signing.load(view, start)).unwrap();
+    let call = || async { authority.issue(anonymous(), &request(), WORKER_TOKEN).await };
+    let error = call().await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable);
+    assert!(error.message().contains("not valid before"), "{error:?}");
 
     clock.set_offset(0);
-    assert!(signing.plan(begin).is_none());
-    ask().await.unwrap_err();
+    assert!(signing.plan(start).is_none());
+    call().await.unwrap_err();
     let tick = signing.next_due().expect("another attempt");
     let later = Now {
         instant: tick,
-        ..begin
+        ..start
     };
     assert!(signing.plan(later).is_none());
-    ask().await.unwrap();
+    call().await.unwrap();
     assert_eq!(signing.next_due(), None);
 }
 
 #[tokio::test]
-async fn the_life_of_certificates_follows_the_cluster_at_once() {
+async fn lifetime_change_applies_immediately() {
     let authority = Authority::running().await;
-    let hours = |certificate: Parsed| {
-        // The hour by which certificates are back-dated is part of the span.
+    let hours = |certificate: X509| {
+        // Subtract the hour of backdating.
         (certificate.not_after - certificate.not_before) / 3600 - 1
     };
     assert_eq!(hours(authority.join(WORKER_TOKEN).await.1), 2160);
@@ -210,18 +209,18 @@ async fn the_life_of_certificates_follows_the_cluster_at_once() {
             });
         };
         authority.change_cluster(change).await;
-        // The signer hears of it a moment after the store has it.
+        // The signer reloads asynchronously.
         let follows = async {
             while hours(authority.join(WORKER_TOKEN).await.1) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(SOON, follows).await.unwrap();
+        tokio::time::timeout(TIMEOUT, follows).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn many_nodes_at_once() {
+async fn signs_more_than_one_batch() {
     let mut authority = Authority::stopped().await;
     let csr = request();
     let count = 150;

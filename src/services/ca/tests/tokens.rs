@@ -1,5 +1,4 @@
-//! Join tokens as people handle them and as nodes use them: the calls of an operator and those of joining nodes,
-//! over one store.
+//! Scoped join tokens, from creation by an operator to use by joining nodes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use crate::services::control::{
 };
 use crate::storage::{By, ProposeError};
 
-/// A raft group that is led from here.
+/// A membership view in which the local manager is the leader.
 struct Leading;
 
 impl MembershipView for Leading {
@@ -30,12 +29,12 @@ impl MembershipView for Leading {
     fn insist_on_removal(&self, _raft_id: u64, _insist: bool) {}
 }
 
-struct Bed {
+struct Fixture {
     authority: Authority,
     control: ControlService,
 }
 
-/// The calls of an operator, at the manager that signs.
+/// Creates a control service on the CA's store.
 pub(super) fn control(authority: &Authority) -> ControlService {
     ControlService::new(
         authority.store.store(),
@@ -45,7 +44,7 @@ pub(super) fn control(authority: &Authority) -> ControlService {
     )
 }
 
-fn wish() -> CreateJoinTokenRequest {
+fn token_request() -> CreateJoinTokenRequest {
     CreateJoinTokenRequest {
         role: "worker".into(),
         lifetime_seconds: 60,
@@ -54,25 +53,28 @@ fn wish() -> CreateJoinTokenRequest {
     }
 }
 
-impl Bed {
-    async fn new() -> Bed {
+impl Fixture {
+    async fn new() -> Fixture {
         let authority = Authority::running().await;
         let control = control(&authority);
-        Bed { authority, control }
+        Fixture { authority, control }
     }
 
     async fn try_create(
         &self,
-        wish: CreateJoinTokenRequest,
+        token_request: CreateJoinTokenRequest,
     ) -> Result<CreateJoinTokenResponse, Status> {
-        let made = self.control.create_join_token(Request::new(wish)).await?;
-        Ok(made.into_inner())
+        let created = self
+            .control
+            .create_join_token(Request::new(token_request))
+            .await?;
+        Ok(created.into_inner())
     }
 
-    /// A new token: its ID and its text.
-    async fn create(&self, wish: CreateJoinTokenRequest) -> (String, String) {
-        let made = self.try_create(wish).await.unwrap();
-        (made.token.unwrap().id, made.text)
+    /// Creates a token and returns its ID and text.
+    async fn create(&self, token_request: CreateJoinTokenRequest) -> (String, String) {
+        let created = self.try_create(token_request).await.unwrap();
+        (created.token.unwrap().id, created.text)
     }
 
     async fn list(&self) -> Vec<JoinToken> {
@@ -85,14 +87,14 @@ impl Bed {
         let request = Request::new(RevokeJoinTokenRequest {
             token: token.to_owned(),
         });
-        let answer = self.control.revoke_join_token(request).await?;
-        Ok(answer.into_inner().token.unwrap())
+        let response = self.control.revoke_join_token(request).await?;
+        Ok(response.into_inner().token.unwrap())
     }
 
-    /// The ID of a node that joins, or why it may not.
+    /// Joins a node and returns its ID or the error message.
     async fn join(&self, token: &str) -> Result<String, String> {
-        match self.authority.issue(stranger(), &request(), token).await {
-            Ok(answer) => Ok(answer.node_id),
+        match self.authority.issue(anonymous(), &request(), token).await {
+            Ok(response) => Ok(response.node_id),
             Err(status) => {
                 assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
                 Err(status.message().to_owned())
@@ -100,42 +102,42 @@ impl Bed {
         }
     }
 
-    fn later(&self, seconds: i64) {
+    fn set_clock_offset(&self, seconds: i64) {
         self.authority._node.security.clock().set_offset(seconds);
     }
 }
 
-const WRONG: &str = "A valid join token is necessary to join this cluster";
+const INVALID_TOKEN: &str = "A valid join token is necessary to join this cluster";
 
 #[tokio::test]
-async fn a_token_for_two_nodes_and_a_minute() {
-    let bed = Bed::new().await;
+async fn token_enforces_use_limit_and_expiry() {
+    let fixture = Fixture::new().await;
     let labels: BTreeMap<String, String> = [("zone".to_owned(), "a".to_owned())].into();
-    let (id, text) = bed
+    let (id, text) = fixture
         .create(CreateJoinTokenRequest {
             labels: labels.clone(),
-            ..wish()
+            ..token_request()
         })
         .await;
     assert!(text.starts_with("SWMTKN-1-"), "{text}");
     let mut joined = Vec::new();
     for _ in 0..2 {
-        joined.push(bed.join(&text).await.unwrap());
+        joined.push(fixture.join(&text).await.unwrap());
     }
     for id in &joined {
-        let node = bed.authority.node(id);
+        let node = fixture.authority.node(id);
         assert_eq!(node.role(), NodeRole::Worker);
         let spec = node.spec.clone().unwrap();
         assert_eq!(spec.availability(), Availability::Drain);
         assert_eq!(spec.annotations.unwrap().labels, labels);
     }
-    let refused = bed.join(&text).await.unwrap_err();
-    assert!(refused.contains("is used up"), "{refused}");
-    bed.later(61);
-    let refused = bed.join(&text).await.unwrap_err();
-    assert!(refused.contains("expired at 20"), "{refused}");
+    let error = fixture.join(&text).await.unwrap_err();
+    assert!(error.contains("is used up"), "{error}");
+    fixture.set_clock_offset(61);
+    let error = fixture.join(&text).await.unwrap_err();
+    assert!(error.contains("expired at 20"), "{error}");
 
-    let list = bed.list().await;
+    let list = fixture.list().await;
     assert_eq!(list.len(), 1);
     let token = &list[0];
     assert_eq!(
@@ -145,76 +147,97 @@ async fn a_token_for_two_nodes_and_a_minute() {
     let seen: Vec<_> = token.joined.iter().map(|node| &node.node_id).collect();
     assert_eq!(seen, joined.iter().collect::<Vec<_>>());
 
-    // The secret is kept nowhere.
+    // The secret is not stored.
     let secret = text.rsplit('-').next().unwrap().as_bytes();
-    let stored = bed.authority.store.view(|view| view.get::<Resource>(&id));
+    let stored = fixture
+        .authority
+        .store
+        .view(|view| view.get::<Resource>(&id));
     let stored = prost::Message::encode_to_vec(&*stored.unwrap().unwrap());
     assert!(!stored.windows(secret.len()).any(|part| part == secret));
 }
 
 #[tokio::test]
-async fn nodes_that_come_at_once_share_the_uses() {
-    let bed = Bed::new().await;
-    let (_, text) = bed
+async fn concurrent_joins_respect_use_limit() {
+    let fixture = Fixture::new().await;
+    let (_, text) = fixture
         .create(CreateJoinTokenRequest {
             role: "manager".into(),
             uses_max: 5,
-            ..wish()
+            ..token_request()
         })
         .await;
-    let joins = (0..20).map(|_| bed.join(&text));
+    let joins = (0..20).map(|_| fixture.join(&text));
     let joined: Vec<_> = futures::future::join_all(joins).await;
     let joined: Vec<_> = joined.into_iter().flatten().collect();
     assert_eq!(joined.len(), 5);
     assert!(
         joined
             .iter()
-            .all(|id| bed.authority.node(id).role() == NodeRole::Manager)
+            .all(|id| fixture.authority.node(id).role() == NodeRole::Manager)
     );
-    // Whoever comes too late does not guess, and locks out nobody else of this address.
-    assert!(bed.join(WORKER_TOKEN).await.is_ok());
-    assert_eq!(bed.authority.store.len(Table::Node), 6);
+    // A used-up token does not count towards the address's rate limit.
+    assert!(fixture.join(WORKER_TOKEN).await.is_ok());
+    assert_eq!(fixture.authority.store.len(Table::Node), 6);
 }
 
 #[tokio::test]
-async fn a_token_is_revoked() {
-    let bed = Bed::new().await;
-    let (id, first) = bed.create(wish()).await;
-    let (_, second) = bed.create(wish()).await;
-    let member = bed.join(&first).await.unwrap();
-    assert_eq!(bed.revoke(&id).await.unwrap().state, "revoked");
-    assert_eq!(bed.revoke(&second).await.unwrap().state, "revoked");
+async fn revoked_token_is_rejected() {
+    let fixture = Fixture::new().await;
+    let (id, first) = fixture.create(token_request()).await;
+    let (_, second) = fixture.create(token_request()).await;
+    let member = fixture.join(&first).await.unwrap();
+    assert_eq!(fixture.revoke(&id).await.unwrap().state, "revoked");
+    assert_eq!(fixture.revoke(&second).await.unwrap().state, "revoked");
     for text in [&first, &second] {
-        let refused = bed.join(text).await.unwrap_err();
-        assert!(refused.contains("was revoked at 20"), "{refused}");
+        let error = fixture.join(text).await.unwrap_err();
+        assert!(error.contains("was revoked at 20"), "{error}");
     }
-    assert_eq!(bed.authority.node(&member).id, member, "it stays");
-    let unknown = bed.revoke("nothing").await.unwrap_err();
+    assert_eq!(
+        fixture.authority.node(&member).id,
+        member,
+        "joined nodes remain"
+    );
+    let unknown = fixture.revoke("nothing").await.unwrap_err();
     assert_eq!(
         (unknown.code(), unknown.message()),
         (Code::NotFound, "join token nothing not found")
     );
-    assert!(bed.join(MANAGER_TOKEN).await.is_ok());
+    assert!(fixture.join(MANAGER_TOKEN).await.is_ok());
 }
 
-// With the root that their text names, tokens end; they do not come back with it.
+// Rotating back to the old root does not revive them.
 #[tokio::test]
-async fn tokens_end_with_their_root() {
-    let bed = Bed::new().await;
-    let (_, text) = bed.create(wish()).await;
-    let first = bed.authority.stored_root();
-    bed.authority.rotate().await;
-    // There is no node that would have to go over.
-    assert!(bed.join(&text).await.is_ok(), "still in force");
-    let node = bed.authority.store.view(|view| view.find::<Node>(By::All));
+async fn root_rotation_invalidates_tokens() {
+    let fixture = Fixture::new().await;
+    let (_, text) = fixture.create(token_request()).await;
+    let first = fixture.authority.stored_root();
+    fixture.authority.rotate().await;
+    assert!(
+        fixture.join(&text).await.is_ok(),
+        "valid during the rotation"
+    );
+    let node = fixture
+        .authority
+        .store
+        .view(|view| view.find::<Node>(By::All));
     let node = node.unwrap()[0].id.clone();
-    let removal = bed.authority.store.update(|tx| tx.delete::<Node>(&node));
+    let removal = fixture
+        .authority
+        .store
+        .update(|tx| tx.delete::<Node>(&node));
     removal.await.unwrap();
-    assert!(Steps::new(&bed.authority).step().await);
-    assert_ne!(bed.authority.stored_root().ca_cert_hash, first.ca_cert_hash);
-    let refused = bed.join(&text).await.unwrap_err();
-    assert!(refused.contains("ended with the root CA"), "{refused}");
-    assert_eq!(bed.list().await[0].state, "revoked");
+    assert!(Steps::new(&fixture.authority).step().await);
+    assert_ne!(
+        fixture.authority.stored_root().ca_cert_hash,
+        first.ca_cert_hash
+    );
+    let error = fixture.join(&text).await.unwrap_err();
+    assert!(
+        error.contains("invalidated by a root CA rotation"),
+        "{error}"
+    );
+    assert_eq!(fixture.list().await[0].state, "revoked");
 
     let back = RootRotation {
         ca_cert: first.ca_cert.clone(),
@@ -222,66 +245,69 @@ async fn tokens_end_with_their_root() {
         ..Default::default()
     };
     let again = |cluster: &mut Cluster| root(cluster).root_rotation = Some(back);
-    bed.authority.change_cluster(again).await;
-    assert!(Steps::new(&bed.authority).step().await);
-    assert_eq!(bed.authority.stored_root().ca_cert_hash, first.ca_cert_hash);
-    assert_eq!(bed.join(&text).await.unwrap_err(), WRONG);
-    assert!(bed.list().await.is_empty());
+    fixture.authority.change_cluster(again).await;
+    assert!(Steps::new(&fixture.authority).step().await);
+    assert_eq!(
+        fixture.authority.stored_root().ca_cert_hash,
+        first.ca_cert_hash
+    );
+    assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
+    assert!(fixture.list().await.is_empty());
 }
 
 #[tokio::test]
-async fn wishes_that_cannot_be_granted() {
-    let bed = Bed::new().await;
+async fn invalid_token_requests_are_rejected() {
+    let fixture = Fixture::new().await;
     let label = |key: &str, value: String| [(key.to_owned(), value)].into();
-    for (wish, text) in [
+    for (token_request, text) in [
         (
             CreateJoinTokenRequest {
                 role: "leader".into(),
-                ..wish()
+                ..token_request()
             },
             "neither worker nor manager",
         ),
         (
             CreateJoinTokenRequest {
                 lifetime_seconds: 0,
-                ..wish()
+                ..token_request()
             },
             "between one second and 365 days",
         ),
         (
             CreateJoinTokenRequest {
                 lifetime_seconds: u64::MAX,
-                ..wish()
+                ..token_request()
             },
             "between one second and 365 days",
         ),
         (
             CreateJoinTokenRequest {
                 labels: label("", String::new()),
-                ..wish()
+                ..token_request()
             },
             "one has no name",
         ),
         (
             CreateJoinTokenRequest {
                 labels: label("a", "x".repeat(5000)),
-                ..wish()
+                ..token_request()
             },
             "4096 bytes",
         ),
     ] {
-        let refused = bed.try_create(wish).await.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        assert!(refused.message().contains(text), "{refused:?}");
+        let error = fixture.try_create(token_request).await.unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument);
+        assert!(error.message().contains(text), "{error:?}");
     }
-    assert_eq!(bed.authority.store.len(Table::Resource), 0);
+    assert_eq!(fixture.authority.store.len(Table::Resource), 0);
 }
 
 #[tokio::test]
-async fn a_thousand_tokens_are_enough() {
-    let bed = Bed::new().await;
-    let (first, _) = bed.create(wish()).await;
-    let stored = bed
+async fn token_count_is_limited() {
+    let fixture = Fixture::new().await;
+    let (first, _) = fixture.create(token_request()).await;
+    let stored = fixture
         .authority
         .store
         .view(|view| view.get::<Resource>(&first));
@@ -294,55 +320,60 @@ async fn a_thousand_tokens_are_enough() {
         }
         Ok::<_, StoreError>(())
     };
-    bed.authority.store.update(fill).await.unwrap();
-    let refused = bed.try_create(wish()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    // One that has ended makes room.
-    bed.revoke("t7").await.unwrap();
-    bed.create(wish()).await;
-    assert_eq!(bed.authority.store.len(Table::Resource), 1000);
-    assert_eq!(bed.revoke("t7").await.unwrap_err().code(), Code::NotFound);
+    fixture.authority.store.update(fill).await.unwrap();
+    let error = fixture.try_create(token_request()).await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    // A revoked token is evicted to free a slot.
+    fixture.revoke("t7").await.unwrap();
+    fixture.create(token_request()).await;
+    assert_eq!(fixture.authority.store.len(Table::Resource), 1000);
+    assert_eq!(
+        fixture.revoke("t7").await.unwrap_err().code(),
+        Code::NotFound
+    );
 }
 
 #[tokio::test]
-async fn ended_tokens_are_listed_for_a_week() {
-    let bed = Bed::new().await;
-    let (first, _) = bed.create(wish()).await;
+async fn expired_tokens_are_listed_for_a_week() {
+    let fixture = Fixture::new().await;
+    let (first, _) = fixture.create(token_request()).await;
     const WEEK: i64 = 7 * 86_400;
     for (after, kept) in [(WEEK - 60, true), (WEEK + 61, false)] {
-        bed.later(after);
-        bed.create(wish()).await;
-        let listed = bed.list().await.iter().any(|token| token.id == first);
+        fixture.set_clock_offset(after);
+        fixture.create(token_request()).await;
+        let listed = fixture.list().await.iter().any(|token| token.id == first);
         assert_eq!(listed, kept, "{after}");
     }
 }
 
-/// What others may have put there lets nobody in and stops nobody.
 #[tokio::test]
-async fn a_foreign_payload_is_no_token() {
-    let bed = Bed::new().await;
-    let (id, text) = bed.create(wish()).await;
-    let spoil = |tx: &mut crate::storage::Tx| {
+async fn invalid_payload_is_ignored() {
+    let fixture = Fixture::new().await;
+    let (id, text) = fixture.create(token_request()).await;
+    let corrupt = |tx: &mut crate::storage::Tx| {
         let stored = tx.get::<Resource>(&id)?.unwrap();
         let mut resource = Resource::clone(&stored);
         resource.payload = payload(&StoredJoinToken::default());
         assert_eq!(resource.kind, KIND);
         tx.update(resource).map(drop)
     };
-    bed.authority.store.update(spoil).await.unwrap();
-    assert_eq!(bed.join(&text).await.unwrap_err(), WRONG);
-    assert!(bed.list().await.is_empty());
-    bed.create(wish()).await;
-    assert_eq!(bed.authority.store.len(Table::Resource), 1);
+    fixture.authority.store.update(corrupt).await.unwrap();
+    assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
+    assert!(fixture.list().await.is_empty());
+    fixture.create(token_request()).await;
+    assert_eq!(fixture.authority.store.len(Table::Resource), 1);
 }
 
 #[tokio::test]
-async fn a_replaced_token_stops_and_the_new_one_works_at_once() {
-    let bed = Bed::new().await;
+async fn token_rotation_takes_effect_atomically() {
+    let fixture = Fixture::new().await;
     let mut old = WORKER_TOKEN.to_owned();
     for round in 0..100 {
-        let id = bed.authority.cluster.id.clone();
-        let cluster = bed.authority.store.view(|view| view.get::<Cluster>(&id));
+        let id = fixture.authority.cluster.id.clone();
+        let cluster = fixture
+            .authority
+            .store
+            .view(|view| view.get::<Cluster>(&id));
         let cluster = cluster.unwrap().unwrap();
         let update = UpdateClusterRequest {
             cluster_id: id,
@@ -353,17 +384,20 @@ async fn a_replaced_token_stops_and_the_new_one_works_at_once() {
                 ..Default::default()
             }),
         };
-        let updated = Control::update_cluster(&bed.control, Request::new(update)).await;
+        let updated = Control::update_cluster(&fixture.control, Request::new(update)).await;
         let updated = updated.unwrap().into_inner().cluster.unwrap();
         let tokens = updated.root_ca.unwrap().join_tokens.unwrap();
         assert_eq!(tokens.manager, MANAGER_TOKEN);
-        // Each from an address of its own: ten wrong tokens are the limit.
-        let caller = || stranger_at(&format!("192.0.2.{round}:5000"));
+        // Use a new address each round to avoid the rate limit.
+        let caller = || anonymous_at(&format!("192.0.2.{round}:5000"));
         let csr = request();
-        let joined = bed.authority.issue(caller(), &csr, &tokens.worker).await;
+        let joined = fixture
+            .authority
+            .issue(caller(), &csr, &tokens.worker)
+            .await;
         assert!(joined.is_ok(), "round {round}");
-        let refused = bed.authority.issue(caller(), &csr, &old).await;
-        assert_eq!(refused.unwrap_err().message(), WRONG, "round {round}");
+        let error = fixture.authority.issue(caller(), &csr, &old).await;
+        assert_eq!(error.unwrap_err().message(), INVALID_TOKEN, "round {round}");
         old = tokens.worker;
     }
 }

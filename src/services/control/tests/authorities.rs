@@ -135,7 +135,7 @@ async fn roots_that_are_refused() {
             b"garbage",
             &one_key,
             &[],
-            "the desired CA certificate cannot be used: ",
+            "invalid desired CA certificate: ",
         ),
         (&one, &two_key, &[], "certificate key mismatch"),
         (
@@ -173,7 +173,7 @@ async fn roots_that_are_refused() {
     }
     let many = vec![external("https://ca/", b""); 17];
     let seen = bed.ask(&[], &[], &many).await;
-    assert!(seen.contains("at most 16 can be listed"), "{seen}");
+    assert!(seen.contains("(maximum 16)"), "{seen}");
     // The same key in another form is the same key.
     let pkcs8 = PrivateKey::from_pem(&present.ca_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();

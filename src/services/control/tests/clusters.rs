@@ -289,7 +289,7 @@ async fn join_tokens_are_rotated_one_by_one() {
     let third = rotate(true, true).await;
     assert_ne!(third.worker, second.worker);
     assert_ne!(third.manager, second.manager);
-    let digest = crate::identity::enroll::token::sha256(&get(&bed).await.root_ca.unwrap().ca_cert);
+    let digest = crate::identity::pki::cert::sha256(&get(&bed).await.root_ca.unwrap().ca_cert);
     for token in [third.worker, third.manager] {
         let token = JoinToken::parse(&token).unwrap();
         assert_eq!((token.digest, token.fips), (digest, false));

@@ -1,4 +1,4 @@
-//! Bodies of calls that are passed on: a request kept for repeating, an answer on its way back.
+//! Bodies of forwarded calls: buffered requests and relayed responses.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,46 +13,46 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::Places;
+use super::CallPermits;
 use crate::identity::tls::connect::Connection;
 use crate::raft::transport::server::too_large;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::quota::{Holder, Permit, Quota};
 
-/// KiB of requests kept at a time, 64 MiB.
-pub const KEPT_KIB_MAX: usize = 64 * 1024;
-/// The same for callers without a certificate, whose requests are small.
-pub const STRANGERS_KIB_MAX: usize = 16 * 1024;
-/// A message is preceded by a flag and its length.
+/// Total size of buffered requests from authenticated callers: 64 MiB.
+pub const BUFFERED_KIB_MAX: usize = 64 * 1024;
+/// Total size of buffered requests from anonymous callers, whose legitimate requests are small.
+pub const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
+/// Size of the gRPC frame prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// Reads the one message of a request whole, with a share of the room for kept requests. A message that
-/// is too large gets the answer that the service would give.
-pub async fn keep(
+/// Buffers a single-message request and charges it to `quota`. An oversized message fails with the
+/// status that the service would return.
+pub async fn buffer(
     parts: &Parts,
     mut body: Body,
-    room: &Arc<Quota>,
+    quota: &Arc<Quota>,
 ) -> Result<(Bytes, Permit), Status> {
-    let full = || Status::resource_exhausted("too many requests are being kept; try again");
+    let full = || Status::resource_exhausted("too many buffered requests; try again");
     let holder = parts.extensions.get::<Connection>().and_then(Holder::of);
     let head = head_bytes(parts);
     let kib = |bytes: usize| (head + bytes).div_ceil(1024);
-    let mut taken = room.take(holder, kib(0)).ok_or_else(full)?;
-    let mut kept = BytesMut::new();
+    let mut permit = quota.take(holder, kib(0)).ok_or_else(full)?;
+    let mut buffered = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else {
             continue;
         };
-        if !taken.grow_to(kib(kept.len() + data.len())) {
+        if !permit.grow_to(kib(buffered.len() + data.len())) {
             return Err(full());
         }
-        kept.extend_from_slice(&data);
-        check_size(&kept)?;
+        buffered.extend_from_slice(&data);
+        check_size(&buffered)?;
     }
-    Ok((kept.freeze(), taken))
+    Ok((buffered.freeze(), permit))
 }
 
-/// Bytes of a request before its body, roughly.
+/// Estimates the size of the request's path and headers.
 fn head_bytes(parts: &Parts) -> usize {
     let uri = parts.uri.path_and_query();
     let headers = parts.headers.iter();
@@ -60,49 +60,48 @@ fn head_bytes(parts: &Parts) -> usize {
     uri.map_or(0, |uri| uri.as_str().len()) + headers.sum::<usize>()
 }
 
-/// Judges the size from the message's prefix, before all of it has come.
-fn check_size(kept: &[u8]) -> Result<(), Status> {
-    let announced = kept
+/// Checks the declared and actual size, so an oversized message fails early.
+fn check_size(buffered: &[u8]) -> Result<(), Status> {
+    let declared = buffered
         .get(1..PREFIX_BYTES)
         .and_then(|length| <[u8; 4]>::try_from(length).ok())
         .map_or(0, |length| u32::from_be_bytes(length) as usize);
-    let bytes = announced.max(kept.len().saturating_sub(PREFIX_BYTES));
+    let bytes = declared.max(buffered.len().saturating_sub(PREFIX_BYTES));
     if bytes > MESSAGE_BYTES_MAX {
         return Err(too_large(bytes as u64));
     }
     Ok(())
 }
 
-/// A body of bytes that are all there.
-pub fn whole(bytes: Bytes) -> Body {
+pub fn from_bytes(bytes: Bytes) -> Body {
     Body::new(Full::new(bytes))
 }
 
-/// An answer on its way from the leader to the caller. It ends with a status of its own when the
-/// connection to the leader breaks, when that manager is no longer the leader, or when this one stops.
+/// A response relayed from the leader. It ends with `UNAVAILABLE` if the connection breaks, the
+/// leader changes or this manager stops.
 pub struct Relayed {
     inner: Option<Body>,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    deposed: Pin<Box<WaitForCancellationFutureOwned>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
-    _places: Places,
+    _permits: CallPermits,
 }
 
 impl Relayed {
     pub fn new(
         inner: Body,
-        cut: CancellationToken,
+        deposed: CancellationToken,
         stop: CancellationToken,
-        places: Places,
+        permits: CallPermits,
     ) -> Relayed {
         Relayed {
             inner: Some(inner),
-            cut: Box::pin(cut.cancelled_owned()),
+            deposed: Box::pin(deposed.cancelled_owned()),
             stop: Box::pin(stop.cancelled_owned()),
-            _places: places,
+            _permits: permits,
         }
     }
 
-    /// Ends the answer with this status.
+    /// Ends the response with `status` as trailers.
     fn end(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.inner = None;
         let mut trailers = HeaderMap::new();
@@ -126,15 +125,15 @@ impl HttpBody for Relayed {
         };
         match Pin::new(inner).poll_frame(context) {
             Poll::Ready(Some(Err(error))) => self.end(&Status::unavailable(format!(
-                "the connection to the leader broke: {}",
+                "lost connection to the leader: {}",
                 error.message()
             ))),
             Poll::Ready(other) => Poll::Ready(other),
             Poll::Pending => {
-                let reason = if self.cut.as_mut().poll(context).is_ready() {
-                    "the manager that answered does not lead any more"
+                let reason = if self.deposed.as_mut().poll(context).is_ready() {
+                    "the serving manager is no longer the leader"
                 } else if self.stop.as_mut().poll(context).is_ready() {
-                    "this manager stops; ask another one"
+                    "this manager is shutting down; try another one"
                 } else {
                     return Poll::Pending;
                 };

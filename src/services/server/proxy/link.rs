@@ -1,9 +1,9 @@
-//! The connection to the leader, and one request over it.
+//! The shared connection to the leader.
 //!
-//! All calls share one connection, which is made when the first of them needs it and given up when it
-//! breaks or another member leads. What is still under way on it is then cut: a leader that is gone
-//! without a word must not hold its callers. After the leader was out of sight new calls get a new connection: the
-//! system may take minutes to try again over one that was interrupted.
+//! The connection is opened on demand and dropped when it breaks or the leader changes. A leader
+//! change also cancels in-flight calls, so a leader that vanished cannot block its callers. After a
+//! period without a leader, new calls use a new connection, because TCP retransmission backoff can
+//! stall the old one for minutes.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -20,181 +20,186 @@ use super::lookup::{LeaderLookup, Peer};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 
-/// How long calls may still be answered by a manager that does not lead any more.
-const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
+/// Time that a deposed leader is given to finish in-flight calls.
+const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 
-/// What became of one try.
+/// The outcome of one forwarding attempt.
 pub enum Sent {
-    /// The answer has begun. The token fires when the manager no longer leads.
-    Answered(Response<Body>, CancellationToken),
+    /// Response headers arrived. The token is cancelled when the leader changes.
+    Response(Response<Body>, CancellationToken),
     /// The request never reached the leader.
     NotDelivered(String),
-    /// The request may have reached the leader, whose answer did not come.
+    /// The request may have reached the leader, but no response arrived.
     Unknown(String),
 }
 
 /// An open connection.
 #[derive(Clone)]
-struct Open {
+struct Conn {
     peer: Peer,
     channel: Channel,
-    cut: CancellationToken,
-    /// Fires when the leader is out of sight.
-    doubt: CancellationToken,
+    deposed: CancellationToken,
+    /// Cancelled when no leader is known. The connection is then not reused.
+    suspect: CancellationToken,
 }
 
-/// Connects to whoever leads.
+/// A connection that follows the current leader.
 pub struct LeaderLink {
     security: Arc<SecurityConfig>,
     leader: LeaderLookup,
-    open: Mutex<Option<Open>>,
-    /// Ends what is under way when the link is dropped.
-    end: CancellationToken,
-    _end_all: DropGuard,
+    connection: Mutex<Option<Conn>>,
+    /// Cancels in-flight calls when the link is dropped.
+    shutdown: CancellationToken,
+    _guard: DropGuard,
 }
 
 impl LeaderLink {
     pub fn new(security: Arc<SecurityConfig>, leader: LeaderLookup) -> LeaderLink {
-        let end = CancellationToken::new();
-        let end_all = end.clone().drop_guard();
+        let shutdown = CancellationToken::new();
+        let guard = shutdown.clone().drop_guard();
         LeaderLink {
             security,
             leader,
-            open: Mutex::default(),
-            end,
-            _end_all: end_all,
+            connection: Mutex::default(),
+            shutdown,
+            _guard: guard,
         }
     }
 
     /// Sends one request to this leader.
     pub async fn send(&self, peer: &Peer, request: Request<Body>) -> Sent {
-        let open = match self.open(peer).await {
-            Ok(open) => open,
+        let connection = match self.connection(peer).await {
+            Ok(connection) => connection,
             Err(reason) => return Sent::NotDelivered(reason),
         };
-        let mut channel = open.channel.clone();
-        let answer = async {
+        let mut channel = connection.channel.clone();
+        let response = async {
             match channel.ready().await {
                 Ok(ready) => ready.call(request).await,
                 Err(error) => Err(error),
             }
         };
         let result = tokio::select! {
-            result = answer => result,
-            () = after_a_moment(&open.cut) => {
-                return Sent::Unknown(format!("manager {} does not lead any more", peer.addr));
+            result = response => result,
+            () = deposed_with_grace(&connection.deposed) => {
+                return Sent::Unknown(format!("manager {} is no longer the leader", peer.addr));
             }
         };
         match result {
-            Ok(response) => Sent::Answered(response, open.cut),
+            Ok(response) => Sent::Response(response, connection.deposed),
             Err(error) => {
-                self.give_up(&open).await;
+                self.discard(&connection).await;
                 let reason = format!(
-                    "the connection to the leader {} broke: {}",
+                    "lost connection to the leader {}: {}",
                     peer.addr,
                     cause(&error)
                 );
-                match was_delivered(&error) {
-                    true => Sent::Unknown(reason),
-                    false => Sent::NotDelivered(reason),
+                if maybe_delivered(&error) {
+                    Sent::Unknown(reason)
+                } else {
+                    Sent::NotDelivered(reason)
                 }
             }
         }
     }
 
-    /// The connection to this leader; callers that come meanwhile wait for the same attempt.
-    async fn open(&self, peer: &Peer) -> Result<Open, String> {
-        let mut slot = self.open.lock().await;
-        if let Some(open) = &*slot
-            && open.peer == *peer
-            && !open.cut.is_cancelled()
-            && !open.doubt.is_cancelled()
+    /// Returns the connection to `peer`. Concurrent callers share one dial.
+    async fn connection(&self, peer: &Peer) -> Result<Conn, String> {
+        let mut slot = self.connection.lock().await;
+        if let Some(connection) = &*slot
+            && connection.peer == *peer
+            && !connection.deposed.is_cancelled()
+            && !connection.suspect.is_cancelled()
         {
-            return Ok(open.clone());
+            return Ok(connection.clone());
         }
-        // Everybody waits for this attempt, also those who come for the next leader; and whoever has waited may
-        // come for the one before, whose machine may not answer at all.
+        // The lock blocks callers for the next leader too, and queued callers may still want an
+        // unresponsive old one. So abort the dial as soon as `peer` is not the leader.
         let channel = tokio::select! {
             biased;
-            () = lost_the_lead(&self.leader, peer.raft_id) => {
-                return Err(format!("manager {} does not lead any more", peer.addr));
+            () = leadership_lost(&self.leader, peer.raft_id) => {
+                return Err(format!("manager {} is no longer the leader", peer.addr));
             }
             connected = connect_manager(&self.security, &peer.addr) => {
                 connected.map_err(|error| error.to_string())?
             }
         };
-        let open = Open {
+        let connection = Conn {
             peer: peer.clone(),
             channel,
-            cut: self.end.child_token(),
-            doubt: CancellationToken::new(),
+            deposed: self.shutdown.child_token(),
+            suspect: CancellationToken::new(),
         };
-        // What is under way to the same leader may still be answered.
-        if let Some(old) = slot.replace(open.clone())
-            && old.peer != open.peer
+        // In-flight calls to the same leader may still succeed.
+        if let Some(old) = slot.replace(connection.clone())
+            && old.peer != connection.peer
         {
-            old.cut.cancel();
+            old.deposed.cancel();
         }
-        tokio::spawn(cut_when_deposed(
+        tokio::spawn(watch_leader(
             self.leader.clone(),
-            open.peer.raft_id,
-            open.cut.clone(),
-            open.doubt.clone(),
+            connection.peer.raft_id,
+            connection.deposed.clone(),
+            connection.suspect.clone(),
         ));
-        Ok(open)
+        Ok(connection)
     }
 
-    /// Forgets a connection that broke, unless it has a successor. Other calls on it notice by themselves.
-    async fn give_up(&self, broken: &Open) {
-        let mut slot = self.open.lock().await;
-        let is_last = !broken.doubt.is_cancelled();
-        if is_last && slot.as_ref().is_some_and(|open| open.peer == broken.peer) {
+    /// Drops a broken connection unless it has been replaced. Its other calls fail on their own.
+    async fn discard(&self, broken: &Conn) {
+        let mut slot = self.connection.lock().await;
+        let is_current = !broken.suspect.is_cancelled();
+        if is_current
+            && slot
+                .as_ref()
+                .is_some_and(|connection| connection.peer == broken.peer)
+        {
             *slot = None;
         }
     }
 }
 
-/// A leader that hands over answers the calls it still has, that it did them or not; it is given a moment.
-async fn after_a_moment(cut: &CancellationToken) {
-    cut.cancelled().await;
-    tokio::time::sleep(LAST_ANSWERS_TIME).await;
+/// Waits for a leader change plus a grace period, in which the old leader can report outcomes.
+async fn deposed_with_grace(deposed: &CancellationToken) {
+    deposed.cancelled().await;
+    tokio::time::sleep(DEPOSED_GRACE).await;
 }
 
-/// Returns as soon as this member is not known to lead.
-async fn lost_the_lead(leader: &LeaderLookup, raft_id: u64) {
+/// Waits until `raft_id` is no longer the known leader.
+async fn leadership_lost(leader: &LeaderLookup, raft_id: u64) {
     let mut changes = leader.changes();
     while leader.leader() == Some(raft_id) && changes.changed().await.is_ok() {}
 }
 
-/// Cuts a connection when somebody else is known to lead. A group that is between two leaders may well
-/// elect the same one again: then there is only `doubt`.
-async fn cut_when_deposed(
+/// Cancels `deposed` when another member leads. While there is no leader it cancels only `suspect`,
+/// since the same member may be re-elected.
+async fn watch_leader(
     leader: LeaderLookup,
     raft_id: u64,
-    cut: CancellationToken,
-    doubt: CancellationToken,
+    deposed: CancellationToken,
+    suspect: CancellationToken,
 ) {
     let mut changes = leader.changes();
     loop {
         match leader.leader() {
             Some(now) if now != raft_id => {
-                cut.cancel();
+                deposed.cancel();
                 return;
             }
             Some(_) => {}
-            None => doubt.cancel(),
+            None => suspect.cancel(),
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() {
-                cut.cancel();
+                deposed.cancel();
                 return;
             },
-            () = cut.cancelled() => return,
+            () = deposed.cancelled() => return,
         }
     }
 }
 
-/// What is behind an error, which by itself says little more than that there was one.
+/// Returns the root cause, since transport errors are uninformative on their own.
 fn cause(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -203,10 +208,9 @@ fn cause(error: &(dyn Error + 'static)) -> String {
     cause.to_string()
 }
 
-/// Whether a request that failed may have been read by the leader. It certainly was not if there was no
-/// connection, if the connection ended before the request was written, or if a leader that stops said that it
-/// came too late.
-fn was_delivered(error: &(dyn Error + 'static)) -> bool {
+/// Returns whether the leader may have received a failed request. It has not if the dial failed,
+/// the connection closed before the write, or a graceful GOAWAY excluded the stream.
+fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(found) = cause {
         if found.is::<tonic::ConnectError>() {
@@ -217,7 +221,7 @@ fn was_delivered(error: &(dyn Error + 'static)) -> bool {
         {
             return false;
         }
-        // Only streams behind the last one that was read fail in this way; the others are answered or break off.
+        // Only streams above the GOAWAY's last stream ID fail this way.
         if let Some(error) = found.downcast_ref::<h2::Error>()
             && error.is_go_away()
             && error.is_remote()
@@ -239,12 +243,11 @@ mod tests {
     const PREFACE_BYTES: usize = 24;
     const HEADERS: u8 = 1;
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    /// Nothing was read, and nothing is wrong.
+    /// GOAWAY with last stream ID 0 and `NO_ERROR`.
     const GO_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-    // An orderly stop: the request was on its way when the leader took no more.
     #[tokio::test]
-    async fn a_request_that_came_too_late_was_not_read() {
+    async fn request_after_goaway_is_not_delivered() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let leader = tokio::spawn(async move {
@@ -267,9 +270,9 @@ mod tests {
         let endpoint = tonic::transport::Endpoint::from_shared(address).unwrap();
         let mut channel = endpoint.connect().await.unwrap();
         let request = Request::post("/any").body(Body::empty()).unwrap();
-        let answer = channel.ready().await.unwrap().call(request).await;
-        let error = answer.expect_err("no answer");
-        assert!(!was_delivered(&error), "{}", cause(&error));
+        let response = channel.ready().await.unwrap().call(request).await;
+        let error = response.expect_err("no response");
+        assert!(!maybe_delivered(&error), "{}", cause(&error));
         drop(leader.await.unwrap());
     }
 }

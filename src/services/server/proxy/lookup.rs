@@ -1,7 +1,7 @@
-//! Who leads now: looked up at once if it is known, waited for if it is not, refused if it cannot be.
+//! Leader lookup for request routing.
 //!
-//! Nothing is polled: a look-up wakes on changes of leadership. How long there has been no leader is kept
-//! by a task of its own, because a caller that comes late must be told at once.
+//! A lookup returns the known leader or waits for one. A background task tracks how long the group
+//! has been leaderless, so that calls fail immediately once the quorum is considered lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +14,18 @@ use tonic::Status;
 use crate::raft::{self, Handle, Leadership, RaftError};
 use crate::services::control::Member;
 
-/// The addresses of members and the wait for a lost quorum are looked at this often while waiting.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Shortest time without a leader that counts as a lost quorum; 10 ticks if those are longer.
+/// Interval for rechecking member addresses and quorum loss while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lower bound on the leaderless time that counts as quorum loss.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
 /// Ticks without a leader that count as a lost quorum.
 const LOST_QUORUM_TICKS: u32 = 10;
 
-/// What has to be known of the raft group.
+/// The view of the raft group that routing needs.
 pub trait Group: Send + Sync + 'static {
     fn raft_id(&self) -> u64;
     fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// All members as this one sees them; `None` if it is not (or no longer) one.
+    /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
     /// Returns the known reasons why members are not taking part, each with its remedy.
     fn warnings(&self) -> Vec<String> {
@@ -47,9 +47,9 @@ impl Group for Handle {
             return None;
         }
         let status = self.status();
-        // The book may be newer than the status, which is published once a tick.
-        let book = self.book();
-        let members = book.members().map(|known| {
+        // The member list may be newer than the status, which is published once per tick.
+        let membership = self.book();
+        let members = membership.members().map(|known| {
             let seen = status
                 .members
                 .iter()
@@ -67,22 +67,23 @@ impl Group for Handle {
     }
 }
 
-/// Where a call goes.
+/// The destination of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// This manager leads.
+    //@ Local
     Here,
     Leader(Peer),
 }
 
-/// The manager that leads.
+/// The remote leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub raft_id: u64,
     pub addr: String,
 }
 
-/// Finds the leader. Cheap to clone.
+/// A handle for finding the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderLookup {
     shared: Arc<Shared>,
@@ -93,12 +94,12 @@ struct Shared {
     leadership: watch::Receiver<Leadership>,
     leaderless_since: Mutex<Option<Instant>>,
     lost_after: Duration,
-    /// What people call a node.
+    /// Maps a node ID to its display name.
     name_of: Box<dyn Fn(&str) -> String + Send + Sync>,
 }
 
 impl LeaderLookup {
-    /// A look-up in this group, whose ticks have this length.
+    /// Creates a lookup for `group`. `tick` is the raft tick interval.
     pub fn new(
         group: Arc<dyn Group>,
         tick: Duration,
@@ -112,7 +113,7 @@ impl LeaderLookup {
             lost_after: LOST_QUORUM_MIN.max(tick * LOST_QUORUM_TICKS),
             name_of: Box::new(name_of),
         });
-        tokio::spawn(follow(Arc::downgrade(&shared), leadership));
+        tokio::spawn(track_leadership(Arc::downgrade(&shared), leadership));
         LeaderLookup { shared }
     }
 
@@ -124,19 +125,20 @@ impl LeaderLookup {
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Whether this manager leads and is ready to.
+    /// Returns whether this manager is the leader and ready to serve.
+    //@ is_leader
     pub fn leads(&self) -> bool {
         self.shared.leadership.borrow().term().is_some()
     }
 
-    /// Changes of leadership from now on.
+    /// Subscribes to future leadership changes.
     pub fn changes(&self) -> watch::Receiver<Leadership> {
         let mut changes = self.shared.leadership.clone();
         changes.mark_unchanged();
         changes
     }
 
-    /// The leader's raft ID as known now.
+    /// Returns the raft ID of the known leader.
     pub(super) fn leader(&self) -> Option<u64> {
         match *self.shared.leadership.borrow() {
             Leadership::Leader { .. } => Some(self.shared.group.raft_id()),
@@ -144,42 +146,43 @@ impl LeaderLookup {
         }
     }
 
-    /// Waits until it is known who leads and whether that is this manager, ready to. Fails at once if the
-    /// group has been without a leader for long, or if this node is not one of it.
+    /// Waits for a leader and returns the route to it. Fails immediately if the quorum is lost or
+    /// this node is not a member.
     pub async fn route(&self, path: &str, deadline: Instant) -> Result<Route, Status> {
         let mut changes = self.shared.leadership.clone();
         loop {
             let state = *changes.borrow_and_update();
-            if let Some(route) = self.shared.judge(state, path)? {
+            if let Some(route) = self.shared.try_route(state, path)? {
                 return Ok(route);
             }
             if Instant::now() >= deadline {
                 return Err(Status::unavailable(
-                    "no manager has taken over the lead in time; try again",
+                    "timed out waiting for a leader; try again",
                 ));
             }
-            let _ = tokio::time::timeout(LOOK_INTERVAL, changes.changed()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
         }
     }
 }
 
 impl Shared {
-    fn judge(&self, state: Leadership, path: &str) -> Result<Option<Route>, Status> {
+    fn try_route(&self, state: Leadership, path: &str) -> Result<Option<Route>, Status> {
         let leader = match state {
             Leadership::Leader { .. } => return Ok(Some(Route::Here)),
             Leadership::Follower { leader } => leader,
         };
         let Some(members) = self.group.members() else {
             let text = RaftError::NoRaftMember.to_string();
-            return Err(match path.ends_with("/Join") {
-                true => Status::failed_precondition(text),
-                false => Status::unavailable(text),
+            return Err(if path.ends_with("/Join") {
+                Status::failed_precondition(text)
+            } else {
+                Status::unavailable(text)
             });
         };
         match leader {
             // Elected, but not ready yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
-            // An address that is not known yet comes with the log.
+            // If the leader's address is unknown, wait for it to arrive through the log.
             Some(id) => Ok(members
                 .into_iter()
                 .find(|member| member.raft_id == id)
@@ -189,7 +192,7 @@ impl Shared {
                         addr: member.addr,
                     })
                 })),
-            None if self.is_lost() => Err(Status::unknown(quorum_loss(
+            None if self.is_quorum_lost() => Err(Status::unknown(quorum_loss(
                 &members,
                 &self.group.warnings(),
                 &*self.name_of,
@@ -198,8 +201,7 @@ impl Shared {
         }
     }
 
-    /// Remembers since when there is no leader.
-    fn note(&self, state: Leadership) {
+    fn update_leaderless(&self, state: Leadership) {
         let mut since = self.leaderless_since.lock();
         match (state, *since) {
             (Leadership::Follower { leader: None }, None) => *since = Some(Instant::now()),
@@ -208,18 +210,21 @@ impl Shared {
         }
     }
 
-    fn is_lost(&self) -> bool {
+    fn is_quorum_lost(&self) -> bool {
         let since = *self.leaderless_since.lock();
         since.is_some_and(|since| since.elapsed() > self.lost_after)
     }
 }
 
-/// Keeps the moment since when there is no leader, until the look-up is gone.
-async fn follow(shared: std::sync::Weak<Shared>, mut leadership: watch::Receiver<Leadership>) {
+/// Tracks `leaderless_since` until the lookup is dropped.
+async fn track_leadership(
+    shared: std::sync::Weak<Shared>,
+    mut leadership: watch::Receiver<Leadership>,
+) {
     loop {
         let state = *leadership.borrow_and_update();
         match shared.upgrade() {
-            Some(shared) => shared.note(state),
+            Some(shared) => shared.update_leaderless(state),
             None => return,
         }
         if leadership.changed().await.is_err() {
@@ -228,10 +233,10 @@ async fn follow(shared: std::sync::Weak<Shared>, mut leadership: watch::Receiver
     }
 }
 
-/// How the answer of a group without a leader begins, as tools of the peer expect it.
+/// Prefix of the no-leader error, which Docker tools match on.
 pub const NO_LEADER: &str = "The swarm does not have a leader.";
 
-/// What is told when the group has no leader: who is missing, how many are needed, what helps.
+/// Formats the no-leader error with the missing managers, the quorum and the remedy.
 pub fn quorum_loss(
     members: &[Member],
     warnings: &[String],
@@ -245,9 +250,10 @@ pub fn quorum_loss(
         .filter(|member| !member.reachable)
         .map(|member| format!("{} at {}", name_of(&member.node_id), member.addr))
         .collect();
-    let missing = match missing.is_empty() {
-        true => String::new(),
-        false => format!(", missing: {}", missing.join(", ")),
+    let missing = if missing.is_empty() {
+        String::new()
+    } else {
+        format!(", missing: {}", missing.join(", "))
     };
     let advice = if !warnings.is_empty() {
         warnings.join(". ")

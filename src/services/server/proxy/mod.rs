@@ -1,19 +1,16 @@
-//! Passes calls on to the leader, and their answers back.
+//! Forwarding of leader-only RPCs from followers to the leader.
 //!
-//! Agents and people may talk to any manager; the services of the leader answer on the leader only. [`ProxyLayer`] stands before the authorizer of both listeners. For the methods that the
-//! table [`crate::api::roles`] marks, and while another member leads, it sends the call on as it came:
-//! bytes of messages are never decoded, so every method and every kind of stream goes the same way. Calls
-//! of the network carry the identity of their caller in metadata, which the leader judges; calls of the
-//! control socket are this manager's own.
+//! [`ProxyLayer`] runs before authorization on both listeners and forwards the methods marked in
+//! [`crate::api::roles`]. It never decodes messages, so all methods and stream types share one
+//! path. Network calls carry the caller's identity in metadata, which the leader authorizes.
+//! Control socket calls use this manager's identity.
 //!
-//! Guarantees: a call is passed on at most once; one that another manager has already passed on is refused
-//! when the leader is elsewhere, so calls never circle. A call is repeated only if the leader never got it,
-//! or if doing it twice is the same as doing it once; otherwise the caller is told that its outcome is not
-//! known. A stream ends with an error as soon as another leader is known. Waits for a leader are bounded,
-//! and a lost quorum is told at once, with what is missing. Bounded are also the calls under way and the
-//! bytes kept for repeating them, and on the leader the bytes of requests that are not complete.
-//!
-//! Never does: authorize (the leader does, from the metadata), or answer from its own copy of the state.
+//! - A call is forwarded at most one hop, so it cannot loop.
+//! - A call is retried only if it was not executed or is idempotent. Otherwise the caller is told
+//!   that the outcome is unknown.
+//! - A forwarded stream fails as soon as another leader is known.
+//! - Waiting for a leader is bounded, and quorum loss fails immediately.
+//! - In-flight calls and buffered bytes are bounded, including incomplete requests on the leader.
 
 mod body;
 mod link;
@@ -47,56 +44,54 @@ use link::{LeaderLink, Sent};
 
 pub use lookup::{Group, LeaderLookup, NO_LEADER, Route, quorum_loss};
 
-/// Longest time one call may spend looking for a leader, over all its attempts. A lost quorum is told
-/// long before; this bounds a leader that takes long to take over.
+/// Total time a call may wait for a leader. Quorum loss fails sooner; this covers a slow takeover.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Pause before a call is tried again, unless leadership changes before.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// How often a read is begun anew because leadership was lost meanwhile.
-const READ_ROUNDS_MAX: usize = 3;
-/// Calls passed on at a time: what one connection to the leader carries.
+/// Delay before a retry, cut short by a leadership change.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum attempts for a read that is interrupted by leadership loss.
+const READ_ATTEMPTS_MAX: usize = 3;
+/// Maximum in-flight forwarded calls, equal to the stream limit of one connection.
 const FORWARDS_MAX: usize = 65_536;
-/// Of these, calls of strangers, who need a few seconds for joining.
-const STRANGERS_MAX: usize = 1024;
+/// The part of [`FORWARDS_MAX`] available to anonymous callers, which only need it to join.
+const ANONYMOUS_FORWARDS_MAX: usize = 1024;
 
-/// The value of [`METADATA_READ`] in a request on the control socket that asks for an answer from this
-/// manager's own copy, leader or not.
+/// The [`METADATA_READ`] value with which a control socket client requests a local, possibly stale
+/// read.
 pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 
-/// Finds the leader and passes calls on to it. See the module's comment.
+/// The forwarding state shared by a manager's listeners.
 pub struct Proxy {
     leader: LeaderLookup,
     link: LeaderLink,
     /// Log streams stall when their client does. On a shared connection they would exhaust the
     /// HTTP/2 window and block heartbeats.
     log_link: LeaderLink,
-    /// KiB of requests that are kept for repeating.
-    kept: Arc<Quota>,
-    /// The same for strangers, who may begin what they never end.
-    kept_of_strangers: Arc<Quota>,
+    /// KiB of buffered requests from authenticated callers.
+    buffered: Arc<Quota>,
+    /// KiB of buffered requests from anonymous callers, which may never complete them.
+    anonymous_buffered: Arc<Quota>,
     forwards: Arc<Quota>,
-    strangers: Arc<Quota>,
-    /// Ends the streams that are passed on.
+    anonymous_forwards: Arc<Quota>,
+    /// Ends forwarded streams when cancelled.
     streams: CancellationToken,
 }
 
 impl Proxy {
-    /// A proxy that dials the leader with these credentials.
+    /// Creates a proxy that dials the leader with `security`.
     pub fn new(leader: LeaderLookup, security: Arc<SecurityConfig>) -> Arc<Proxy> {
         Arc::new(Proxy {
             log_link: LeaderLink::new(security.clone(), leader.clone()),
             link: LeaderLink::new(security, leader.clone()),
             leader,
-            kept: Quota::new(body::KEPT_KIB_MAX),
-            kept_of_strangers: Quota::new(body::STRANGERS_KIB_MAX),
+            buffered: Quota::new(body::BUFFERED_KIB_MAX),
+            anonymous_buffered: Quota::new(body::ANONYMOUS_KIB_MAX),
             forwards: Quota::new(FORWARDS_MAX),
-            strangers: Quota::new(STRANGERS_MAX),
+            anonymous_forwards: Quota::new(ANONYMOUS_FORWARDS_MAX),
             streams: CancellationToken::new(),
         })
     }
 
-    /// Ends the streams that are passed on, sessions of agents most of all: a server that stops would wait for them, and
-    /// they for nothing.
+    /// Ends forwarded streams, such as agent sessions, which would otherwise delay shutdown.
     pub fn end_streams(&self) {
         self.streams.cancel();
     }
@@ -112,58 +107,61 @@ impl Proxy {
         &self,
         method: &MethodAuth,
         response: Response<Body>,
-        cut: CancellationToken,
-        places: Places,
+        deposed: CancellationToken,
+        permits: CallPermits,
     ) -> Outcome {
         let stop = match method.server_stream {
             true => self.streams.clone(),
-            // It is about to be complete.
+            // A unary response is about to complete anyway.
             false => CancellationToken::new(),
         };
-        Outcome::Answered(response.map(|body| Body::new(Relayed::new(body, cut, stop, places))))
+        Outcome::Response(
+            response.map(|body| Body::new(Relayed::new(body, deposed, stop, permits))),
+        )
     }
 
-    /// A place among the calls under way.
-    fn place(&self, connection: &Connection) -> Result<Places, Status> {
-        let take = |room: &Arc<Quota>| {
-            room.take(Holder::of(connection), 1).ok_or_else(|| {
+    /// Reserves capacity for one forwarded call.
+    fn reserve(&self, connection: &Connection) -> Result<CallPermits, Status> {
+        let take = |quota: &Arc<Quota>| {
+            quota.take(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
-                    "too many calls are being passed on to the leader; try again",
+                    "too many calls are being forwarded to the leader; try again",
                 )
             })
         };
-        let stranger = match is_known(connection) {
-            true => None,
-            false => Some(take(&self.strangers)?),
+        let anonymous = if is_authenticated(connection) {
+            None
+        } else {
+            Some(take(&self.anonymous_forwards)?)
         };
-        Ok(Places {
-            _any: take(&self.forwards)?,
-            _stranger: stranger,
+        Ok(CallPermits {
+            _total: take(&self.forwards)?,
+            _anonymous: anonymous,
         })
     }
 
-    /// The room for requests of this caller.
-    fn room(&self, caller: Option<&Connection>) -> &Arc<Quota> {
-        match caller.is_some_and(is_known) {
-            true => &self.kept,
-            false => &self.kept_of_strangers,
+    /// Returns the buffer quota that applies to the caller.
+    fn buffer_quota(&self, caller: Option<&Connection>) -> &Arc<Quota> {
+        if caller.is_some_and(is_authenticated) {
+            &self.buffered
+        } else {
+            &self.anonymous_buffered
         }
     }
 }
 
-/// Whether a caller belongs to the cluster.
-fn is_known(connection: &Connection) -> bool {
+fn is_authenticated(connection: &Connection) -> bool {
     connection.local || connection.has_certificate()
 }
 
-/// Held while a call is under way.
-struct Places {
-    _any: Permit,
-    _stranger: Option<Permit>,
+/// The permits of an in-flight call.
+struct CallPermits {
+    _total: Permit,
+    _anonymous: Option<Permit>,
 }
 
-/// Whether a call belongs to the leader; the method if it does.
-fn for_the_leader<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
+/// Returns the method if the leader must handle the request.
+fn leader_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
     let connection = request.extensions().get::<Connection>()?;
     let method = roles::lookup(request.uri().path())?;
     if !connection.local {
@@ -173,43 +171,42 @@ fn for_the_leader<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
         .headers()
         .get(METADATA_READ)
         .is_some_and(|value| value == READ_LOCAL);
-    let stays = wants_local && is_read(method.path);
-    (method.leader_local && !stays).then_some(method)
+    let is_local_read = wants_local && is_read(method.path);
+    (method.leader_local && !is_local_read).then_some(method)
 }
 
 fn rpc_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Whether a method only reads.
 fn is_read(path: &str) -> bool {
     let name = rpc_name(path);
     name.starts_with("Get") || name.starts_with("List")
 }
 
-/// Whether doing a call twice is the same as doing it once.
-fn may_repeat(path: &str) -> bool {
-    const REPEATABLE: [&str; 11] = [
+/// Returns whether the method is safe to execute twice.
+fn is_idempotent(path: &str) -> bool {
+    const IDEMPOTENT: [&str; 11] = [
         "NodeCertificateStatus",
         "Heartbeat",
-        // States of a task only go forward.
+        // Task states only advance.
         "UpdateTaskStatus",
-        // A node that is already a member gets the same answer again.
+        // An existing member gets the same response.
         "Join",
         "ListenSubscriptions",
         "Session",
         "Assignments",
-        // They write nothing.
+        // Read-only.
         "ExplainTask",
         "ExplainService",
         "SimulateService",
-        // It begins no more than may be under way together.
+        // Moves in progress count towards its parallelism limit.
         "Rebalance",
     ];
-    is_read(path) || REPEATABLE.contains(&rpc_name(path))
+    is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
 }
 
-/// The call as it came, for handling it here, and as it goes out.
+/// An incoming call and the headers to forward it with.
 struct Call {
     method: &'static MethodAuth,
     parts: Parts,
@@ -236,7 +233,7 @@ impl Call {
         })
     }
 
-    /// The request for the leader.
+    /// Builds the request to the leader.
     fn outgoing(&self, body: Body) -> Request<Body> {
         let mut request = Request::new(body);
         *request.method_mut() = self.parts.method.clone();
@@ -247,15 +244,15 @@ impl Call {
     }
 }
 
-/// What became of a call: the answer, or the request itself if it is to be handled here.
+/// The leader's response, or the original request if it must be handled locally.
 enum Outcome {
-    Answered(Response<Body>),
-    Here(Request<Body>),
+    Response(Response<Body>),
+    Local(Request<Body>),
 }
 
 impl Proxy {
-    /// Passes a call on, or says that it is to be handled here.
-    async fn pass_on(
+    /// Forwards a call, or returns it if this manager is the leader.
+    async fn forward(
         &self,
         method: &'static MethodAuth,
         request: Request<Body>,
@@ -263,96 +260,99 @@ impl Proxy {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         let route = self.leader.route(method.path, deadline).await?;
         if let Route::Here = route {
-            return Ok(Outcome::Here(request));
+            return Ok(Outcome::Local(request));
         }
         let connection = request.extensions().get::<Connection>().cloned();
         let connection =
-            connection.ok_or_else(|| Status::internal("a call without its connection"))?;
-        let places = self.place(&connection)?;
+            connection.ok_or_else(|| Status::internal("request has no connection information"))?;
+        let permits = self.reserve(&connection)?;
         let (parts, incoming) = request.into_parts();
         let call = Call::new(method, parts, &connection)?;
         if method.client_stream {
-            return self.stream(call, incoming, route, places).await;
+            return self.forward_stream(call, incoming, route, permits).await;
         }
-        let room = self.room(Some(&connection));
-        let (message, kept) = body::keep(&call.parts, incoming, room).await?;
-        let result = self.repeat(call, message, route, deadline, places).await;
-        drop(kept);
+        let quota = self.buffer_quota(Some(&connection));
+        let (message, buffered) = body::buffer(&call.parts, incoming, quota).await?;
+        let result = self
+            .forward_with_retries(call, message, route, deadline, permits)
+            .await;
+        drop(buffered);
         result
     }
 
-    /// A call whose messages are still coming: it cannot be repeated.
-    async fn stream(
+    /// Forwards a client stream, which cannot be retried.
+    async fn forward_stream(
         &self,
         call: Call,
         incoming: Body,
         route: Route,
-        places: Places,
+        permits: CallPermits,
     ) -> Result<Outcome, Status> {
         let Route::Leader(peer) = route else {
-            return Err(Status::internal("a stream has no leader to go to"));
+            return Err(Status::internal("no leader to forward the stream to"));
         };
         match self
             .link_for(call.method)
             .send(&peer, call.outgoing(incoming))
             .await
         {
-            Sent::Answered(response, cut) => Ok(self.relay(call.method, response, cut, places)),
+            Sent::Response(response, deposed) => {
+                Ok(self.relay(call.method, response, deposed, permits))
+            }
             Sent::NotDelivered(reason) | Sent::Unknown(reason) => Err(Status::unavailable(reason)),
         }
     }
 
-    /// A call with one message: tried until it is answered, or may not be tried again.
-    async fn repeat(
+    /// Forwards a buffered request, retrying while that is safe.
+    async fn forward_with_retries(
         &self,
         call: Call,
         message: Bytes,
         mut route: Route,
         deadline: Instant,
-        places: Places,
+        permits: CallPermits,
     ) -> Result<Outcome, Status> {
         let path = call.method.path;
         loop {
             let peer = match route {
                 Route::Here => {
-                    let body = body::whole(message);
-                    return Ok(Outcome::Here(Request::from_parts(call.parts, body)));
+                    let body = body::from_bytes(message);
+                    return Ok(Outcome::Local(Request::from_parts(call.parts, body)));
                 }
                 Route::Leader(peer) => peer,
             };
-            let request = call.outgoing(body::whole(message.clone()));
+            let request = call.outgoing(body::from_bytes(message.clone()));
             let mut changes = self.leader.changes();
             let reason = match self.link_for(call.method).send(&peer, request).await {
-                Sent::Answered(response, cut) if !is_not_the_leader(&response) => {
-                    return Ok(self.relay(call.method, response, cut, places));
+                Sent::Response(response, deposed) if !is_not_leader(&response) => {
+                    return Ok(self.relay(call.method, response, deposed, permits));
                 }
-                Sent::Answered(..) => format!("manager {} does not lead any more", peer.addr),
+                Sent::Response(..) => format!("manager {} is no longer the leader", peer.addr),
                 Sent::NotDelivered(reason) => reason,
-                Sent::Unknown(reason) if may_repeat(path) => reason,
+                Sent::Unknown(reason) if is_idempotent(path) => reason,
                 Sent::Unknown(reason) => {
                     return Err(Status::unavailable(format!(
-                        "{reason}; whether the leader has done {} is not known: look before you \
-                         repeat it",
+                        "{reason}; the outcome of {} is not known: check before retrying",
                         rpc_name(path)
                     )));
                 }
             };
-            if Instant::now() + RETRY_PAUSE >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(Status::unavailable(reason));
             }
-            tracing::debug!(path, reason, "passing a call on once more");
+            tracing::debug!(path, reason, "retrying forwarded call");
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(RETRY_PAUSE) => {}
+                () = tokio::time::sleep(RETRY_DELAY) => {}
             }
             route = self.leader.route(path, deadline).await?;
         }
     }
 }
 
-/// Whether the answer says that the manager does not lead and has done nothing: it would have to pass the
-/// call on a second time, could not begin a write, or has only its own copy to read from.
-fn is_not_the_leader(response: &Response<Body>) -> bool {
+/// Returns whether the target was not the leader and did nothing: it would have had to forward
+/// again, could not propose the write, or served a local read.
+fn is_not_leader(response: &Response<Body>) -> bool {
     if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local(response) {
         return true;
     }
@@ -362,13 +362,13 @@ fn is_not_the_leader(response: &Response<Body>) -> bool {
     })
 }
 
-/// Whether it shows what this one manager has, which may be old.
+/// Returns whether the response is a local, possibly stale read.
 fn is_local(response: &Response<Body>) -> bool {
     let from = response.headers().get(METADATA_READ);
     from.is_some_and(|from| from == READ_LOCAL)
 }
 
-/// Puts a [`Proxy`] in front of all services of a server. Without one every call is handled here.
+/// A layer that applies a [`Proxy`] to every service. With `None`, all calls are local.
 #[derive(Clone)]
 pub struct ProxyLayer(Option<Arc<Proxy>>);
 
@@ -410,38 +410,38 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (Some(proxy), Some(method)) = (&self.proxy, for_the_leader(&request)) else {
+        let (Some(proxy), Some(method)) = (&self.proxy, leader_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
-        let leads = proxy.leader.leads();
-        let writes = leads && !is_read(method.path);
-        if writes && !may_never_end(method, request.extensions().get()) {
+        let is_leader = proxy.leader.leads();
+        let writes = is_leader && !is_read(method.path);
+        if writes && !needs_buffering(method, request.extensions().get()) {
             return Either::Left(self.inner.call(request));
         }
         let proxy = proxy.clone();
-        // The one that was polled ready is used; a fresh one takes its place.
+        // Take the service that was polled ready and leave a clone.
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
         if writes {
-            return Either::Right(Box::pin(complete(proxy, method, request, inner)));
+            return Either::Right(Box::pin(buffer_and_call(proxy, method, request, inner)));
         }
-        if leads {
+        if is_leader {
             return Either::Right(Box::pin(read(proxy, method, request, inner)));
         }
         Either::Right(Box::pin(async move {
-            match proxy.pass_on(method, request).await {
-                Ok(Outcome::Answered(response)) => Ok(response),
-                Ok(Outcome::Here(request)) => inner.call(request).await,
-                Err(status) => Ok(refuse(method, status)),
+            match proxy.forward(method, request).await {
+                Ok(Outcome::Response(response)) => Ok(response),
+                Ok(Outcome::Local(request)) => inner.call(request).await,
+                Err(status) => Ok(error_response(method, status)),
             }
         }))
     }
 }
 
-/// Whether a request for this manager may be one of many that are begun and never ended, which a service would keep
-/// in memory. Managers are trusted, but one that was removed still calls what is open to everybody. Whoever may not
-/// call the method is refused without being listened to.
-fn may_never_end(method: &MethodAuth, caller: Option<&Connection>) -> bool {
+/// Returns whether a local request must be buffered under a quota, so that many incomplete requests
+/// cannot exhaust memory. Managers are trusted except on open methods, which a removed manager can
+/// still call. Unauthorized callers are rejected before their body is read.
+fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let Some(caller) = caller.filter(|caller| !caller.local) else {
         return false;
     };
@@ -450,8 +450,8 @@ fn may_never_end(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     !is_trusted && !method.client_stream && method.allows(role)
 }
 
-/// A call that the service gets once all of its request has come.
-async fn complete<S>(
+/// Buffers the entire request, then calls the local service.
+async fn buffer_and_call<S>(
     proxy: Arc<Proxy>,
     method: &'static MethodAuth,
     request: Request<Body>,
@@ -461,18 +461,18 @@ where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
     let (parts, incoming) = request.into_parts();
-    let room = proxy.room(parts.extensions.get());
-    let message = match body::keep(&parts, incoming, room).await {
-        // What it holds from now on is the service's affair.
-        Ok((message, _kept)) => message,
-        Err(status) => return Ok(refuse(method, status)),
+    let quota = proxy.buffer_quota(parts.extensions.get());
+    let message = match body::buffer(&parts, incoming, quota).await {
+        // The permit is released here: the service bounds its own memory.
+        Ok((message, _permit)) => message,
+        Err(status) => return Ok(error_response(method, status)),
     };
-    let request = Request::from_parts(parts, body::whole(message));
+    let request = Request::from_parts(parts, body::from_bytes(message));
     inner.call(request).await
 }
 
-/// A read that begins at a manager that leads. Should it cease to lead before it has answered, the next
-/// leader is asked: an old answer is given only to those who ask for one.
+/// Serves a read on the leader. If leadership is lost meanwhile, retries on the next leader, so
+/// that only clients that opt in see stale data.
 async fn read<S>(
     proxy: Arc<Proxy>,
     method: &'static MethodAuth,
@@ -483,27 +483,27 @@ where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
     let (parts, incoming) = request.into_parts();
-    let room = proxy.room(parts.extensions.get());
-    let (message, _kept) = match body::keep(&parts, incoming, room).await {
-        Ok(kept) => kept,
-        Err(status) => return Ok(refuse(method, status)),
+    let quota = proxy.buffer_quota(parts.extensions.get());
+    let (message, _permit) = match body::buffer(&parts, incoming, quota).await {
+        Ok(buffered) => buffered,
+        Err(status) => return Ok(error_response(method, status)),
     };
-    for _ in 0..READ_ROUNDS_MAX {
-        let request = Request::from_parts(parts.clone(), body::whole(message.clone()));
-        let response = match proxy.pass_on(method, request).await {
-            Ok(Outcome::Answered(response)) => return Ok(response),
-            Ok(Outcome::Here(request)) => inner.call(request).await?,
-            Err(status) => return Ok(refuse(method, status)),
+    for _ in 0..READ_ATTEMPTS_MAX {
+        let request = Request::from_parts(parts.clone(), body::from_bytes(message.clone()));
+        let response = match proxy.forward(method, request).await {
+            Ok(Outcome::Response(response)) => return Ok(response),
+            Ok(Outcome::Local(request)) => inner.call(request).await?,
+            Err(status) => return Ok(error_response(method, status)),
         };
         if !is_local(&response) {
             return Ok(response);
         }
     }
-    let status = Status::unavailable("leadership changes all the time; try again");
-    Ok(refuse(method, status))
+    let status = Status::unavailable("leadership keeps changing; try again");
+    Ok(error_response(method, status))
 }
 
-fn refuse(method: &MethodAuth, status: Status) -> Response<Body> {
+fn error_response(method: &MethodAuth, status: Status) -> Response<Body> {
     tracing::debug!(path = method.path, code = ?status.code(), "{}", status.message());
     status.into_http()
 }

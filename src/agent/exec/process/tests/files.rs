@@ -1,4 +1,4 @@
-//! Secrets and configs as files, and what must not be readable on a disk.
+//! Secret and config files, and the absence of plaintext on disk.
 
 use super::*;
 use crate::api::types::{
@@ -15,7 +15,7 @@ fn file(name: &str, mode: u32) -> FileTarget {
     }
 }
 
-/// A task with a secret and a templated config, and the objects themselves.
+/// Returns a task with a secret and a templated config, and their assignments.
 fn with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
     let mut spec = shell(script);
     spec.secrets = vec![SecretReference {
@@ -67,7 +67,7 @@ async fn secrets_and_configs_are_files() {
     let controller = host.controller(task.clone()).await;
     assert!(
         matches!(controller.prepare().await, Err(TaskError::Temporary(_))),
-        "the managers have not spoken yet"
+        "no assignments yet"
     );
     host.dependencies.replace(&changes);
     assert_eq!(run(&*controller).await, Ok(()));
@@ -85,7 +85,7 @@ async fn secrets_and_configs_are_files() {
     assert_eq!(mode(""), 0o700);
     controller.remove().await.unwrap();
 
-    // Without a file system in memory nothing of it may be written.
+    // Without a tmpfs, nothing is written.
     let mut executor = host.executor();
     Arc::get_mut(&mut executor.inner).unwrap().roots.volatile = false;
     let controller = executor.controller(Arc::new(task)).await.unwrap();
@@ -95,13 +95,13 @@ async fn secrets_and_configs_are_files() {
 }
 
 #[tokio::test]
-async fn the_task_s_user_gets_to_files_in_directories() {
+async fn subdirectories_are_traversable_under_strict_umask() {
     use std::os::unix::fs::PermissionsExt as _;
     let host = Host::new();
     let (task, changes) = with_files("exit 0");
     host.dependencies.replace(&changes);
     let controller = host.controller(task).await;
-    // As `swarmd` has it.
+    // The umask of `swarmd`.
     let umask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let prepared = controller.prepare().await;
     rustix::process::umask(umask);
@@ -113,9 +113,9 @@ async fn the_task_s_user_gets_to_files_in_directories() {
     controller.remove().await.unwrap();
 }
 
-/// As after an interruption. Root may write to any file, so this says something only to others.
+/// Only meaningful for non-root users, since root can overwrite read-only files.
 #[tokio::test]
-async fn a_preparation_can_be_repeated() {
+async fn prepare_is_idempotent() {
     let host = Host::new();
     let (task, changes) = with_files("cat secrets/db/password; exit 0");
     host.dependencies.replace(&changes);
@@ -127,10 +127,10 @@ async fn a_preparation_can_be_repeated() {
 }
 
 #[tokio::test]
-async fn what_was_prepared_before_a_restart_of_the_machine_is_prepared_again() {
+async fn files_are_recreated_after_reboot() {
     let host = Host::new();
     let (mut task, changes) = with_files("cat \"$SWARM_SECRETS_DIR/db/password\"; exit 0");
-    // Even a program that does not start in its own directory needs its files there.
+    // The files are needed even with another working directory.
     if let Some(Runtime::Container(spec)) =
         task.spec.as_mut().and_then(|spec| spec.runtime.as_mut())
     {
@@ -149,7 +149,7 @@ async fn what_was_prepared_before_a_restart_of_the_machine_is_prepared_again() {
 }
 
 #[tokio::test]
-async fn nothing_a_person_wrote_is_readable_on_disk() {
+async fn no_user_data_is_stored_in_plaintext() {
     let host = Host::new();
     let (mut task, changes) = with_files("echo canary-in-output; echo $WORD; exec sleep 300");
     if let Some(TaskSpec {

@@ -1,4 +1,4 @@
-//! Real programs under real shims. The shim is this test executable, entered through [`shim_entry`].
+//! Tests with real processes and shims. The test binary acts as the shim through [`shim_entry`].
 
 mod files;
 
@@ -15,10 +15,10 @@ use crate::api::types::{
     TaskSpec,
 };
 
-/// Set for a process of this test executable that is to be a shim.
+/// Makes the test binary act as a shim.
 const SHIM_VARIABLE: &str = "SWARM_TEST_SHIM";
 
-/// Not a test: what a shim process runs instead of one.
+/// The entry point of shim processes. Does nothing in a normal test run.
 #[test]
 fn shim_entry() {
     if std::env::var_os(SHIM_VARIABLE).is_some() {
@@ -42,7 +42,7 @@ pub(crate) fn test_shim() -> ShimCommand {
     }
 }
 
-/// A node's directory, and executors on it as an agent makes them at each start.
+/// A node directory. Each executor created on it simulates an agent restart.
 struct Host {
     dir: tempfile::TempDir,
     dependencies: Arc<Dependencies>,
@@ -63,7 +63,7 @@ impl Host {
         }
     }
 
-    /// Pretends that the tasks' directory is a tmpfs: what lies in it is the same.
+    /// Creates an executor that treats its task directory as a tmpfs.
     fn executor_with(&self, config: ProcessConfig) -> ProcessExecutor {
         let key =
             WorkerKey::open_or_create(&self.dir.path().join("key"), &Default::default()).unwrap();
@@ -100,7 +100,7 @@ impl Host {
     }
 }
 
-/// Waits for something that happens soon, by looking often.
+/// Polls until the condition holds.
 async fn eventually(what: &str, mut happened: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while !happened() {
@@ -176,7 +176,7 @@ async fn exit_codes_and_output() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_says_why() {
+async fn start_failure_reports_reason() {
     let host = Host::new();
     let mut spec = shell("");
     spec.command = vec!["/no/such/program".to_owned()];
@@ -192,10 +192,10 @@ async fn what_cannot_be_started_says_why() {
 }
 
 #[tokio::test]
-async fn stopping_is_polite_then_forceful() {
+async fn shutdown_is_graceful_then_forced() {
     let host = Host::new();
-    let polite = "trap 'echo bye; exit 0' TERM; echo up; while :; do sleep 0.01; done";
-    let controller = host.controller(task(shell(polite))).await;
+    let graceful = "trap 'echo bye; exit 0' TERM; echo up; while :; do sleep 0.01; done";
+    let controller = host.controller(task(shell(graceful))).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     eventually("it is up", || host.lines(LogStream::Stdout) == ["up"]).await;
@@ -205,12 +205,12 @@ async fn stopping_is_polite_then_forceful() {
     assert_eq!(controller.shutdown().await, Ok(()), "again");
     controller.remove().await.unwrap();
 
-    let mut stubborn = shell("trap '' TERM USR1; echo up; while :; do sleep 0.01; done");
-    stubborn.stop_grace_period = Some(prost_types::Duration {
+    let mut ignores_signals = shell("trap '' TERM USR1; echo up; while :; do sleep 0.01; done");
+    ignores_signals.stop_grace_period = Some(prost_types::Duration {
         seconds: 0,
         nanos: 50_000_000,
     });
-    let controller = host.controller(task(stubborn.clone())).await;
+    let controller = host.controller(task(ignores_signals.clone())).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     eventually("it is up", || host.lines(LogStream::Stdout) == ["up"]).await;
@@ -218,9 +218,9 @@ async fn stopping_is_polite_then_forceful() {
     assert_eq!(controller.wait().await, Err(exit(137, Some(9))));
     controller.remove().await.unwrap();
 
-    stubborn.stop_grace_period = None;
-    stubborn.stop_signal = "SIGUSR1".to_owned();
-    let controller = host.controller(task(stubborn)).await;
+    ignores_signals.stop_grace_period = None;
+    ignores_signals.stop_signal = "SIGUSR1".to_owned();
+    let controller = host.controller(task(ignores_signals)).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     controller.terminate().await.unwrap();
@@ -228,9 +228,9 @@ async fn stopping_is_polite_then_forceful() {
     controller.remove().await.unwrap();
 }
 
-/// The program's children, even those that left its process group and session, end with it.
+/// Includes descendants that left the process group and session.
 #[tokio::test]
-async fn nothing_of_a_task_is_left() {
+async fn descendants_are_killed_on_exit() {
     let host = Host::new();
     let script = "setsid sh -c 'echo $$ > left; exec sleep 300' & \
                   while ! [ -s left ]; do sleep 0.01; done; exit 0";
@@ -244,7 +244,7 @@ async fn nothing_of_a_task_is_left() {
 }
 
 #[tokio::test]
-async fn another_agent_takes_over_running_tasks() {
+async fn restarted_agent_reattaches_to_task() {
     let host = Host::new();
     let script = "echo started; while ! [ -e go ]; do sleep 0.01; done; exit 7";
     let first = host.controller(task(shell(script))).await;
@@ -262,7 +262,7 @@ async fn another_agent_takes_over_running_tasks() {
     assert_eq!(second.wait().await, Err(exit(7, None)));
     drop(second);
 
-    // The end that came while no agent was there is known too.
+    // The exit status is available to later agents too.
     let third = host.controller(task(shell(script))).await;
     assert_eq!(third.start().await, Err(TaskError::AlreadyStarted));
     assert_eq!(third.wait().await, Err(exit(7, None)));
@@ -270,7 +270,7 @@ async fn another_agent_takes_over_running_tasks() {
 }
 
 #[tokio::test]
-async fn however_many_start_a_task_it_is_started_once() {
+async fn concurrent_starts_launch_task_once() {
     let host = Host::new();
     let script = "echo started; while ! [ -e go ]; do sleep 0.01; done";
     let controllers: Vec<Arc<dyn Controller>> = {
@@ -292,14 +292,14 @@ async fn however_many_start_a_task_it_is_started_once() {
     assert_eq!(host.lines(LogStream::Stdout), ["started"]);
 }
 
-/// As when an agent was killed right after it had begun a start, and the next one is quicker than the disk.
+/// An agent was killed during a start, and its successor arrives before the shim's record.
 #[tokio::test]
-async fn a_task_that_another_shim_is_just_starting_has_not_failed() {
+async fn start_in_progress_is_temporary_error() {
     let host = Host::new();
     let controller = host.controller(task(shell("exit 5"))).await;
     controller.prepare().await.unwrap();
-    let site = host.executor().inner.roots.site("t").unwrap();
-    let starting = site.control.lock().unwrap().unwrap();
+    let workspace = host.executor().inner.roots.workspace("t").unwrap();
+    let starting = workspace.control.lock().unwrap().unwrap();
     let early = controller.start().await;
     assert!(matches!(early, Err(TaskError::Temporary(_))), "{early:?}");
     drop(starting);
@@ -310,9 +310,8 @@ async fn a_task_that_another_shim_is_just_starting_has_not_failed() {
     assert_eq!(controller.wait().await, Err(exit(5, None)));
 }
 
-/// A start that nobody waits for any more is either undone or never was.
 #[tokio::test]
-async fn an_interrupted_start_is_stopped_reliably() {
+async fn cancelled_start_is_stopped_reliably() {
     for pause_us in [0, 100, 1000, 5000, 20_000] {
         let host = Host::new();
         let controller = host.controller(task(shell("exec sleep 300"))).await;
@@ -320,20 +319,22 @@ async fn an_interrupted_start_is_stopped_reliably() {
         let start = controller.start();
         let interrupted = tokio::time::timeout(Duration::from_micros(pause_us), start).await;
         controller.shutdown().await.unwrap();
-        let phase = host.executor().inner.roots.site("t").unwrap();
-        // Void, or ended: in no case running, now or later.
+        let phase = host.executor().inner.roots.workspace("t").unwrap();
+        // The task is cancelled or has exited, and can never run again.
         match phase.phase().unwrap() {
-            site::Phase::NotStarted => assert!(phase.control.is_void(), "{interrupted:?}"),
-            site::Phase::Ended(exit) => assert_eq!(exit.signal, Some(15)),
+            workspace::Phase::NotStarted => {
+                assert!(phase.control.is_cancelled(), "{interrupted:?}")
+            }
+            workspace::Phase::Exited(exit) => assert_eq!(exit.signal, Some(15)),
             other => panic!("{other:?}"),
         }
         assert!(controller.start().await.is_err());
     }
 }
 
-/// A preparation that nobody waits for any more does not put back what a removal has deleted.
+/// A cancelled preparation must not recreate files after a removal.
 #[tokio::test]
-async fn an_interrupted_preparation_leaves_nothing() {
+async fn cancelled_prepare_leaves_no_files() {
     for pause_us in [0, 50, 200, 1000] {
         let host = Host::new();
         let controller = host.controller(task(shell("exit 0"))).await;
@@ -346,25 +347,25 @@ async fn an_interrupted_preparation_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_killed_shim_takes_its_task_along() {
+async fn killing_shim_kills_task() {
     let host = Host::new();
     let controller = host.controller(task(shell("exec sleep 300"))).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    let site = host.executor().inner.roots.site("t").unwrap();
-    let shim = site.control.shim().unwrap().unwrap();
+    let workspace = host.executor().inner.roots.workspace("t").unwrap();
+    let shim = workspace.control.shim().unwrap().unwrap();
     let running = shim.shim.open().unwrap().unwrap();
     running.signal(Signal::KILL).unwrap();
     let error = controller.wait().await.unwrap_err().to_string();
-    assert!(error.contains("supervisor was killed"), "{error}");
+    assert!(error.contains("shim was killed"), "{error}");
     let program = shim.program.unwrap();
     eventually("the program dies", || program.open().unwrap().is_none()).await;
     controller.remove().await.unwrap();
 }
 
-/// As when everything of ours was killed: nobody saw the shim end, and the program is gone already.
+/// The agent and the shim were both killed, and the main process is already gone.
 #[tokio::test]
-async fn what_a_program_has_started_ends_too_if_its_shim_was_killed() {
+async fn orphans_of_killed_shim_are_cleaned_up() {
     let host = Host::new();
     let script = "sleep 300 & echo $!; wait";
     let controller = host.controller(task(shell(script))).await;
@@ -373,8 +374,8 @@ async fn what_a_program_has_started_ends_too_if_its_shim_was_killed() {
     eventually("it is up", || host.lines(LogStream::Stdout).len() == 1).await;
     let pid = host.lines(LogStream::Stdout)[0].parse().unwrap();
     let worker = record::ProcessId::of(pid).unwrap();
-    let site = host.executor().inner.roots.site("t").unwrap();
-    let shim = site.control.shim().unwrap().unwrap();
+    let workspace = host.executor().inner.roots.workspace("t").unwrap();
+    let shim = workspace.control.shim().unwrap().unwrap();
     let running = shim.shim.open().unwrap().unwrap();
     running.signal(Signal::KILL).unwrap();
     let program = shim.program.unwrap();
@@ -383,13 +384,13 @@ async fn what_a_program_has_started_ends_too_if_its_shim_was_killed() {
 
     let controller = host.controller(task(shell(script))).await;
     let error = controller.wait().await.unwrap_err().to_string();
-    assert!(error.contains("supervisor was killed"), "{error}");
+    assert!(error.contains("shim was killed"), "{error}");
     eventually("its child dies", || worker.open().unwrap().is_none()).await;
     controller.remove().await.unwrap();
 }
 
 #[tokio::test]
-async fn the_environment_is_what_the_spec_says() {
+async fn environment_matches_spec() {
     let host = Host::new();
     let mut spec = shell("env | grep -v ^PATH= | grep -v ^PWD= | sort; pwd");
     spec.env = vec![
@@ -446,7 +447,7 @@ async fn the_environment_is_what_the_spec_says() {
 }
 
 #[tokio::test]
-async fn health_decides_about_running_and_failing() {
+async fn health_check_gates_start_and_fails_task() {
     let host = Host::new();
     let short = |millis: i32| {
         Some(prost_types::Duration {
@@ -479,12 +480,12 @@ async fn health_decides_about_running_and_failing() {
     let reason = TaskError::fatal("unhealthy: 2 health checks failed in a row");
     assert_eq!(controller.wait().await, Err(reason));
     assert!(matches!(
-        host.executor().inner.roots.site("t").unwrap().phase(),
-        Ok(site::Phase::Ended(_))
+        host.executor().inner.roots.workspace("t").unwrap().phase(),
+        Ok(workspace::Phase::Exited(_))
     ));
     controller.remove().await.unwrap();
 
-    // An end before the first success is a failure to start.
+    // Exiting before the first success fails the start.
     spec.command = ["/bin/sh", "-c", "exit 4"].map(str::to_owned).to_vec();
     let controller = host.controller(task(spec)).await;
     controller.prepare().await.unwrap();
@@ -492,7 +493,7 @@ async fn health_decides_about_running_and_failing() {
 }
 
 #[tokio::test]
-async fn limits_reach_the_program() {
+async fn limits_are_applied() {
     let host = Host::new();
     let mut spec = shell("ulimit -n; id -u; exit 0");
     spec.ulimits = vec![Ulimit {
@@ -504,7 +505,7 @@ async fn limits_reach_the_program() {
     if root {
         spec.user = "65534:65534".to_owned();
     }
-    // Control groups belong to the whole machine, so this task needs a name of its own.
+    // Cgroups are host-wide, so the task ID must be unique.
     let id = crate::api::ids::new_id();
     let mut task = task(spec);
     task.id.clone_from(&id);
@@ -525,7 +526,7 @@ async fn limits_reach_the_program() {
     let entries = host.executor().log(&id).unwrap().read().unwrap();
     let lines: Vec<&[u8]> = entries.iter().map(|entry| entry.text.as_slice()).collect();
     assert_eq!(lines, [b"99", uid.as_bytes()]);
-    // Enforced, or said to be not.
+    // Limits are either enforced or reported in a warning.
     let enforced = !cgroup::of_task(&id).is_empty();
     assert_ne!(enforced, controller.warning().is_some());
     controller.remove().await.unwrap();
@@ -533,7 +534,7 @@ async fn limits_reach_the_program() {
 }
 
 #[tokio::test]
-async fn strangers_are_removed() {
+async fn unassigned_tasks_are_removed() {
     let host = Host::new();
     let controller = host.controller(task(shell("exec sleep 300"))).await;
     controller.prepare().await.unwrap();
@@ -548,7 +549,7 @@ async fn strangers_are_removed() {
 }
 
 #[tokio::test]
-async fn the_node_describes_itself() {
+async fn describes_node() {
     let host = Host::new();
     let description = host.executor().describe().await.unwrap();
     let engine = description.engine.unwrap();
@@ -576,10 +577,10 @@ async fn the_node_describes_itself() {
 }
 
 #[tokio::test]
-async fn a_directory_that_is_no_tmpfs_is_refused() {
+async fn task_tmpfs_must_be_a_tmpfs() {
     let host = Host::new();
     let key = WorkerKey::open_or_create(&host.dir.path().join("key"), &Default::default()).unwrap();
-    let refused = ProcessExecutor::new(
+    let result = ProcessExecutor::new(
         ProcessConfig {
             task_tmpfs: Some(host.dir.path().join("disk")),
             ..host.config()
@@ -589,7 +590,7 @@ async fn a_directory_that_is_no_tmpfs_is_refused() {
     );
     if !in_memory(host.dir.path()).unwrap() {
         assert!(
-            refused
+            result
                 .err()
                 .unwrap()
                 .to_string()

@@ -1,5 +1,4 @@
-//! Two managers with real connections between them: what is passed on, as whom, and what happens when the
-//! leader goes away; and the look-up alone, in virtual time.
+//! Forwarding between two managers over real connections, and leader lookup in virtual time.
 
 mod table;
 
@@ -34,7 +33,7 @@ use crate::services::control::Member;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{Listener, bind_remote, serve};
 
-/// A group that is what the test says.
+/// A raft group controlled by the test.
 struct FakeGroup {
     raft_id: u64,
     leadership: watch::Sender<Leadership>,
@@ -50,16 +49,16 @@ impl FakeGroup {
         })
     }
 
-    fn leader_is(&self, leader: Option<u64>) {
+    fn set_leader(&self, leader: Option<u64>) {
         self.leadership
             .send_replace(Leadership::Follower { leader });
     }
 
-    fn leads(&self) {
+    fn become_leader(&self) {
         self.leadership.send_replace(Leadership::Leader { term: 3 });
     }
 
-    fn knows(&self, raft_id: u64, addr: &str, reachable: bool) {
+    fn add_member(&self, raft_id: u64, addr: &str, reachable: bool) {
         let member = Member {
             raft_id,
             node_id: format!("node{raft_id}"),
@@ -89,39 +88,39 @@ impl Group for FakeGroup {
     }
 }
 
-/// One request as a service saw it.
-struct Seen {
+/// A request as received by a service.
+struct Received {
     path: String,
     caller: Caller,
     headers: HeaderMap,
     bytes: usize,
 }
 
-/// How the services of a manager answer.
+/// The response behavior of a [`Recorder`].
 #[derive(Clone, Default)]
-struct Behaviour {
-    /// No answer at all.
+struct Behavior {
+    /// Never respond.
     hang: bool,
-    /// Answers with one message and keeps the stream open.
+    /// Send one message and keep the stream open.
     open: bool,
-    /// Bytes that follow the message.
-    more: usize,
+    /// Extra bytes after the message.
+    extra_bytes: usize,
 }
 
-/// Every service of a manager: notes who asks, and answers with an empty message.
+/// A stand-in for every service that records requests and responds with an empty message.
 #[derive(Clone)]
-struct Witness {
-    seen: mpsc::UnboundedSender<Seen>,
-    behaviour: Arc<Mutex<Behaviour>>,
+struct Recorder {
+    seen: mpsc::UnboundedSender<Received>,
+    behavior: Arc<Mutex<Behavior>>,
 }
 
-/// An answer of one empty message.
-struct Answer {
+/// A body of fixed frames that can stay open afterwards.
+struct FakeBody {
     frames: Vec<Frame<Bytes>>,
     open: bool,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for FakeBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -137,8 +136,8 @@ impl HttpBody for Answer {
     }
 }
 
-impl Witness {
-    async fn answer(self, request: Request<Body>) -> Response<Body> {
+impl Recorder {
+    async fn response(self, request: Request<Body>) -> Response<Body> {
         let (parts, mut body) = request.into_parts();
         let mut bytes = 0;
         while let Some(Ok(frame)) =
@@ -146,35 +145,35 @@ impl Witness {
         {
             bytes += frame.data_ref().map_or(0, Bytes::len);
         }
-        let _ = self.seen.send(Seen {
+        let _ = self.seen.send(Received {
             path: parts.uri.path().to_owned(),
             caller: parts.extensions.get::<Caller>().unwrap().clone(),
             headers: parts.headers,
             bytes,
         });
-        let behaviour = self.behaviour.lock().clone();
-        if behaviour.hang {
+        let behavior = self.behavior.lock().clone();
+        if behavior.hang {
             std::future::pending::<()>().await;
         }
         let mut trailers = HeaderMap::new();
         Status::ok("").add_header(&mut trailers).unwrap();
-        let mut frames = vec![Frame::data(vec![0_u8; 5 + behaviour.more].into())];
-        if !behaviour.open {
+        let mut frames = vec![Frame::data(vec![0_u8; 5 + behavior.extra_bytes].into())];
+        if !behavior.open {
             frames.insert(0, Frame::trailers(trailers));
         }
-        let body = Answer {
+        let body = FakeBody {
             frames,
-            open: behaviour.open,
+            open: behavior.open,
         };
         let response = Response::builder().header("content-type", "application/grpc");
         response.body(Body::new(body)).unwrap()
     }
 }
 
-macro_rules! named_witness {
+macro_rules! named_recorder {
     ($($name:ident = $service:literal;)+) => {
         $(#[derive(Clone)]
-        struct $name(Witness);
+        struct $name(Recorder);
 
         impl NamedService for $name {
             const NAME: &'static str = $service;
@@ -190,29 +189,29 @@ macro_rules! named_witness {
             }
 
             fn call(&mut self, request: Request<Body>) -> Self::Future {
-                let witness = self.0.clone();
-                Box::pin(async move { Ok(witness.answer(request).await) })
+                let recorder = self.0.clone();
+                Box::pin(async move { Ok(recorder.response(request).await) })
             }
         })+
     };
 }
 
-named_witness! {
-    DispatcherWitness = "docker.swarmkit.v1.Dispatcher";
-    NodeCaWitness = "docker.swarmkit.v1.NodeCA";
-    LogBrokerWitness = "docker.swarmkit.v1.LogBroker";
-    MembershipWitness = "docker.swarmkit.v1.RaftMembership";
-    ControlWitness = "docker.swarmkit.v1.Control";
+named_recorder! {
+    DispatcherRecorder = "docker.swarmkit.v1.Dispatcher";
+    NodeCaRecorder = "docker.swarmkit.v1.NodeCA";
+    LogBrokerRecorder = "docker.swarmkit.v1.LogBroker";
+    MembershipRecorder = "docker.swarmkit.v1.RaftMembership";
+    ControlRecorder = "docker.swarmkit.v1.Control";
 }
 
-/// A manager that serves, with its proxy.
+/// A running server with its proxy.
 struct Manager {
     group: Arc<FakeGroup>,
     node: TestNode,
     address: String,
     socket: std::path::PathBuf,
-    seen: mpsc::UnboundedReceiver<Seen>,
-    behaviour: Arc<Mutex<Behaviour>>,
+    seen: mpsc::UnboundedReceiver<Received>,
+    behavior: Arc<Mutex<Behavior>>,
     proxy: Arc<Proxy>,
     stop: CancellationToken,
 }
@@ -222,16 +221,16 @@ impl Manager {
         let node = cluster.node(&format!("node{raft_id}"), Role::Manager);
         let group = FakeGroup::new(raft_id);
         let (sender, seen) = mpsc::unbounded_channel();
-        let behaviour = Arc::<Mutex<Behaviour>>::default();
-        let witness = Witness {
+        let behavior = Arc::<Mutex<Behavior>>::default();
+        let recorder = Recorder {
             seen: sender,
-            behaviour: behaviour.clone(),
+            behavior: behavior.clone(),
         };
-        let routes = Routes::new(DispatcherWitness(witness.clone()))
-            .add_service(NodeCaWitness(witness.clone()))
-            .add_service(LogBrokerWitness(witness.clone()))
-            .add_service(MembershipWitness(witness.clone()))
-            .add_service(ControlWitness(witness));
+        let routes = Routes::new(DispatcherRecorder(recorder.clone()))
+            .add_service(NodeCaRecorder(recorder.clone()))
+            .add_service(LogBrokerRecorder(recorder.clone()))
+            .add_service(MembershipRecorder(recorder.clone()))
+            .add_service(ControlRecorder(recorder));
         let stop = CancellationToken::new();
         let removed = |node_id: &str| node_id == "removed";
         let authorizer = Arc::new(Authorizer::new(node.security.clone(), removed));
@@ -258,30 +257,30 @@ impl Manager {
             address,
             socket,
             seen,
-            behaviour,
+            behavior,
             proxy,
             stop,
         }
     }
 
     async fn dial(&self, node: &TestNode) -> tonic::transport::Channel {
-        let dialled = connect::connect_manager(&node.security, &self.address).await;
-        dialled.unwrap()
+        let channel = connect::connect_manager(&node.security, &self.address).await;
+        channel.unwrap()
     }
 
-    async fn saw(&mut self) -> Seen {
+    async fn next_request(&mut self) -> Received {
         self.seen.recv().await.unwrap()
     }
 }
 
-/// A leader, 1, and a follower, 2, which knows it.
+/// Starts a leader (raft ID 1) and a follower (2).
 async fn pair() -> (TestCluster, Manager, Manager) {
     let cluster = TestCluster::new();
     let leader = Manager::start(&cluster, 1).await;
     let follower = Manager::start(&cluster, 2).await;
-    leader.group.leads();
-    follower.group.knows(1, &leader.address, true);
-    follower.group.leader_is(Some(1));
+    leader.group.become_leader();
+    follower.group.add_member(1, &leader.address, true);
+    follower.group.set_leader(Some(1));
     (cluster, leader, follower)
 }
 
@@ -291,16 +290,16 @@ fn heartbeat() -> HeartbeatRequest {
     }
 }
 
-// A unary call, a server stream and a client stream; the worker stays that worker.
+// Covers unary, server-streaming and client-streaming calls.
 #[tokio::test]
-async fn every_kind_of_call_is_passed_on_as_its_caller() {
+async fn forwarded_calls_keep_caller_identity() {
     let (cluster, mut leader, follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
     let channel = follower.dial(&worker).await;
 
     let mut dispatcher = DispatcherClient::new(channel.clone());
     dispatcher.heartbeat(heartbeat()).await.unwrap();
-    let seen = leader.saw().await;
+    let seen = leader.next_request().await;
     assert_eq!(seen.path, "/docker.swarmkit.v1.Dispatcher/Heartbeat");
     assert_eq!(seen.caller.node_id, "worker");
     assert_eq!(seen.caller.forwarded_by.as_deref(), Some("node2"));
@@ -314,20 +313,20 @@ async fn every_kind_of_call_is_passed_on_as_its_caller() {
     let mut messages = session.into_inner();
     assert!(messages.message().await.unwrap().is_some());
     assert!(messages.message().await.unwrap().is_none());
-    assert_eq!(leader.saw().await.caller.node_id, "worker");
+    assert_eq!(leader.next_request().await.caller.node_id, "worker");
 
     let logs = (0..3).map(|_| PublishLogsMessage::default());
     LogBrokerClient::new(channel)
         .publish_logs(futures::stream::iter(logs))
         .await
         .unwrap();
-    let seen = leader.saw().await;
+    let seen = leader.next_request().await;
     assert_eq!((seen.caller.node_id.as_str(), seen.bytes), ("worker", 15));
 }
 
-// An anonymous joiner is not taken for the follower that passes its call on.
+// An anonymous caller must not inherit the follower's identity.
 #[tokio::test]
-async fn a_stranger_stays_a_stranger() {
+async fn anonymous_caller_stays_anonymous() {
     let (_cluster, mut leader, follower) = pair().await;
     let clock = follower.node.security.clock().clone();
     let anonymous = connect::Protection::unverified(&clock).unwrap();
@@ -339,60 +338,62 @@ async fn a_stranger_stays_a_stranger() {
     };
     let mut client = NodeCaClient::new(channel);
     client.issue_node_certificate(request).await.unwrap();
-    let seen = leader.saw().await;
+    let seen = leader.next_request().await;
     assert_eq!((seen.caller.role, seen.caller.node_id.as_str()), (None, ""));
     assert_eq!(seen.caller.forwarded_by.as_deref(), Some("node2"));
 }
 
-// Whoever reaches the port can begin large requests and never end them.
+// Any client can start large requests and never finish them.
 #[tokio::test]
-async fn strangers_take_no_room_from_members() {
+async fn anonymous_callers_have_separate_buffer_quota() {
     let (cluster, _leader, follower) = pair().await;
     let clock = follower.node.security.clock().clone();
     let anonymous = connect::Protection::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
     let mut channel = connect::connect(&address, anonymous).await.unwrap();
-    // The announced length, and half of what it says.
-    let mut begun = vec![0; 5 + 2 * 1024 * 1024];
-    begun[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
-    let body = Answer {
-        frames: vec![Frame::data(begun.into())],
+    // Send half of the declared length.
+    let mut partial = vec![0; 5 + 2 * 1024 * 1024];
+    partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
+    let body = FakeBody {
+        frames: vec![Frame::data(partial.into())],
         open: true,
     };
     let request = Request::post(HEARTBEAT)
         .header("content-type", "application/grpc")
         .body(Body::new(body))
         .unwrap();
-    let stranger = tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
-    let kept = || body::STRANGERS_KIB_MAX - follower.proxy.kept_of_strangers.left();
+    let outsider = tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
+    let buffered = || body::ANONYMOUS_KIB_MAX - follower.proxy.anonymous_buffered.left();
     let arrived = async {
-        while kept() < 2 * 1024 {
+        while buffered() < 2 * 1024 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     let arrived = tokio::time::timeout(Duration::from_secs(10), arrived);
-    arrived.await.expect("the request is kept where it belongs");
-    assert_eq!(follower.proxy.kept.left(), body::KEPT_KIB_MAX);
+    arrived
+        .await
+        .expect("the request is charged to the anonymous quota");
+    assert_eq!(follower.proxy.buffered.left(), body::BUFFERED_KIB_MAX);
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
-    stranger.abort();
+    outsider.abort();
 }
 
-/// Begins so many requests of nearly 4 MiB that never end. Each task returns what it is answered.
-fn begin_without_end(
+/// Starts `count` requests of almost 4 MiB that never complete. Each task returns its status.
+fn start_incomplete_requests(
     channel: &tonic::transport::Channel,
     path: &'static str,
     count: usize,
 ) -> tokio::task::JoinSet<Status> {
-    // The length of the longest message, and nearly all of it.
-    let mut begun = vec![0; 4 * 1024 * 1024];
-    begun[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
-    let begun = Bytes::from(begun);
+    // Declare the maximum length and send almost all of it.
+    let mut partial = vec![0; 4 * 1024 * 1024];
+    partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
+    let partial = Bytes::from(partial);
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..count {
-        let body = Answer {
-            frames: vec![Frame::data(begun.clone())],
+        let body = FakeBody {
+            frames: vec![Frame::data(partial.clone())],
             open: true,
         };
         let request = Request::post(path)
@@ -401,66 +402,63 @@ fn begin_without_end(
             .unwrap();
         let mut channel = channel.clone();
         calls.spawn(async move {
-            let answer = channel.ready().await.unwrap().call(request).await;
-            Status::from_header_map(answer.unwrap().headers()).unwrap()
+            let response = channel.ready().await.unwrap().call(request).await;
+            Status::from_header_map(response.unwrap().headers()).unwrap()
         });
     }
     calls
 }
 
-/// The first answer to one of these.
-async fn first_answer(calls: &mut tokio::task::JoinSet<Status>) -> Status {
-    let answer = tokio::time::timeout(Duration::from_secs(30), calls.join_next()).await;
-    answer.expect("an answer").unwrap().unwrap()
+async fn first_status(calls: &mut tokio::task::JoinSet<Status>) -> Status {
+    let response = tokio::time::timeout(Duration::from_secs(30), calls.join_next()).await;
+    response.expect("a response").unwrap().unwrap()
 }
 
-// The leader has no other manager before it that would keep them.
 #[tokio::test]
-async fn requests_that_never_end_do_not_fill_the_leader() {
+async fn leader_bounds_incomplete_requests() {
     let (cluster, leader, _follower) = pair().await;
     let clock = leader.node.security.clock().clone();
     let anonymous = connect::Protection::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&leader.address);
-    let stranger = connect::connect(&address, anonymous).await.unwrap();
+    let outsider = connect::connect(&address, anonymous).await.unwrap();
     let worker = leader.dial(&cluster.node("worker", Role::Worker)).await;
-    // What is open to everybody is open to it too.
+    // A removed manager can still call open methods.
     let removed = leader.dial(&cluster.node("removed", Role::Manager)).await;
     let join = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
-    let mut begun = Vec::new();
+    let mut partial = Vec::new();
     for (channel, path, kib_max) in [
-        (stranger, join, body::STRANGERS_KIB_MAX),
-        (worker, HEARTBEAT, body::KEPT_KIB_MAX),
-        (removed, join, body::KEPT_KIB_MAX),
+        (outsider, join, body::ANONYMOUS_KIB_MAX),
+        (worker, HEARTBEAT, body::BUFFERED_KIB_MAX),
+        (removed, join, body::BUFFERED_KIB_MAX),
     ] {
-        let mut calls = begin_without_end(&channel, path, kib_max / 4096 + 1);
-        let refused = first_answer(&mut calls).await;
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-        begun.push(calls);
+        let mut calls = start_incomplete_requests(&channel, path, kib_max / 4096 + 1);
+        let rejected = first_status(&mut calls).await;
+        assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
+        partial.push(calls);
     }
-    // There is room for the others meanwhile.
-    assert!(leader.proxy.kept.left() >= body::KEPT_KIB_MAX / 2);
+    // Other callers still have capacity.
+    assert!(leader.proxy.buffered.left() >= body::BUFFERED_KIB_MAX / 2);
     let other = cluster.node("other", Role::Worker);
     let mut dispatcher = DispatcherClient::new(leader.dial(&other).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
 }
 
-// A node that has gone mad, or whoever has its certificate.
 #[tokio::test]
-async fn one_worker_leaves_room_for_the_others() {
+async fn one_worker_cannot_exhaust_buffer_quota() {
     let (cluster, _leader, follower) = pair().await;
-    let [mad, other] = ["mad", "other"].map(|id| cluster.node(id, Role::Worker));
-    let mad = follower.dial(&mad).await;
-    let mut calls = begin_without_end(&mad, HEARTBEAT, body::KEPT_KIB_MAX / 4 / 4096 + 1);
-    let refused = first_answer(&mut calls).await;
-    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    assert!(follower.proxy.kept.left() >= body::KEPT_KIB_MAX / 4 * 3);
+    let [greedy, other] = ["greedy", "other"].map(|id| cluster.node(id, Role::Worker));
+    let greedy = follower.dial(&greedy).await;
+    let mut calls =
+        start_incomplete_requests(&greedy, HEARTBEAT, body::BUFFERED_KIB_MAX / 4 / 4096 + 1);
+    let rejected = first_status(&mut calls).await;
+    assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
+    assert!(follower.proxy.buffered.left() >= body::BUFFERED_KIB_MAX / 4 * 3);
     let mut dispatcher = DispatcherClient::new(follower.dial(&other).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
 }
 
-// The leader judges, also what a worker claims to be.
 #[tokio::test]
-async fn a_worker_gains_nothing_through_a_follower() {
+async fn worker_cannot_escalate_through_follower() {
     let (cluster, mut leader, follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
     let join = || {
@@ -477,80 +475,79 @@ async fn a_worker_gains_nothing_through_a_follower() {
         request
     };
     let mut through = RaftMembershipClient::new(follower.dial(&worker).await);
-    let refused = through.join(join()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("unauthorized forwarded role"));
+    let rejected = through.join(join()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::PermissionDenied);
+    assert!(rejected.message().contains("unauthorized forwarded role"));
 
     let mut direct = RaftMembershipClient::new(leader.dial(&worker).await);
-    let refused = direct.join(join()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("unauthorized forwarder role"));
+    let rejected = direct.join(join()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::PermissionDenied);
+    assert!(rejected.message().contains("unauthorized forwarder role"));
 
-    // What it may call it calls as itself.
+    // Permitted calls run under the worker's own identity.
     let mut heartbeat = tonic::Request::new(heartbeat());
     *heartbeat.metadata_mut() = join().metadata().clone();
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat).await.unwrap();
-    assert_eq!(leader.saw().await.caller.node_id, "worker");
+    assert_eq!(leader.next_request().await.caller.node_id, "worker");
 }
 
-// A removed node is refused on the leader and through a follower.
+// Both on the leader and through a follower.
 #[tokio::test]
-async fn a_removed_node_is_refused_through_a_follower() {
+async fn removed_node_is_denied() {
     let (cluster, leader, follower) = pair().await;
     let removed = cluster.node("removed", Role::Worker);
     for manager in [&leader, &follower] {
         let mut dispatcher = DispatcherClient::new(manager.dial(&removed).await);
-        let refused = dispatcher.heartbeat(heartbeat()).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
+        let rejected = dispatcher.heartbeat(heartbeat()).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied);
         assert!(
-            refused.message().contains("removed from swarm"),
-            "{refused}"
+            rejected.message().contains("removed from swarm"),
+            "{rejected}"
         );
     }
 }
 
-// A call is passed on once.
 #[tokio::test]
-async fn a_call_is_not_passed_on_twice() {
+async fn call_is_not_forwarded_twice() {
     let (cluster, mut leader, follower) = pair().await;
     let manager = cluster.node("node3", Role::Manager);
     let mut request = tonic::Request::new(JoinRequest::default());
     let redirect = "192.0.2.1:1".parse().unwrap();
     request.metadata_mut().insert("redirect", redirect);
     let mut client = RaftMembershipClient::new(follower.dial(&manager).await);
-    let refused = client.join(request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
+    let rejected = client.join(request).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
     assert_eq!(
-        refused.message(),
+        rejected.message(),
         "more than one redirect to leader from: 192.0.2.1:1"
     );
-    // A follower whose leader turns out to be none looks again, until it is told who is.
+    // A follower with a stale leader retries until it learns the right one.
     let third = Manager::start(&cluster, 3).await;
-    third.group.knows(1, &leader.address, true);
-    third.group.leader_is(Some(1));
-    follower.group.knows(3, &third.address, true);
-    follower.group.leader_is(Some(3));
+    third.group.add_member(1, &leader.address, true);
+    third.group.set_leader(Some(1));
+    follower.group.add_member(3, &third.address, true);
+    follower.group.set_leader(Some(3));
     let call = tokio::spawn(async move { client.join(JoinRequest::default()).await });
     let changes = follower.group.clone();
     tokio::time::sleep(Duration::from_millis(20)).await;
-    changes.leader_is(Some(1));
+    changes.set_leader(Some(1));
     call.await.unwrap().unwrap();
-    let seen = leader.saw().await;
+    let seen = leader.next_request().await;
     assert_eq!(seen.caller.node_id, "node3");
 }
 
 // Control calls are local on the remote port and go to the leader from the control socket.
 #[tokio::test]
-async fn the_control_socket_speaks_as_its_manager() {
+async fn control_socket_calls_use_manager_identity() {
     let (cluster, mut leader, mut follower) = pair().await;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
     let mut request = tonic::Request::new(UpdateNodeRequest::default());
-    let lie = "true".parse().unwrap();
-    request.metadata_mut().insert("forwarded_cert", lie);
+    let forged = "true".parse().unwrap();
+    request.metadata_mut().insert("forwarded_cert", forged);
     control.update_node(request).await.unwrap();
-    let seen = leader.saw().await;
+    let seen = leader.next_request().await;
     assert_eq!(seen.caller.node_id, "node2");
     assert_eq!(seen.caller.forwarded_by, None);
     assert!(!seen.headers.contains_key("redirect"));
@@ -561,9 +558,9 @@ async fn the_control_socket_speaks_as_its_manager() {
         .list_nodes(ListNodesRequest::default())
         .await
         .unwrap();
-    assert_eq!(follower.saw().await.caller.node_id, "node3");
+    assert_eq!(follower.next_request().await.caller.node_id, "node3");
 
-    // A reader that takes old answers gets them here; a writer does not get around the leader.
+    // Only reads can opt out of forwarding.
     let stale = |path: &str| {
         let mut request = Request::builder().uri(path).body(()).unwrap();
         request
@@ -571,72 +568,70 @@ async fn the_control_socket_speaks_as_its_manager() {
             .insert(METADATA_READ, READ_LOCAL.parse().unwrap());
         let local = Connection::local(CancellationToken::new());
         request.extensions_mut().insert(local);
-        for_the_leader(&request).is_none()
+        leader_method(&request).is_none()
     };
     assert!(stale("/docker.swarmkit.v1.Control/ListNodes"));
     assert!(!stale("/docker.swarmkit.v1.Control/UpdateNode"));
 }
 
-// The leader is lost while it works on a call.
 #[tokio::test]
-async fn a_call_whose_leader_dies_is_finished_by_the_next() {
+async fn idempotent_call_is_retried_on_next_leader() {
     let (cluster, mut leader, mut follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
-    leader.behaviour.lock().hang = true;
+    leader.behavior.lock().hang = true;
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let call = tokio::spawn(async move { dispatcher.heartbeat(heartbeat()).await });
-    leader.saw().await;
-    // It is here that leadership goes to: the call is answered by the local services.
-    follower.group.leads();
+    leader.next_request().await;
+    // The follower becomes the leader and serves the call itself.
+    follower.group.become_leader();
     call.await.unwrap().unwrap();
-    let seen = follower.saw().await;
+    let seen = follower.next_request().await;
     assert_eq!(seen.caller.node_id, "worker");
     assert_eq!(seen.caller.forwarded_by, None);
 }
 
 #[tokio::test]
-async fn a_write_whose_outcome_is_unknown_is_not_repeated() {
+async fn write_with_unknown_outcome_is_not_retried() {
     let (_cluster, mut leader, mut follower) = pair().await;
-    leader.behaviour.lock().hang = true;
+    leader.behavior.lock().hang = true;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
     let call = tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
-    leader.saw().await;
-    follower.group.leads();
+    leader.next_request().await;
+    follower.group.become_leader();
     let failed = call.await.unwrap().unwrap_err();
     assert_eq!(failed.code(), Code::Unavailable);
     assert!(
         failed.message().contains("UpdateNode is not known"),
         "{failed}"
     );
-    assert!(follower.seen.try_recv().is_err(), "it was done once");
+    assert!(follower.seen.try_recv().is_err(), "must not be retried");
 }
 
 #[tokio::test]
-async fn a_call_waits_for_a_leader_that_cannot_be_reached() {
+async fn call_is_retried_while_leader_is_unreachable() {
     let (cluster, mut leader, follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
-    // Nobody listens there.
-    follower.group.knows(4, "127.0.0.1:1", true);
-    follower.group.leader_is(Some(4));
+    // A closed port.
+    follower.group.add_member(4, "127.0.0.1:1", true);
+    follower.group.set_leader(Some(4));
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let call = tokio::spawn(async move { dispatcher.heartbeat(heartbeat()).await });
     tokio::time::sleep(Duration::from_millis(20)).await;
-    follower.group.leader_is(Some(1));
+    follower.group.set_leader(Some(1));
     call.await.unwrap().unwrap();
-    assert_eq!(leader.saw().await.caller.node_id, "worker");
+    assert_eq!(leader.next_request().await.caller.node_id, "worker");
 }
 
-// A machine that is gone answers nothing, and what comes for the next leader waits behind the attempt to reach it.
 #[tokio::test]
-async fn a_leader_that_is_silent_holds_nobody_up_when_another_one_leads() {
+async fn hanging_dial_is_aborted_on_leader_change() {
     let (cluster, _leader, follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
-    // The system takes connections, and nobody answers on them.
+    // The kernel accepts connections, but no handshake follows.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    follower.group.knows(4, &address, true);
-    follower.group.leader_is(Some(4));
+    follower.group.add_member(4, &address, true);
+    follower.group.set_leader(Some(4));
     let dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let calls = (0..3).map(|_| {
         let mut dispatcher = dispatcher.clone();
@@ -644,30 +639,31 @@ async fn a_leader_that_is_silent_holds_nobody_up_when_another_one_leads() {
     });
     let calls: Vec<_> = calls.collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    follower.group.leader_is(Some(1));
-    let answers = futures::future::join_all(calls);
-    let answers = tokio::time::timeout(connect::DIAL_TIMEOUT / 2, answers).await;
-    for answer in answers.expect("nobody waits for the silent one") {
-        answer.unwrap().unwrap();
+    follower.group.set_leader(Some(1));
+    let responses = futures::future::join_all(calls);
+    let responses = tokio::time::timeout(connect::DIAL_TIMEOUT / 2, responses).await;
+    for response in responses.expect("calls do not wait for the dial timeout") {
+        response.unwrap().unwrap();
     }
 }
 
-/// Passes connections on to a manager. Over those that there are when it is interrupted nothing comes any more, and
-/// neither end is told.
-async fn passage(manager: &str, interrupted: CancellationToken) -> String {
+/// Starts a TCP relay to `manager`. Connections that are open when it is interrupted silently stop
+/// carrying data.
+async fn tcp_relay(manager: &str, interrupted: CancellationToken) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let manager = manager.to_owned();
     tokio::spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
             let mut far = tokio::net::TcpStream::connect(&manager).await.unwrap();
-            let until = match interrupted.is_cancelled() {
-                true => CancellationToken::new(),
-                false => interrupted.clone(),
+            let until = if interrupted.is_cancelled() {
+                CancellationToken::new()
+            } else {
+                interrupted.clone()
             };
             tokio::spawn(async move {
-                let passing = tokio::io::copy_bidirectional(&mut near, &mut far);
-                if until.run_until_cancelled(passing).await.is_none() {
+                let relaying = tokio::io::copy_bidirectional(&mut near, &mut far);
+                if until.run_until_cancelled(relaying).await.is_none() {
                     std::future::pending::<()>().await;
                 }
             });
@@ -676,28 +672,28 @@ async fn passage(manager: &str, interrupted: CancellationToken) -> String {
     address
 }
 
-// A system that has sent in vain for a minute waits about as long before it tries again.
+// TCP retransmission backoff could stall the old connection for a long time.
 #[tokio::test]
-async fn a_leader_that_was_out_of_sight_gets_a_new_connection() {
+async fn reconnects_after_leaderless_period() {
     let (cluster, leader, follower) = pair().await;
     let interrupted = CancellationToken::new();
-    let address = passage(&leader.address, interrupted.clone()).await;
-    follower.group.knows(1, &address, true);
+    let address = tcp_relay(&leader.address, interrupted.clone()).await;
+    follower.group.add_member(1, &address, true);
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
     interrupted.cancel();
-    follower.group.leader_is(None);
+    follower.group.set_leader(None);
     tokio::task::yield_now().await;
-    follower.group.leader_is(Some(1));
-    let answer = tokio::time::timeout(Duration::from_secs(5), dispatcher.heartbeat(heartbeat()));
-    answer.await.expect("an answer").unwrap();
+    follower.group.set_leader(Some(1));
+    let response = tokio::time::timeout(Duration::from_secs(5), dispatcher.heartbeat(heartbeat()));
+    response.await.expect("a response").unwrap();
 }
 
 #[tokio::test]
-async fn a_call_for_the_leader_before_does_not_cut_off_the_present_one() {
+async fn call_for_old_leader_keeps_current_connection() {
     let (cluster, leader, follower) = pair().await;
-    leader.behaviour.lock().open = true;
+    leader.behavior.lock().open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
@@ -714,58 +710,57 @@ async fn a_call_for_the_leader_before_does_not_cut_off_the_present_one() {
         .send(&before, Request::new(Body::empty()));
     assert!(matches!(late.await, Sent::NotDelivered(_)));
     let next = tokio::time::timeout(Duration::from_millis(100), messages.message());
-    assert!(next.await.is_err(), "the session goes on");
+    assert!(next.await.is_err(), "the session stays open");
     leader.stop.cancel();
 }
 
 #[tokio::test]
-async fn a_stream_ends_when_another_member_leads() {
+async fn stream_ends_on_leader_change() {
     let (cluster, leader, follower) = pair().await;
-    leader.behaviour.lock().open = true;
+    leader.behavior.lock().open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
     let mut messages = session.into_inner();
     assert!(messages.message().await.unwrap().is_some());
-    // Between two leaders nothing happens to it.
-    follower.group.leader_is(None);
-    follower.group.leader_is(Some(1));
+    // Re-electing the same leader does not affect the stream.
+    follower.group.set_leader(None);
+    follower.group.set_leader(Some(1));
     let next = messages.message();
     tokio::pin!(next);
     assert!(futures::poll!(&mut next).is_pending());
-    follower.group.knows(3, "127.0.0.1:1", true);
-    follower.group.leader_is(Some(3));
+    follower.group.add_member(3, "127.0.0.1:1", true);
+    follower.group.set_leader(Some(3));
     let ended = next.await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
     leader.stop.cancel();
 }
 
-// Hung agents, say. All calls share one connection to the leader.
+// All calls share one connection to the leader.
 #[tokio::test]
-async fn readers_that_stand_still_hold_up_nobody_else() {
+async fn stalled_readers_do_not_block_other_calls() {
     let (cluster, leader, follower) = pair().await;
     let worker = cluster.node("worker", Role::Worker);
-    leader.behaviour.lock().more = 8 * 1024 * 1024;
+    leader.behavior.lock().extra_bytes = 8 * 1024 * 1024;
     let mut unread = Vec::new();
     for _ in 0..4 {
         let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
         let session = dispatcher.session(SessionRequest::default()).await.unwrap();
         unread.push((dispatcher, session));
     }
-    // Until as much is under way as there is room for.
+    // Let the flow control windows fill.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    leader.behaviour.lock().more = 0;
+    leader.behavior.lock().extra_bytes = 0;
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
-    let answer = tokio::time::timeout(Duration::from_secs(5), dispatcher.heartbeat(heartbeat()));
-    answer.await.expect("an answer").unwrap();
+    let response = tokio::time::timeout(Duration::from_secs(5), dispatcher.heartbeat(heartbeat()));
+    response.await.expect("a response").unwrap();
     drop(unread);
 }
 
-// Agents look for another manager at once; calls that are about to be answered are.
 #[tokio::test]
-async fn streams_do_not_hold_up_a_manager_that_stops() {
+async fn shutdown_ends_streams_but_not_unary_calls() {
     let (cluster, leader, follower) = pair().await;
-    leader.behaviour.lock().open = true;
+    leader.behavior.lock().open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
@@ -774,13 +769,13 @@ async fn streams_do_not_hold_up_a_manager_that_stops() {
     follower.proxy.end_streams();
     let ended = messages.message().await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
-    leader.behaviour.lock().open = false;
+    leader.behavior.lock().open = false;
     dispatcher.heartbeat(heartbeat()).await.unwrap();
     leader.stop.cancel();
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_large_is_refused_before_all_of_it_came() {
+async fn oversized_message_is_rejected_early() {
     let (_cluster, leader, follower) = pair().await;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let request = UpdateNodeRequest {
@@ -788,9 +783,9 @@ async fn a_message_that_is_too_large_is_refused_before_all_of_it_came() {
         ..Default::default()
     };
     let mut control = ControlClient::new(channel);
-    let refused = control.update_node(request).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    assert!(refused.message().contains("larger than max"), "{refused}");
+    let rejected = control.update_node(request).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
+    assert!(rejected.message().contains("larger than max"), "{rejected}");
     drop(leader);
 }
 
@@ -805,20 +800,19 @@ async fn route_within(lookup: &LeaderLookup, limit: Duration) -> Result<Route, S
     lookup.route(HEARTBEAT, Instant::now() + limit).await
 }
 
-// No leader for long: told at once, with what is missing.
 #[tokio::test(start_paused = true)]
-async fn a_lost_quorum_is_told_at_once() {
+async fn quorum_loss_fails_fast_and_names_missing_managers() {
     let group = FakeGroup::new(2);
     for (id, reachable) in [(1, false), (2, true), (3, false)] {
-        group.knows(id, &format!("10.0.0.{id}:2377"), reachable);
+        group.add_member(id, &format!("10.0.0.{id}:2377"), reachable);
     }
     let lookup = lookup(&group);
     tokio::task::yield_now().await;
-    let begin = Instant::now();
+    let start = Instant::now();
     let lost = route_within(&lookup, Duration::from_secs(30)).await;
-    let waited = begin.elapsed();
+    let waited = start.elapsed();
     assert!(
-        waited >= LOST && waited < LOST + Duration::from_millis(300),
+        waited >= QUORUM_LOSS_DELAY && waited < QUORUM_LOSS_DELAY + Duration::from_millis(300),
         "{waited:?}"
     );
     let lost = lost.unwrap_err();
@@ -831,60 +825,66 @@ async fn a_lost_quorum_is_told_at_once() {
     ] {
         assert!(lost.message().contains(part), "{part}: {}", lost.message());
     }
-    // Whoever comes later does not wait.
-    let begin = Instant::now();
+    // Later callers fail immediately.
+    let start = Instant::now();
     route_within(&lookup, Duration::from_secs(30))
         .await
         .unwrap_err();
-    assert!(begin.elapsed().is_zero());
-    // A leader ends it, and the next loss counts from its own beginning.
-    group.leader_is(Some(1));
+    assert!(start.elapsed().is_zero());
+    // A new leader resets the timer.
+    group.set_leader(Some(1));
     let leader = Route::Leader(lookup::Peer {
         raft_id: 1,
         addr: "10.0.0.1:2377".into(),
     });
-    assert_eq!(route_within(&lookup, LOST).await.unwrap(), leader);
+    assert_eq!(
+        route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap(),
+        leader
+    );
     tokio::task::yield_now().await;
-    group.leader_is(None);
+    group.set_leader(None);
     tokio::task::yield_now().await;
-    let begin = Instant::now();
+    let start = Instant::now();
     route_within(&lookup, Duration::from_secs(30))
         .await
         .unwrap_err();
-    assert!(begin.elapsed() >= LOST);
+    assert!(start.elapsed() >= QUORUM_LOSS_DELAY);
 }
 
-const LOST: Duration = Duration::from_secs(3);
+const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(3);
 
 #[tokio::test(start_paused = true)]
-async fn the_lookup_waits_for_what_it_needs() {
+async fn lookup_waits_for_ready_leader_with_address() {
     let group = FakeGroup::new(2);
     let lookup = lookup(&group);
     // Elected, but not ready.
-    group.leader_is(Some(2));
+    group.set_leader(Some(2));
     let waiting = tokio::spawn({
         let lookup = lookup.clone();
         async move { route_within(&lookup, Duration::from_secs(30)).await }
     });
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(!waiting.is_finished());
-    group.leads();
+    group.become_leader();
     assert_eq!(waiting.await.unwrap().unwrap(), Route::Here);
-    // A leader whose address is still on its way.
-    group.leader_is(Some(7));
+    // The leader's address is not known yet.
+    group.set_leader(Some(7));
     let late = route_within(&lookup, Duration::from_secs(1)).await;
     assert_eq!(late.unwrap_err().code(), Code::Unavailable);
-    group.knows(7, "10.0.0.7:1", true);
+    group.add_member(7, "10.0.0.7:1", true);
     assert!(matches!(
-        route_within(&lookup, LOST).await.unwrap(),
+        route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap(),
         Route::Leader(peer) if peer.addr == "10.0.0.7:1"
     ));
-    // Not one of the group.
+    // This node is not a member.
     *group.members.lock() = None;
-    let outside = route_within(&lookup, LOST).await.unwrap_err();
+    let outside = route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap_err();
     assert_eq!(outside.code(), Code::Unavailable);
     let join = "/docker.swarmkit.v1.RaftMembership/Join";
-    let outside = lookup.route(join, Instant::now() + LOST).await.unwrap_err();
+    let outside = lookup
+        .route(join, Instant::now() + QUORUM_LOSS_DELAY)
+        .await
+        .unwrap_err();
     assert_eq!(outside.code(), Code::FailedPrecondition);
     assert_eq!(
         outside.message(),

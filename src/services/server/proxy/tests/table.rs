@@ -1,4 +1,4 @@
-//! Every method against every kind of caller, through proxy and authorizer as they stand before all services.
+//! The access matrix: every method against every kind of caller, through proxy and authorizer.
 
 use std::time::SystemTime;
 
@@ -11,30 +11,30 @@ use crate::identity::pki::cert::Subject;
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{Clock, NodePair, PrivateKey};
 
-/// To whom a method is open.
+/// The callers that a method accepts.
 #[derive(Clone, Copy)]
 enum OpenTo {
-    Everybody,
+    Anyone,
     Nodes,
     Managers,
 }
 
-/// The table of spec 02 section 10.2, written down a second time: the one in use is generated.
+/// Restates SwarmKit's access rules independently of the generated table.
 fn open_to(path: &str) -> OpenTo {
     let path = path.trim_start_matches("/docker.swarmkit.v1.");
     match path.split('/').next() {
-        Some("NodeCA") => OpenTo::Everybody,
-        Some("CA") if path.ends_with("/GetRootCACertificate") => OpenTo::Everybody,
+        Some("NodeCA") => OpenTo::Anyone,
+        Some("CA") if path.ends_with("/GetRootCACertificate") => OpenTo::Anyone,
         Some("Dispatcher" | "ResourceAllocator" | "LogBroker") => OpenTo::Nodes,
         _ => OpenTo::Managers,
     }
 }
 
-/// What is known of the other end of a connection.
+/// The certificate that a peer presents.
 #[derive(Clone, Copy)]
-enum Shows {
+enum PeerCert {
     Nothing,
-    /// A certificate that lacks names.
+    /// A certificate with an incomplete subject.
     Nameless,
     /// Node ID, organizational unit, organization.
     Names(&'static str, &'static str, &'static str),
@@ -42,7 +42,7 @@ enum Shows {
 
 const WORKER: &str = "swarm-worker";
 const MANAGER: &str = "swarm-manager";
-/// Stands for the ID of the cluster.
+/// Placeholder for the cluster ID.
 const OURS: &str = "ours";
 
 struct Table {
@@ -57,9 +57,9 @@ impl Table {
         }
     }
 
-    fn connection(&self, shows: Shows) -> Connection {
-        let subject = match shows {
-            Shows::Names(node_id, unit, organization) => Some(Arc::new(Subject {
+    fn connection(&self, peer: PeerCert) -> Connection {
+        let subject = match peer {
+            PeerCert::Names(node_id, unit, organization) => Some(Arc::new(Subject {
                 node_id: node_id.into(),
                 organization: self.organization(organization).into(),
                 role: Role::from_unit(unit),
@@ -67,8 +67,8 @@ impl Table {
             })),
             _ => None,
         };
-        let chain: &[u8] = match shows {
-            Shows::Nothing => &[],
+        let chain: &[u8] = match peer {
+            PeerCert::Nothing => &[],
             _ => &[0],
         };
         Connection {
@@ -80,16 +80,21 @@ impl Table {
         }
     }
 
-    /// A request that says for whom it is passed on, if it is.
-    fn request(&self, path: &'static str, shows: Shows, told: Option<Shows>) -> Request<Body> {
+    /// Builds a request, optionally forwarded on behalf of `origin`.
+    fn request(
+        &self,
+        path: &'static str,
+        peer: PeerCert,
+        origin: Option<PeerCert>,
+    ) -> Request<Body> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(path);
-        request.extensions_mut().insert(self.connection(shows));
-        let Some(told) = told else {
+        request.extensions_mut().insert(self.connection(peer));
+        let Some(origin) = origin else {
             return request;
         };
-        let (node_id, unit, organization) = match told {
-            Shows::Names(node_id, unit, organization) => (node_id, unit, organization),
+        let (node_id, unit, organization) = match origin {
+            PeerCert::Names(node_id, unit, organization) => (node_id, unit, organization),
             _ => ("", "", ""),
         };
         let organization = self.organization(organization);
@@ -101,7 +106,7 @@ impl Table {
             ("remote_addr", "198.51.100.1:7"),
             ("redirect", "198.51.100.1:7"),
         ] {
-            // A stranger has no unit, and then there is no such key.
+            // An anonymous caller has no OU header.
             if key != "forwarded_cert_ou" || !value.is_empty() {
                 let value = HeaderValue::from_str(value).unwrap();
                 let key = HeaderName::from_static(key);
@@ -112,7 +117,7 @@ impl Table {
     }
 }
 
-/// A manager whose services answer everything that reaches them.
+/// Builds the layers around a service that accepts every request.
 fn manager(
     group: Arc<FakeGroup>,
     security: Arc<SecurityConfig>,
@@ -128,7 +133,7 @@ fn manager(
     ProxyLayer::new(Some(proxy)).layer(services)
 }
 
-async fn answer(
+async fn status_code(
     manager: impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     request: Request<Body>,
 ) -> Code {
@@ -137,87 +142,85 @@ async fn answer(
     status.expect("a status").code()
 }
 
-// 02 section 10.2, 01-A23, 02-A8, 02-A9, 02-A15, 02-A16, 05-A1
 #[tokio::test]
 async fn every_method_and_every_caller() {
     use Code::{Ok, PermissionDenied as No};
-    use Shows::{Nameless, Names, Nothing};
+    use PeerCert::{Nameless, Names, Nothing};
     let worker = Names("worker", WORKER, OURS);
     let manager = Names("manager", MANAGER, OURS);
     let removed = [WORKER, MANAGER].map(|unit| Names("removed", unit, OURS));
     let foreign = [WORKER, MANAGER].map(|unit| Names("peer", unit, "another"));
-    // Whoever is not recognised may do what is open to everybody, and nothing else.
-    let stranger = [Ok, No, No];
-    // The caller, for whom it says that it calls, and the codes for what is open to everybody, nodes, managers.
-    let callers: [(&str, Shows, Option<Shows>, [Code; 3]); 20] = [
-        ("nobody", Nothing, None, stranger),
-        ("no names", Nameless, None, stranger),
+    // Unauthenticated callers reach only open methods.
+    let open_only = [Ok, No, No];
+    // Name, peer, claimed origin, and the expected codes in the order of `OpenTo`.
+    let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
+        ("anonymous", Nothing, None, open_only),
+        ("no names", Nameless, None, open_only),
         ("worker", worker, None, [Ok, Ok, No]),
         ("manager", manager, None, [Ok, Ok, Ok]),
-        ("no role", Names("a", "swarm-ca", OURS), None, stranger),
-        ("foreign worker", foreign[0], None, stranger),
-        ("foreign manager", foreign[1], None, stranger),
-        ("removed worker", removed[0], None, stranger),
-        ("removed manager", removed[1], None, stranger),
+        ("no role", Names("a", "swarm-ca", OURS), None, open_only),
+        ("foreign worker", foreign[0], None, open_only),
+        ("foreign manager", foreign[1], None, open_only),
+        ("removed worker", removed[0], None, open_only),
+        ("removed manager", removed[1], None, open_only),
         ("for a worker", manager, Some(worker), [Ok, Ok, No]),
         ("for a manager", manager, Some(manager), [Ok, Ok, Ok]),
-        ("for nobody", manager, Some(Nothing), stranger),
-        ("for a foreigner", manager, Some(foreign[1]), stranger),
-        ("for a removed one", manager, Some(removed[1]), stranger),
-        ("worker for a manager", worker, Some(manager), stranger),
-        ("worker for itself", worker, Some(worker), stranger),
-        ("nobody for a manager", Nothing, Some(manager), stranger),
+        ("for anonymous", manager, Some(Nothing), open_only),
+        ("for a foreigner", manager, Some(foreign[1]), open_only),
+        ("for a removed one", manager, Some(removed[1]), open_only),
+        ("worker for a manager", worker, Some(manager), open_only),
+        ("worker for itself", worker, Some(worker), open_only),
+        ("anonymous for a manager", Nothing, Some(manager), open_only),
         (
             "foreigner for a manager",
             foreign[1],
             Some(manager),
-            stranger,
+            open_only,
         ),
         (
             "removed one for a manager",
             removed[1],
             Some(manager),
-            stranger,
+            open_only,
         ),
-        ("no names for a manager", Nameless, Some(manager), stranger),
+        ("no names for a manager", Nameless, Some(manager), open_only),
     ];
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
     let table = Table { cluster };
     let group = FakeGroup::new(1);
-    group.leads();
+    group.become_leader();
     let leader = self::manager(group, node.security.clone());
     let group = FakeGroup::new(2);
-    group.knows(1, "127.0.0.1:1", true);
-    group.leader_is(Some(1));
+    group.add_member(1, "127.0.0.1:1", true);
+    group.set_leader(Some(1));
     let follower = self::manager(group, node.security.clone());
 
     assert!(roles::all().len() > 60, "{}", roles::all().len());
     for method in roles::all() {
-        for (who, shows, told, codes) in callers {
-            let request = table.request(method.path, shows, told);
+        for (name, peer, origin, codes) in callers {
+            let request = table.request(method.path, peer, origin);
             let expected = codes[open_to(method.path) as usize];
-            let answered = answer(leader.clone(), request).await;
-            assert_eq!(answered, expected, "{who}: {}", method.path);
+            let code = status_code(leader.clone(), request).await;
+            assert_eq!(code, expected, "{name}: {}", method.path);
         }
-        // What one manager has passed on no other passes on again.
-        for told in [worker, manager] {
-            let request = table.request(method.path, manager, Some(told));
-            let answered = answer(follower.clone(), request).await;
-            let is_manager = matches!(told, Names(_, MANAGER, _));
+        // A forwarded request is never forwarded again.
+        for origin in [worker, manager] {
+            let request = table.request(method.path, manager, Some(origin));
+            let code = status_code(follower.clone(), request).await;
+            let is_manager = matches!(origin, Names(_, MANAGER, _));
             let expected = match method.leader_remote {
                 true => Code::ResourceExhausted,
                 false if is_manager => Ok,
                 false => No,
             };
-            assert_eq!(answered, expected, "passed on twice: {}", method.path);
+            assert_eq!(code, expected, "forwarded twice: {}", method.path);
         }
     }
 }
 
-// The remaining kind of caller: it gets no connection over which it could call anything.
 #[tokio::test]
-async fn an_expired_certificate_opens_no_connection() {
+async fn expired_certificate_fails_handshake() {
     const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
     let (cluster, mut leader, _follower) = pair().await;
     let key = PrivateKey::generate().unwrap();
@@ -234,9 +237,9 @@ async fn an_expired_certificate_opens_no_connection() {
         certificate_pem: issued.unwrap(),
         key,
     };
-    let late = cluster.node_with(&pair, Clock::system());
-    // Under TLS 1.3 the refusal arrives after the client has finished its part.
-    if let Ok(channel) = connect::connect_manager(&late.security, &leader.address).await {
+    let expired = cluster.node_with(&pair, Clock::system());
+    // With TLS 1.3, the rejection arrives after the client finishes the handshake.
+    if let Ok(channel) = connect::connect_manager(&expired.security, &leader.address).await {
         let call = DispatcherClient::new(channel).heartbeat(heartbeat()).await;
         assert_ne!(call.unwrap_err().code(), Code::PermissionDenied);
     }

@@ -1,13 +1,13 @@
-//! Secrets, configs and volumes that the managers sent along with tasks. In memory only.
+//! The secrets, configs and volumes assigned to this node, kept in memory only.
 //!
-//! Tasks see them through [`TaskDependencies`], which hands out only what the task's own spec refers to.
+//! A task accesses them through [`TaskDependencies`], which exposes only those its spec references.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::exec::TaskError;
+use super::TaskError;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::task_spec::Runtime;
@@ -18,7 +18,7 @@ struct Stores {
     secrets: BTreeMap<String, Arc<Secret>>,
     configs: BTreeMap<String, Arc<Config>>,
     volumes: BTreeMap<String, Arc<VolumeAssignment>>,
-    /// A complete list was taken since this process started.
+    /// Whether a complete assignment set has been received since startup.
     complete: bool,
 }
 
@@ -31,23 +31,23 @@ impl Dependencies {
         Arc::default()
     }
 
-    /// Takes the secrets and configs of a complete list: whatever is not in it goes. Volumes only come
-    /// and go as listed.
+    /// Applies a complete assignment set. Secrets and configs are replaced, whereas volumes are
+    /// removed only explicitly.
     pub(crate) fn replace(&self, changes: &[AssignmentChange]) {
         let mut stores = self.0.write();
         stores.secrets.clear();
         stores.configs.clear();
-        changes.iter().for_each(|change| stores.take(change));
+        changes.iter().for_each(|change| stores.apply(change));
         stores.complete = true;
     }
 
-    /// Takes differences.
+    /// Applies incremental changes.
     pub(crate) fn update(&self, changes: &[AssignmentChange]) {
         let mut stores = self.0.write();
-        changes.iter().for_each(|change| stores.take(change));
+        changes.iter().for_each(|change| stores.apply(change));
     }
 
-    /// IDs of all secrets, configs and volumes, for inspection.
+    /// Returns the IDs of all secrets, configs and volumes.
     pub fn ids(&self) -> (Vec<String>, Vec<String>, Vec<String>) {
         let stores = self.0.read();
         (
@@ -57,7 +57,7 @@ impl Dependencies {
         )
     }
 
-    /// What one task may see.
+    /// Returns a view restricted to the references of `task`.
     pub fn restricted(self: &Arc<Self>, task: Arc<Task>) -> TaskDependencies {
         TaskDependencies {
             all: self.clone(),
@@ -67,7 +67,7 @@ impl Dependencies {
 }
 
 impl Stores {
-    fn take(&mut self, change: &AssignmentChange) {
+    fn apply(&mut self, change: &AssignmentChange) {
         let Some(Assignment { item: Some(item) }) = &change.assignment else {
             return;
         };
@@ -89,7 +89,7 @@ fn set<T: Clone>(map: &mut BTreeMap<String, Arc<T>>, id: &str, value: &T, update
     }
 }
 
-/// The dependencies that one task may see.
+/// The dependencies that one task may access.
 #[derive(Clone)]
 pub struct TaskDependencies {
     all: Arc<Dependencies>,
@@ -97,7 +97,7 @@ pub struct TaskDependencies {
 }
 
 impl TaskDependencies {
-    /// A secret that the task refers to, under its plain ID. A secret made for this very task comes first.
+    /// Returns a referenced secret, preferring a task-specific one (`<id>.<task ID>`).
     pub fn secret(&self, id: &str) -> Result<Arc<Secret>, TaskError> {
         let references = self.container().map_or(&[][..], |spec| &spec.secrets);
         if !references.iter().any(|reference| reference.secret_id == id) {
@@ -110,26 +110,26 @@ impl TaskDependencies {
             secret.id = id.to_owned();
             return Ok(Arc::new(secret));
         }
-        found(stores.secrets.get(id), "secret", id, stores.complete)
+        require(stores.secrets.get(id), "secret", id, stores.complete)
     }
 
-    /// A config that the task refers to.
+    /// Returns a referenced config.
     pub fn config(&self, id: &str) -> Result<Arc<Config>, TaskError> {
         let references = self.container().map_or(&[][..], |spec| &spec.configs);
         if !references.iter().any(|reference| reference.config_id == id) {
             return Err(unauthorized("config", id));
         }
         let stores = self.all.0.read();
-        found(stores.configs.get(id), "config", id, stores.complete)
+        require(stores.configs.get(id), "config", id, stores.complete)
     }
 
-    /// A cluster volume that the scheduler chose for the task.
+    /// Returns a cluster volume attached to the task.
     pub fn volume(&self, id: &str) -> Result<Arc<VolumeAssignment>, TaskError> {
         if !self.task.volumes.iter().any(|volume| volume.id == id) {
             return Err(unauthorized("volume", id));
         }
         let stores = self.all.0.read();
-        found(stores.volumes.get(id), "volume", id, stores.complete)
+        require(stores.volumes.get(id), "volume", id, stores.complete)
     }
 
     fn container(&self) -> Option<&crate::api::types::ContainerSpec> {
@@ -144,9 +144,9 @@ fn unauthorized(kind: &str, id: &str) -> TaskError {
     TaskError::Fatal(format!("task not authorized to access {kind} {id}"))
 }
 
-/// A restarted agent has its tasks before it has their dependencies: until a complete list has come, a
-/// missing object is merely late.
-fn found<T>(
+/// Returns the object or an error. After a restart, tasks are loaded before their dependencies
+/// arrive, so the error is temporary until the first complete assignment set.
+fn require<T>(
     object: Option<&Arc<T>>,
     kind: &str,
     id: &str,
@@ -220,13 +220,13 @@ mod tests {
     }
 
     #[test]
-    fn a_task_sees_only_what_it_refers_to() {
+    fn task_accesses_only_its_references() {
         use AssignmentAction::Update;
         let all = Dependencies::new();
         let view = all.restricted(task());
         assert!(
             matches!(view.secret("s1"), Err(TaskError::Temporary(_))),
-            "nothing has come yet"
+            "no assignments yet"
         );
         all.replace(&[
             change(secret("s1"), Update),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn complete_lists_replace_and_differences_change() {
+    fn complete_set_replaces_and_incremental_updates() {
         use AssignmentAction::{Remove, Update};
         let all = Dependencies::new();
         let volume = Item::Volume(VolumeAssignment {

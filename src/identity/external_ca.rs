@@ -1,10 +1,9 @@
-//! Certificate authorities outside of the cluster, asked over the CFSSL protocol.
+//! A client for external CAs that speak the CFSSL protocol.
 //!
-//! One HTTPS request per certificate: the manager shows its own certificate, the authority answers with a
-//! signed one. Several addresses stand for the same authority; they are asked in their order until one signs.
-//!
-//! Guarantees: an answer is bounded in time and size; a failure says what to look at, and whether it may pass
-//! by itself ([`Problem::may_pass`]). Never does: judge the certificate that comes back.
+//! Each certificate takes one HTTPS request, authenticated with the manager's certificate. The URLs
+//! of a CA are tried in order until one signs. Responses are bounded in time and size, and
+//! [`Problem::may_pass`] separates transient from permanent failures. The caller must verify the
+//! returned certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,54 +23,58 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::cert::{Certificate, Roots};
-use super::cross_sign::CaRequest;
-use super::issue::{CA_NAME, NodeNames};
+use super::pki::cert::{Certificate, Roots};
+use super::pki::cross_sign::CaRequest;
+use super::pki::issue::{CA_NAME, NodeNames};
 use crate::api::roles::Role;
 use crate::identity::tls::connect::tls_error;
 use crate::identity::tls::{SecurityConfig, TlsError};
 
-/// Longest wait for one address: connection, request and answer.
+/// Timeout per URL, from connecting to reading the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// What is read of an answer at most. A real one has a few KiB.
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
-/// What is shown of an answer that is not understood.
-const SHOWN_CHARS_MAX: usize = 300;
+/// Maximum response size. Real responses are a few KiB.
+const RESPONSE_BYTES_MAX: usize = 256 * 1024;
+/// Maximum length of a response excerpt in an error.
+const EXCERPT_CHARS_MAX: usize = 300;
 const DEFAULT_PORT: u16 = 443;
-/// The profile that signs certificates of authorities.
+/// The CFSSL profile for CA certificates.
 const CA_PROFILE: &str = "CA";
-/// Object identifier of basic constraints, which the protocol wants beside the request.
+/// OID of the basic constraints extension, which CFSSL expects separately from the CSR.
 const BASIC_CONSTRAINTS: &str = "2.5.29.19";
 
-/// A failure at one address.
+/// A failed request to one URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("external CA {url}: {problem}")]
 pub struct ExternalError {
     pub url: String,
+    //@ kind
     pub problem: Problem,
 }
 
-/// What went wrong, and what to do about it.
+/// The cause of an [`ExternalError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+//@ ExternalErrorKind
 pub enum Problem {
     #[error("not an https:// address")]
     Address,
-    #[error("no connection: {0}; see that it runs and that every manager can reach it")]
+    #[error("cannot connect: {0}; check that it is running and reachable from every manager")]
     Connect(String),
     #[error(
-        "TLS was refused: {0}; its own certificate must come from the CA it signs for and name this host, \
-         and it must accept the certificates of managers"
+        "TLS handshake failed: {0}; its server certificate must be issued by the CA it \
+         signs for and match the host name, and it must accept manager certificates"
     )]
     Handshake(String),
-    #[error("no answer within 5 s; see what it is waiting for")]
+    #[error("no response within 5 s")]
     Timeout,
-    #[error("the connection ended before the answer: {0}")]
+    #[error("connection closed before the response: {0}")]
+    //@ ConnectionLost
     Broken(String),
     #[error("unexpected status code in CSR response: {code} - {body}")]
     Status { code: u16, body: String },
     #[error("unable to parse JSON response: {0}")]
     Json(String),
     #[error("response errors: [{0}]")]
+    //@ Rejected
     Refused(String),
     #[error("certificate signing request failed")]
     Failed,
@@ -82,8 +85,8 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Whether the same request may succeed later: the authority was not reached, or did not understand or
-    /// decide. A refusal is final.
+    /// Returns whether a retry may succeed. Only an explicit result from the CA is final.
+    //@ is_retryable
     pub fn may_pass(&self) -> bool {
         match self {
             Problem::Address
@@ -101,7 +104,7 @@ impl Problem {
     }
 }
 
-/// An authority and its addresses. Cheap to clone.
+/// An external CA client. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ExternalCa {
     urls: Arc<[String]>,
@@ -109,8 +112,8 @@ pub struct ExternalCa {
 }
 
 impl ExternalCa {
-    /// The authority at these addresses, whose own certificates come from these roots. It is shown the
-    /// certificate that the manager has at the time.
+    /// Creates a client that verifies the servers at `urls` against `roots` and presents the
+    /// manager's current certificate.
     pub fn new(
         security: &SecurityConfig,
         urls: Vec<String>,
@@ -122,7 +125,7 @@ impl ExternalCa {
         })
     }
 
-    /// Has a node's request signed. Returns what the authority answered, PEM.
+    /// Requests a node certificate. Returns the unverified PEM.
     pub async fn sign(&self, csr: &[u8], names: NodeNames<'_>) -> Result<Vec<u8>, ExternalError> {
         let mut hosts = vec![names.role.unit(), names.node_id];
         if names.role == Role::Manager {
@@ -138,10 +141,10 @@ impl ExternalCa {
             },
             "profile": "",
         });
-        self.ask(request).await
+        self.submit(request).await
     }
 
-    /// Has a root signed, so that this authority vouches for it. Returns what it answered, PEM.
+    /// Requests a cross-signed certificate for `root`. Returns the unverified PEM.
     pub async fn sign_root(
         &self,
         root: &Certificate,
@@ -158,14 +161,15 @@ impl ExternalCa {
                 "value": HEXLOWER.encode(constraints),
             }],
         });
-        self.ask(request).await
+        self.submit(request).await
     }
 
-    /// Whether one of the addresses can be reached, its certificate included. The reasons if none can.
+    /// Checks that at least one URL completes a TLS handshake. Otherwise returns every failure.
+    //@ probe
     pub async fn reach(&self) -> Result<(), Vec<ExternalError>> {
         let mut failures = Vec::new();
         for url in self.urls.iter() {
-            let connected = bounded(async {
+            let connected = with_timeout(async {
                 let address = Address::parse(url)?;
                 self.connect(&address).await.map(drop)
             });
@@ -177,16 +181,16 @@ impl ExternalCa {
         Err(failures)
     }
 
-    /// Sends a request to one address after the other until one signs. The last failure counts.
-    async fn ask(&self, request: Value) -> Result<Vec<u8>, ExternalError> {
+    /// Tries each URL until one signs. Returns the last error if none does.
+    async fn submit(&self, request: Value) -> Result<Vec<u8>, ExternalError> {
         let body = Bytes::from(request.to_string());
         let mut last = None;
         for url in self.urls.iter() {
-            match bounded(self.post(url, body.clone())).await {
+            match with_timeout(self.post(url, body.clone())).await {
                 Ok(certificate) => return Ok(certificate),
                 Err(problem) => {
                     let failure = failure(url, problem);
-                    tracing::warn!(%failure, "a certificate was not signed");
+                    tracing::warn!(%failure, "external CA request failed");
                     last = Some(failure);
                 }
             }
@@ -208,14 +212,14 @@ impl ExternalCa {
     async fn post(&self, url: &str, body: Bytes) -> Result<Vec<u8>, Problem> {
         let address = Address::parse(url)?;
         let stream = self.connect(&address).await?;
-        let broken = |error: hyper::Error| match tls_error(&error) {
-            // With TLS 1.3 a server refuses a client's certificate only after the handshake.
-            Some(refusal) => Problem::Handshake(refusal.to_string()),
+        let http_error = |error: hyper::Error| match tls_error(&error) {
+            // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
+            Some(alert) => Problem::Handshake(alert.to_string()),
             None => Problem::Broken(error.to_string()),
         };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(broken)?;
+            .map_err(http_error)?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let request = Request::builder()
             .method(Method::POST)
@@ -224,20 +228,20 @@ impl ExternalCa {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|_| Problem::Address)?;
-        let answer = sender.send_request(request).await.map_err(broken)?;
-        let status = answer.status();
-        let body = read(answer.into_body()).await.map_err(broken)?;
+        let response = sender.send_request(request).await.map_err(http_error)?;
+        let status = response.status();
+        let body = read(response.into_body()).await.map_err(http_error)?;
         if status != StatusCode::OK {
             return Err(Problem::Status {
                 code: status.as_u16(),
-                body: shown(&body),
+                body: excerpt(&body),
             });
         }
         certificate_of(&body)
     }
 }
 
-async fn bounded<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+async fn with_timeout<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
     let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
     result.unwrap_or(Err(Problem::Timeout))
 }
@@ -249,11 +253,11 @@ fn failure(url: &str, problem: Problem) -> ExternalError {
     }
 }
 
-/// Where a request goes.
+/// A parsed CA URL.
 struct Address {
-    /// As in the address, for the `Host` header.
+    /// Value of the `Host` header.
     authority: String,
-    /// Without the brackets of IPv6.
+    /// Host without IPv6 brackets.
     host: String,
     port: u16,
     path: String,
@@ -280,19 +284,19 @@ impl Address {
     }
 }
 
-/// Whether an address could be one of an authority.
+/// Returns whether `url` is an HTTPS URL without credentials.
 pub fn is_usable_url(url: &str) -> bool {
     Address::parse(url).is_ok()
 }
 
-/// The beginning of an answer; what goes beyond the limit is not read.
+/// Reads at most [`RESPONSE_BYTES_MAX`] of a response body.
 async fn read(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame?.into_data() {
-            let room = ANSWER_BYTES_MAX - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(room)]);
-            if bytes.len() == ANSWER_BYTES_MAX {
+            let remaining = RESPONSE_BYTES_MAX - bytes.len();
+            bytes.extend_from_slice(&data[..data.len().min(remaining)]);
+            if bytes.len() == RESPONSE_BYTES_MAX {
                 break;
             }
         }
@@ -300,18 +304,18 @@ async fn read(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     Ok(bytes)
 }
 
-fn shown(body: &[u8]) -> String {
+fn excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
-    text.trim().chars().take(SHOWN_CHARS_MAX).collect()
+    text.trim().chars().take(EXCERPT_CHARS_MAX).collect()
 }
 
-/// The certificate in an answer.
+/// Extracts the certificate from a CFSSL response.
 fn certificate_of(body: &[u8]) -> Result<Vec<u8>, Problem> {
-    let answer: Value =
+    let response: Value =
         serde_json::from_slice(body).map_err(|error| Problem::Json(error.to_string()))?;
-    let result = &answer["result"];
-    if answer["success"] != true || result.is_null() {
-        let errors = answer["errors"].as_array().map_or(&[][..], Vec::as_slice);
+    let result = &response["result"];
+    if response["success"] != true || result.is_null() {
+        let errors = response["errors"].as_array().map_or(&[][..], Vec::as_slice);
         if errors.is_empty() {
             return Err(Problem::Failed);
         }
@@ -320,7 +324,7 @@ fn certificate_of(body: &[u8]) -> Result<Vec<u8>, Problem> {
             format!("{} {message}", error["code"])
         });
         let texts: Vec<String> = texts.collect();
-        return Err(Problem::Refused(shown(texts.join("; ").as_bytes())));
+        return Err(Problem::Refused(excerpt(texts.join("; ").as_bytes())));
     }
     let result = result.as_object().ok_or(Problem::ResultType)?;
     let certificate = result.get("certificate").and_then(Value::as_str);
@@ -328,9 +332,9 @@ fn certificate_of(body: &[u8]) -> Result<Vec<u8>, Problem> {
     Ok(certificate.as_bytes().to_vec())
 }
 
-/// The name of a root in the form of the protocol.
+/// Encodes the subject of `root` as CFSSL JSON.
 fn subject_of(root: &Certificate) -> Value {
-    /// Attribute types by their names in the protocol.
+    /// CFSSL attribute names and their OIDs.
     const PARTS: [(&str, &str); 5] = [
         ("C", "2.5.4.6"),
         ("ST", "2.5.4.8"),
@@ -357,7 +361,6 @@ fn subject_of(root: &Certificate) -> Value {
 
 #[cfg(test)]
 mod tests {
-    //! A real HTTPS server, in all its moods.
 
     use std::time::{Instant, SystemTime};
 
@@ -368,16 +371,16 @@ mod tests {
     use crate::identity::testutil::authority::{Mood, TestAuthority};
     use crate::identity::testutil::{TestCluster, TestNode};
 
-    struct Bed {
+    struct Fixture {
         cluster: TestCluster,
         manager: TestNode,
         server: TestAuthority,
     }
 
-    impl Bed {
-        async fn new() -> Bed {
+    impl Fixture {
+        async fn new() -> Fixture {
             let cluster = TestCluster::new();
-            Bed {
+            Fixture {
                 manager: cluster.node("manager", Role::Manager),
                 server: TestAuthority::start(&cluster.root).await,
                 cluster,
@@ -397,96 +400,95 @@ mod tests {
             }
         }
 
-        async fn ask(&self, client: &ExternalCa) -> Result<Vec<u8>, ExternalError> {
+        async fn submit(&self, client: &ExternalCa) -> Result<Vec<u8>, ExternalError> {
             let csr = signing_request(&PrivateKey::generate().unwrap()).unwrap();
             client.sign(&csr, self.names()).await
         }
     }
 
     #[tokio::test]
-    async fn a_node_is_signed_for() {
-        let bed = Bed::new().await;
-        let client = bed.client(&[&bed.server.url]);
-        let issued = bed.ask(&client).await.unwrap();
+    async fn signs_node_certificate() {
+        let fixture = Fixture::new().await;
+        let client = fixture.client(&[&fixture.server.url]);
+        let issued = fixture.submit(&client).await.unwrap();
         let now = SystemTime::now();
-        let verified = bed.cluster.root.verify(&issued, now, false).unwrap();
+        let verified = fixture.cluster.root.verify(&issued, now, false).unwrap();
         let leaf = verified.leaf().unwrap();
         assert_eq!(
             leaf.dns_names,
             ["swarm-manager", "joiner", "swarm-ca"].map(str::to_owned)
         );
-        let request = &bed.server.requests()[0];
+        let request = &fixture.server.requests()[0];
         assert_eq!(
             request["hosts"],
             json!(["swarm-manager", "joiner", "swarm-ca"])
         );
         assert_eq!(request["profile"], "");
         assert_eq!(request["subject"]["CN"], "joiner");
-        let name = json!([{"OU": "swarm-manager", "O": bed.cluster.id}]);
+        let name = json!([{"OU": "swarm-manager", "O": fixture.cluster.id}]);
         assert_eq!(request["subject"]["names"], name);
         client.reach().await.unwrap();
     }
 
-    // What may pass is tried again later, what is refused is not; each says what happened.
     #[tokio::test]
-    async fn every_failure_has_its_reason() {
-        let bed = Bed::new().await;
-        let client = bed.client(&[&bed.server.url]);
-        let says = |text: &str| Mood::Says(text.to_owned());
-        for (mood, may_pass, text) in [
+    async fn failures_are_classified_and_described() {
+        let fixture = Fixture::new().await;
+        let client = fixture.client(&[&fixture.server.url]);
+        let body = |text: &str| Mood::Says(text.to_owned());
+        for (behavior, retryable, text) in [
             (
                 Mood::Fails(500),
                 true,
                 "unexpected status code in CSR response: 500 - out of order",
             ),
             (Mood::Babbles, true, "unable to parse JSON response"),
-            (says("<html>"), true, "unable to parse JSON response"),
+            (body("<html>"), true, "unable to parse JSON response"),
             (
-                says(r#"{"success":false,"result":null,"errors":[{"code":5,"message":"policy"}]}"#),
+                body(r#"{"success":false,"result":null,"errors":[{"code":5,"message":"policy"}]}"#),
                 false,
                 "response errors: [5 policy]",
             ),
             (
-                says(r#"{"success":true,"result":null,"errors":[]}"#),
+                body(r#"{"success":true,"result":null,"errors":[]}"#),
                 false,
                 "certificate signing request failed",
             ),
             (
-                says(r#"{"success":true,"result":"x"}"#),
+                body(r#"{"success":true,"result":"x"}"#),
                 false,
                 "invalid result type",
             ),
             (
-                says(r#"{"success":true,"result":{"certificate":1}}"#),
+                body(r#"{"success":true,"result":{"certificate":1}}"#),
                 false,
                 "invalid result certificate field type",
             ),
         ] {
-            bed.server.set(mood);
-            let failure = bed.ask(&client).await.unwrap_err();
-            assert_eq!(failure.problem.may_pass(), may_pass, "{failure}");
-            let expected = format!("external CA {}: {text}", bed.server.url);
+            fixture.server.set(behavior);
+            let failure = fixture.submit(&client).await.unwrap_err();
+            assert_eq!(failure.problem.may_pass(), retryable, "{failure}");
+            let expected = format!("external CA {}: {text}", fixture.server.url);
             assert!(failure.to_string().starts_with(&expected), "{failure}");
         }
     }
 
-    // Silence costs five seconds; then the next address is asked.
+    // An unresponsive server costs one timeout.
     #[tokio::test]
-    async fn another_address_takes_over() {
-        let bed = Bed::new().await;
-        let silent = TestAuthority::start(&bed.cluster.root).await;
+    async fn fails_over_to_next_url() {
+        let fixture = Fixture::new().await;
+        let silent = TestAuthority::start(&fixture.cluster.root).await;
         silent.set(Mood::Hangs);
-        let nobody = "https://localhost:1/sign";
+        let closed_port = "https://localhost:1/sign";
         let plain = "http://localhost/sign";
-        let client = bed.client(&[nobody, plain, &silent.url, &bed.server.url]);
-        let begin = Instant::now();
-        bed.ask(&client).await.unwrap();
-        assert!(begin.elapsed() >= REQUEST_TIMEOUT);
+        let client = fixture.client(&[closed_port, plain, &silent.url, &fixture.server.url]);
+        let start = Instant::now();
+        fixture.submit(&client).await.unwrap();
+        assert!(start.elapsed() >= REQUEST_TIMEOUT);
         assert_eq!(silent.requests().len(), 1);
         client.reach().await.unwrap();
 
-        let client = bed.client(&[plain, nobody]);
-        let failure = bed.ask(&client).await.unwrap_err();
+        let client = fixture.client(&[plain, closed_port]);
+        let failure = fixture.submit(&client).await.unwrap_err();
         assert!(matches!(failure.problem, Problem::Connect(_)), "{failure}");
         let failures = client.reach().await.unwrap_err();
         let problems: Vec<_> = failures.iter().map(|failure| &failure.problem).collect();
@@ -497,50 +499,50 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_sides_want_certificates_of_the_cluster() {
-        let bed = Bed::new().await;
+    async fn both_sides_verify_certificates() {
+        let fixture = Fixture::new().await;
         let other = TestCluster::new();
-        // A server of another authority.
+        // A server with another root.
         let foreign = TestAuthority::start(&other.root).await;
-        let client = bed.client(&[&foreign.url]);
+        let client = fixture.client(&[&foreign.url]);
         let failures = client.reach().await.unwrap_err();
         assert!(
             matches!(failures[0].problem, Problem::Handshake(_)),
             "{failures:?}"
         );
-        // A manager of another cluster, who knows where the server belongs.
-        let stranger = other.node("stranger", Role::Manager);
-        let urls = vec![bed.server.url.clone()];
-        let client = ExternalCa::new(&stranger.security, urls, bed.cluster.root.roots()).unwrap();
-        let failure = bed.ask(&client).await.unwrap_err();
+        // A manager of another cluster that trusts the server.
+        let outsider = other.node("outsider", Role::Manager);
+        let urls = vec![fixture.server.url.clone()];
+        let client =
+            ExternalCa::new(&outsider.security, urls, fixture.cluster.root.roots()).unwrap();
+        let failure = fixture.submit(&client).await.unwrap_err();
         assert!(
             matches!(failure.problem, Problem::Handshake(_)),
             "{failure}"
         );
-        assert!(bed.server.requests().is_empty());
+        assert!(fixture.server.requests().is_empty());
     }
 
-    // The authority of the old root vouches for the new one.
     #[tokio::test]
-    async fn a_root_is_signed_for() {
-        let bed = Bed::new().await;
+    async fn cross_signs_root() {
+        let fixture = Fixture::new().await;
         let new_root = RootCa::generate(SystemTime::now()).unwrap();
         let certificate = &new_root.roots().certificates()[0];
         let request = new_root.ca_request().unwrap();
-        let client = bed.client(&[&bed.server.url]);
-        let made = client.sign_root(certificate, &request).await.unwrap();
-        let made = Certificate::parse_bundle(&made).unwrap().swap_remove(0);
-        let old_root = &bed.cluster.root.roots().certificates()[0];
-        assert!(made.is_ca && made.is_signed_by(old_root) && !made.is_signed_by(certificate));
-        assert_eq!(made.subject, certificate.subject);
-        assert_eq!(made.public_key_info, certificate.public_key_info);
-        let request = &bed.server.requests()[0];
+        let client = fixture.client(&[&fixture.server.url]);
+        let signed = client.sign_root(certificate, &request).await.unwrap();
+        let signed = Certificate::parse_bundle(&signed).unwrap().swap_remove(0);
+        let old_root = &fixture.cluster.root.roots().certificates()[0];
+        assert!(signed.is_ca && signed.is_signed_by(old_root) && !signed.is_signed_by(certificate));
+        assert_eq!(signed.subject, certificate.subject);
+        assert_eq!(signed.public_key_info, certificate.public_key_info);
+        let request = &fixture.server.requests()[0];
         assert_eq!(request["profile"], "CA");
         assert_eq!(request["subject"], json!({"CN": "swarm-ca", "names": []}));
     }
 
     #[test]
-    fn addresses() {
+    fn parses_urls() {
         let parts = |url: &str| {
             let address = Address::parse(url).ok()?;
             Some((address.host, address.port, address.path))

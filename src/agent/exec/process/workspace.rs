@@ -1,7 +1,7 @@
-//! What one task has on this node, whoever asks: its directories, its shim, its control groups.
+//! A task's resources on this node: its directories, shim and cgroups.
 //!
-//! A [`Site`] knows nothing of the task but its ID; everything it says it reads from the disk and the
-//! kernel. It is therefore right after any restart, and good for tasks that nobody knows any more.
+//! A [`Workspace`] needs only the task ID and reads all state from the disk and the kernel. It is
+//! therefore accurate after a restart and works for tasks that the agent no longer knows.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,74 +10,71 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::cgroup;
-use super::controller::blocking;
-use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord, is_shortage};
+use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord, is_resource_exhaustion};
 use crate::agent::exec::TaskError;
 use crate::storage::files;
 
-/// Pause before looking again for a shim that is just taking its task.
-const TAKING_PAUSE: Duration = Duration::from_millis(20);
-/// Looks at such a shim before giving up for this time, together 10 s.
-const TAKING_LOOKS: u32 = 500;
+/// Poll interval while a shim is claiming the task.
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum polls of such a shim: 10 s in total.
+const CLAIM_POLLS_MAX: u32 = 500;
 
-/// Where the directories of all tasks are.
+/// The parent directories of all tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Roots {
     /// Control directories, on disk.
     pub(crate) control: PathBuf,
-    /// Directories of the tasks themselves.
+    /// Task working directories.
     pub(crate) tasks: PathBuf,
-    /// The latter is in memory only, so that secrets may be put there.
+    /// Whether `tasks` is in memory, and may therefore hold secrets.
     pub(crate) volatile: bool,
 }
 
-/// The places of one task.
+/// The directories of one task.
 #[derive(Debug, Clone)]
-pub(crate) struct Site {
+pub(crate) struct Workspace {
     pub(crate) id: String,
     pub(crate) control: ControlDir,
-    /// The task's own directory.
+    /// The default working directory, which holds the secrets and configs.
     pub(crate) dir: PathBuf,
 }
 
-/// How far a task's program is.
+/// The state of a task's process.
 #[derive(Debug)]
 pub(crate) enum Phase {
-    /// Nobody has started it.
     NotStarted,
-    /// A shim supervises it.
     Running(ShimRecord, ProcessHandle),
-    Ended(ExitRecord),
-    /// The shim was killed, and with it the knowledge how the program ended.
+    Exited(ExitRecord),
+    /// The shim was killed, so the exit status is unknown.
     Lost(ShimRecord),
 }
 
-/// How a task's program ended.
+/// The final state of a task's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Exit {
     NeverStarted,
     Recorded(ExitRecord),
     Lost,
 }
 
 impl Roots {
-    /// The places of a task. An ID that is no plain file name has none.
-    pub(crate) fn site(&self, id: &str) -> Option<Site> {
+    /// Returns the directories of a task, or `None` if `id` is not a safe file name.
+    pub(crate) fn workspace(&self, id: &str) -> Option<Workspace> {
         let plain = !id.is_empty()
             && !id.starts_with('.')
             && id.len() <= 128
             && id
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        plain.then(|| Site {
+        plain.then(|| Workspace {
             id: id.to_owned(),
             control: ControlDir(self.control.join(id)),
             dir: self.tasks.join(id),
         })
     }
 
-    /// The tasks that have anything here.
-    pub(crate) fn all(&self) -> Vec<Site> {
+    /// Lists the tasks that have a directory on this node.
+    pub(crate) fn all(&self) -> Vec<Workspace> {
         let names = |dir: &Path| -> Vec<String> {
             let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
             entries
@@ -88,7 +85,7 @@ impl Roots {
         ids.extend(names(&self.tasks));
         ids.sort_unstable();
         ids.dedup();
-        ids.iter().filter_map(|id| self.site(id)).collect()
+        ids.iter().filter_map(|id| self.workspace(id)).collect()
     }
 }
 
@@ -96,11 +93,11 @@ fn io_error(attempt: &'static str) -> impl Fn(io::Error) -> TaskError {
     move |error| disk_error(attempt, &error)
 }
 
-/// A full disk may be emptied, and files closed; anything else stays as it is.
+/// Classifies an I/O error. Resource exhaustion and interruptions are temporary.
 pub(crate) fn disk_error(attempt: &str, error: &io::Error) -> TaskError {
     let text = format!("process executor: cannot {attempt}: {error}");
     match error.kind() {
-        _ if is_shortage(error) => TaskError::Temporary(text),
+        _ if is_resource_exhaustion(error) => TaskError::Temporary(text),
         io::ErrorKind::StorageFull
         | io::ErrorKind::QuotaExceeded
         | io::ErrorKind::OutOfMemory
@@ -112,12 +109,12 @@ pub(crate) fn disk_error(attempt: &str, error: &io::Error) -> TaskError {
     }
 }
 
-impl Site {
-    /// How far the program is.
+impl Workspace {
+    /// Reads the current state of the process.
     pub(crate) fn phase(&self) -> Result<Phase, TaskError> {
-        let read = io_error("read the records of the task");
+        let read = io_error("read the task's records");
         if let Some(exit) = self.control.exit().map_err(&read)? {
-            return Ok(Phase::Ended(exit));
+            return Ok(Phase::Exited(exit));
         }
         let Some(shim) = self.control.shim().map_err(&read)? else {
             return Ok(Phase::NotStarted);
@@ -125,42 +122,41 @@ impl Site {
         if let Some(handle) = shim.shim.open().map_err(&read)? {
             return Ok(Phase::Running(shim, handle));
         }
-        // It may have written the record and ended between our two looks.
+        // The shim may have written the record and exited since the first read.
         match self.control.exit().map_err(&read)? {
-            Some(exit) => Ok(Phase::Ended(exit)),
+            Some(exit) => Ok(Phase::Exited(exit)),
             None => Ok(Phase::Lost(shim)),
         }
     }
 
-    /// Waits for the end of the program.
-    pub(crate) async fn ended(&self) -> Result<End, TaskError> {
+    /// Waits for the process to exit.
+    pub(crate) async fn exited(&self) -> Result<Exit, TaskError> {
         loop {
             match self.phase()? {
-                Phase::NotStarted => return Ok(End::NeverStarted),
-                Phase::Ended(exit) => return Ok(End::Recorded(exit)),
+                Phase::NotStarted => return Ok(Exit::NeverStarted),
+                Phase::Exited(exit) => return Ok(Exit::Recorded(exit)),
                 Phase::Lost(shim) => {
                     blocking(move || kill_orphans(&shim)).await?;
-                    return Ok(End::Lost);
+                    return Ok(Exit::Lost);
                 }
                 Phase::Running(_, handle) => handle
-                    .ended()
+                    .exited()
                     .await
-                    .map_err(io_error("wait for the task's supervisor"))?,
+                    .map_err(io_error("wait for the shim"))?,
             }
         }
     }
 
-    /// Has the shim stop the program, and waits for its end. A program that was never started never will
-    /// be.
-    pub(crate) async fn stop(&self, signal: Signal) -> Result<End, TaskError> {
-        for _ in 0..TAKING_LOOKS {
+    /// Signals the shim and waits for the exit. A task that has not started never will.
+    pub(crate) async fn stop(&self, signal: Signal) -> Result<Exit, TaskError> {
+        for _ in 0..CLAIM_POLLS_MAX {
             match self.phase()? {
                 Phase::NotStarted => {
-                    if self.make_void()? {
-                        return Ok(End::NeverStarted);
+                    if self.cancel_start()? {
+                        return Ok(Exit::NeverStarted);
                     }
-                    // A shim holds the lock: it is about to say so.
-                    tokio::time::sleep(TAKING_PAUSE).await;
+                    // A shim holds the lock and is about to write its record.
+                    tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
                 }
                 Phase::Running(_, handle) => {
                     handle
@@ -169,23 +165,23 @@ impl Site {
                             Some(libc::ESRCH) => Ok(()),
                             _ => Err(error),
                         })
-                        .map_err(io_error("signal the task's supervisor"))?;
-                    return self.ended().await;
+                        .map_err(io_error("signal the shim"))?;
+                    return self.exited().await;
                 }
-                Phase::Ended(_) | Phase::Lost(_) => return self.ended().await,
+                Phase::Exited(_) | Phase::Lost(_) => return self.exited().await,
             }
         }
         Err(TaskError::temporary(
-            "process executor: the task is being started and does not get on",
+            "process executor: timed out waiting for the task to start",
         ))
     }
 
-    /// Makes sure that nobody starts the program any more; `false` if somebody is at it.
-    fn make_void(&self) -> Result<bool, TaskError> {
+    /// Prevents any future start. Returns false if a shim is already starting the task.
+    fn cancel_start(&self) -> Result<bool, TaskError> {
         let attempt = io_error("mark the task as stopped");
         let lock = match self.control.lock() {
             Ok(lock) => lock,
-            // Nothing was prepared, and no shim makes this directory.
+            // The task was never prepared, and shims do not create the directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
             Err(error) => return Err(attempt(error)),
         };
@@ -193,12 +189,12 @@ impl Site {
         if self.control.shim().map_err(&attempt)?.is_some() {
             return Ok(false);
         }
-        self.control.make_void().map_err(&attempt)?;
+        self.control.cancel_start().map_err(&attempt)?;
         Ok(true)
     }
 
-    /// Frees everything, after the program has ended. The control directory goes last: while it is there,
-    /// a restarted agent finds the task.
+    /// Frees the resources of an exited task. The control directory is removed last, so that a
+    /// restarted agent can finish an interrupted removal.
     pub(crate) fn delete(&self) -> Result<(), TaskError> {
         for group in cgroup::of_task(&self.id) {
             cgroup::kill_all(&group);
@@ -210,16 +206,26 @@ impl Site {
     }
 }
 
-/// The program dies with its shim; what it had started does not.
+/// Kills the descendants of a task whose shim was killed. Only the main process dies with it.
 fn kill_orphans(shim: &ShimRecord) -> Result<(), TaskError> {
     let group = shim
-        .group_left()
-        .map_err(io_error("look for what is left of the task"))?;
+        .live_group()
+        .map_err(io_error("find the task's remaining processes"))?;
     if let Some(group) = group {
         // It may be gone by now.
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
     }
     Ok(())
+}
+
+/// Runs `work` on the blocking pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, TaskError> + Send + 'static,
+) -> Result<T, TaskError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(_) => Err(TaskError::Cancelled),
+    }
 }
 
 #[cfg(test)]
@@ -230,8 +236,8 @@ mod tests {
     use crate::agent::exec::process::record::ProcessId;
     use crate::agent::exec::process::spawn::Spawn;
 
-    /// Set for a process of this test executable that may run out of descriptors.
-    const SHORT_VARIABLE: &str = "SWARM_TEST_SHORT";
+    /// Marks the child process that runs with no file descriptors available.
+    const NO_FDS_VARIABLE: &str = "SWARM_TEST_NO_FDS";
 
     fn roots_below(dir: &Path) -> Roots {
         Roots {
@@ -242,21 +248,24 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_names_have_a_place() {
+    fn unsafe_task_ids_are_rejected() {
         let roots = Roots {
             control: PathBuf::from("/c"),
             tasks: PathBuf::from("/t"),
             volatile: false,
         };
-        assert_eq!(roots.site("abc123").unwrap().dir, Path::new("/t/abc123"));
+        assert_eq!(
+            roots.workspace("abc123").unwrap().dir,
+            Path::new("/t/abc123")
+        );
         let long = "x".repeat(129);
         for id in ["", "..", ".", "a/b", "../x", "a\0b", long.as_str()] {
-            assert!(roots.site(id).is_none(), "{id:?}");
+            assert!(roots.workspace(id).is_none(), "{id:?}");
         }
     }
 
     #[test]
-    fn full_disks_pass_and_other_errors_stay() {
+    fn full_disk_is_temporary_and_permission_error_fatal() {
         let full = io::Error::from_raw_os_error(libc::ENOSPC);
         assert!(matches!(disk_error("x", &full), TaskError::Temporary(_)));
         let denied = io::Error::from_raw_os_error(libc::EACCES);
@@ -264,30 +273,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stopped_task_is_never_started() {
+    async fn stopped_task_is_never_started() {
         let dir = tempfile::tempdir().unwrap();
         let roots = roots_below(dir.path());
-        let site = roots.site("t").unwrap();
-        assert_eq!(site.stop(Signal::TERM).await, Ok(End::NeverStarted));
-        assert!(!site.control.is_void(), "nothing was prepared");
-        site.control.create().unwrap();
-        assert_eq!(site.stop(Signal::TERM).await, Ok(End::NeverStarted));
-        assert!(site.control.is_void());
-        site.delete().unwrap();
+        let workspace = roots.workspace("t").unwrap();
+        assert_eq!(workspace.stop(Signal::TERM).await, Ok(Exit::NeverStarted));
+        assert!(!workspace.control.is_cancelled(), "nothing was prepared");
+        workspace.control.create().unwrap();
+        assert_eq!(workspace.stop(Signal::TERM).await, Ok(Exit::NeverStarted));
+        assert!(workspace.control.is_cancelled());
+        workspace.delete().unwrap();
         assert!(roots.all().is_empty());
     }
 
     #[test]
-    fn a_program_that_cannot_be_looked_at_is_not_taken_for_ended() {
-        if std::env::var_os(SHORT_VARIABLE).is_none() {
-            // The limit is that of a whole process.
-            let name = "a_program_that_cannot_be_looked_at_is_not_taken_for_ended";
+    fn descriptor_exhaustion_is_not_mistaken_for_exit() {
+        if std::env::var_os(NO_FDS_VARIABLE).is_none() {
+            // Resource limits are process-wide, so run in a child.
+            let name = "descriptor_exhaustion_is_not_mistaken_for_exit";
             let mut child = Spawn {
                 args: vec![
-                    format!("agent::exec::process::site::tests::{name}").into(),
+                    format!("agent::exec::process::workspace::tests::{name}").into(),
                     "--exact".into(),
                 ],
-                env: vec![(SHORT_VARIABLE.into(), "1".into())],
+                env: vec![(NO_FDS_VARIABLE.into(), "1".into())],
                 ..Spawn::new("/proc/self/exe")
             }
             .start()
@@ -297,15 +306,15 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let roots = roots_below(dir.path());
-        let site = roots.site("t").unwrap();
-        site.control.create().unwrap();
+        let workspace = roots.workspace("t").unwrap();
+        workspace.control.create().unwrap();
         let shim = ProcessId::of(std::process::id() as i32).unwrap();
         let record = ShimRecord {
             shim: shim.clone(),
             program: None,
             ports: Vec::new(),
         };
-        site.control.write_shim(&record).unwrap();
+        workspace.control.write_shim(&record).unwrap();
 
         let limit = getrlimit(Resource::Nofile);
         let none = Rlimit {
@@ -313,10 +322,10 @@ mod tests {
             maximum: limit.maximum,
         };
         setrlimit(Resource::Nofile, none).unwrap();
-        let (phase, found) = (site.phase(), shim.open());
+        let (phase, found) = (workspace.phase(), shim.open());
         setrlimit(Resource::Nofile, limit).unwrap();
         assert!(matches!(phase, Err(TaskError::Temporary(_))), "{phase:?}");
         assert!(found.is_err(), "{found:?}");
-        assert!(matches!(site.phase(), Ok(Phase::Running(..))));
+        assert!(matches!(workspace.phase(), Ok(Phase::Running(..))));
     }
 }

@@ -1,8 +1,7 @@
-//! The worker of a simulated node: all its tasks in one state machine, with one timer and without a disk.
+//! The worker of a simulated node: one state machine and one timer for all tasks, and no disk.
 //!
-//! It takes the same requests as the worker that runs real tasks, asks the same machine which step is due,
-//! and hands statuses to the same reporter. Steps that take no time are done at once and only the state that
-//! they lead to is reported, as everywhere where states follow each other faster than they are sent.
+//! It shares its requests, task state machine and reporter with the real worker. Instant steps are
+//! collapsed and only the resulting state is reported, as the real reporter does under load.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -13,9 +12,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::controller::{exit, outcome};
-use super::plan::{Course, Plan};
-use super::{SimExecutor, container_id, plan_of};
+use super::exec::sim::controller::{exit, outcome};
+use super::exec::sim::plan::{Plan, Timeline};
+use super::exec::sim::{SimExecutor, container_id, plan_of};
 use crate::agent::exec::TaskError;
 use crate::agent::reporter::Reporter;
 use crate::agent::task::machine::{self, Step};
@@ -24,7 +23,7 @@ use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{AssignmentChange, ContainerStatus, Task, TaskState, TaskStatus};
 
-/// Starts the worker of a node without tasks.
+/// Starts a worker with no tasks.
 pub(crate) fn start(executor: &SimExecutor, reporter: Arc<Reporter>) -> (Worker, JoinHandle<()>) {
     let (worker, inbox) = Worker::channel();
     let tasks = SimTasks {
@@ -40,12 +39,12 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
     loop {
         let request = tokio::select! {
             request = inbox.recv() => request,
-            () = until(tasks.next_due()) => {
-                tasks.pass_time(Instant::now(), &report);
+            () = sleep_until(tasks.next_due()) => {
+                tasks.tick(Instant::now(), &report);
                 continue;
             }
         };
-        // Who asked may have been cancelled; what was asked stands all the same.
+        // Requests take effect even if the caller has been cancelled.
         match request {
             None => return,
             Some(Request::Assign {
@@ -78,29 +77,28 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
     }
 }
 
-async fn until(due: Option<Instant>) {
+async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
 }
 
-/// A task as far as it matters here.
 struct SimTask {
     desired_state: i32,
     status: TaskStatus,
-    /// The status has not been told yet.
+    /// Whether the status still has to be reported.
     changed: bool,
-    course: Course,
-    /// The step under way and when it ends.
-    under_way: Option<(Step, Instant)>,
+    timeline: Timeline,
+    /// The step in progress and its deadline.
+    in_progress: Option<(Step, Instant)>,
 }
 
-/// All tasks of a node. Time comes in as an argument, statuses go out through a function.
+/// The tasks of a node, as a state machine without I/O.
 struct SimTasks {
     plan: Plan,
     tasks: HashMap<Arc<str>, SimTask>,
-    /// Ends of steps. One that is no longer under way by then means nothing.
+    /// Step deadlines. Those of superseded steps are harmless.
     timers: BinaryHeap<Reverse<(Instant, Arc<str>)>>,
 }
 
@@ -111,7 +109,7 @@ impl SimTasks {
         self.timers.peek().map(|Reverse((due, _))| *due)
     }
 
-    /// Takes a list of assignments. Returns the tasks that are gone.
+    /// Applies an assignment set and returns the removed tasks.
     fn assign(
         &mut self,
         kind: ListKind,
@@ -120,15 +118,15 @@ impl SimTasks {
         report: Report<'_>,
     ) -> Vec<Arc<str>> {
         let (updates, removals) = worker::split(changes);
-        let mut gone: Vec<Arc<str>> = Vec::new();
+        let mut removed: Vec<Arc<str>> = Vec::new();
         for id in &removals {
-            gone.extend(self.tasks.remove_entry(id.as_str()).map(|(id, _)| id));
+            removed.extend(self.tasks.remove_entry(id.as_str()).map(|(id, _)| id));
         }
         if kind == ListKind::Complete {
             self.tasks.retain(|id, _| {
                 let keep = updates.contains_key(&**id);
                 if !keep {
-                    gone.push(id.clone());
+                    removed.push(id.clone());
                 }
                 keep
             });
@@ -137,7 +135,7 @@ impl SimTasks {
             let id = self.put(id, &task);
             self.advance(&id, now, report);
         }
-        gone
+        removed
     }
 
     fn put(&mut self, id: String, task: &Task) -> Arc<str> {
@@ -161,15 +159,15 @@ impl SimTasks {
             desired_state: task.desired_state,
             changed: rejected.is_some(),
             status: rejected.unwrap_or(status),
-            course: plan.course(&id),
-            under_way: None,
+            timeline: plan.timeline(&id),
+            in_progress: None,
         };
         self.tasks.insert(id.clone(), task);
         id
     }
 
-    /// Ends the steps whose time has come.
-    fn pass_time(&mut self, now: Instant, report: Report<'_>) {
+    /// Completes the steps that are due.
+    fn tick(&mut self, now: Instant, report: Report<'_>) {
         while let Some(Reverse((due, _))) = self.timers.peek()
             && *due <= now
             && let Some(Reverse((_, id))) = self.timers.pop()
@@ -178,7 +176,7 @@ impl SimTasks {
         }
     }
 
-    /// Does every step of a task that is due and tells the state it leads to.
+    /// Runs a task's due steps and reports the resulting state.
     fn advance(&mut self, id: &Arc<str>, now: Instant, report: Report<'_>) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
@@ -204,19 +202,19 @@ impl SimTasks {
 }
 
 impl SimTask {
-    /// Begins or ends the step that is due. Returns when it ends, or `None` if there is nothing to wait for.
+    /// Starts or completes the next step. Returns its deadline, or `None` if the task is idle.
     fn step(&mut self, id: &str, now: Instant) -> Option<Instant> {
         let step = machine::next(self.desired_state, self.status.state);
-        let due = match self.under_way {
-            Some((under_way, due)) if under_way == step => due,
-            _ => now + self.takes(step)?,
+        let due = match self.in_progress {
+            Some((in_progress, due)) if in_progress == step => due,
+            _ => now + self.duration(step)?,
         };
         if due > now {
-            // One that is under way already has its timer, but the caller cannot know; a second is harmless.
-            self.under_way = Some((step, due));
+            // The caller may add a duplicate timer for a running step, which is harmless.
+            self.in_progress = Some((step, due));
             return Some(due);
         }
-        self.under_way = None;
+        self.in_progress = None;
         let result = self.result(step);
         let exit_code = match &result {
             Err(TaskError::Exit { code, .. }) => *code,
@@ -235,23 +233,23 @@ impl SimTask {
         Some(now)
     }
 
-    /// How long a step takes; `None` for ever.
-    fn takes(&self, step: Step) -> Option<Duration> {
+    /// Returns the duration of a step, or `None` if it never ends.
+    fn duration(&self, step: Step) -> Option<Duration> {
         match step {
             Step::Pause => None,
             Step::Advance(..) => Some(Duration::ZERO),
-            Step::Prepare => Some(self.course.prepare.takes),
-            Step::Start => Some(self.course.start.takes),
-            Step::Wait => self.course.run,
-            Step::Shutdown => Some(self.course.stop),
+            Step::Prepare => Some(self.timeline.prepare.duration),
+            Step::Start => Some(self.timeline.start.duration),
+            Step::Wait => self.timeline.run,
+            Step::Shutdown => Some(self.timeline.stop),
         }
     }
 
     fn result(&self, step: Step) -> Result<(), TaskError> {
         match step {
-            Step::Prepare => outcome(self.course.prepare, "prepare"),
-            Step::Start => outcome(self.course.start, "start"),
-            Step::Wait => exit(self.course.exit),
+            Step::Prepare => outcome(self.timeline.prepare, "prepare"),
+            Step::Start => outcome(self.timeline.start, "start"),
+            Step::Wait => exit(self.timeline.exit),
             Step::Pause | Step::Advance(..) | Step::Shutdown => Ok(()),
         }
     }
@@ -269,11 +267,11 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// The tasks of a node, its clock, and what it has reported since the last look.
+    /// A simulated node with a manual clock and a log of its reports.
     struct Node {
         tasks: SimTasks,
         now: Instant,
-        told: RefCell<Vec<String>>,
+        reported: RefCell<Vec<String>>,
     }
 
     impl Node {
@@ -285,36 +283,36 @@ mod tests {
                     timers: BinaryHeap::new(),
                 },
                 now: Instant::now(),
-                told: RefCell::default(),
+                reported: RefCell::default(),
             }
         }
 
-        fn told(&self) -> String {
-            std::mem::take(&mut *self.told.borrow_mut()).join(", ")
+        fn reported(&self) -> String {
+            std::mem::take(&mut *self.reported.borrow_mut()).join(", ")
         }
 
         fn assign(&mut self, kind: ListKind, changes: Vec<AssignmentChange>) -> Vec<Arc<str>> {
-            let told = &self.told;
+            let reported = &self.reported;
             self.tasks.assign(kind, changes, self.now, &|id, status| {
-                note(told, id, status)
+                record(reported, id, status)
             })
         }
 
-        fn want(&mut self, id: &str, desired: TaskState) -> String {
+        fn set_desired(&mut self, id: &str, desired: TaskState) -> String {
             self.assign(ListKind::Incremental, vec![update(id, desired, &[])]);
-            self.told()
+            self.reported()
         }
 
         fn after(&mut self, time: Duration) -> String {
             self.now += time;
-            let told = &self.told;
+            let reported = &self.reported;
             self.tasks
-                .pass_time(self.now, &|id, status| note(told, id, status));
-            self.told()
+                .tick(self.now, &|id, status| record(reported, id, status));
+            self.reported()
         }
     }
 
-    fn note(told: &RefCell<Vec<String>>, id: &str, status: &TaskStatus) {
+    fn record(reported: &RefCell<Vec<String>>, id: &str, status: &TaskStatus) {
         assert!(status.timestamp.is_some());
         let code = match &status.runtime_status {
             Some(RuntimeStatus::Container(container)) if container.exit_code != 0 => {
@@ -323,7 +321,7 @@ mod tests {
             _ => String::new(),
         };
         let state = status.state().as_str_name();
-        told.borrow_mut().push(format!("{id} {state}{code}"));
+        reported.borrow_mut().push(format!("{id} {state}{code}"));
     }
 
     fn update(id: &str, desired: TaskState, labels: &[(&str, &str)]) -> AssignmentChange {
@@ -356,52 +354,56 @@ mod tests {
     }
 
     #[test]
-    fn steps_without_time_are_one_report() {
+    fn instant_steps_produce_one_report() {
         let mut node = Node::new(&[]);
-        assert_eq!(node.want("a", TaskState::Ready), "a READY");
-        assert_eq!(node.want("a", TaskState::Running), "a RUNNING");
-        assert_eq!(node.want("a", TaskState::Running), "");
+        assert_eq!(node.set_desired("a", TaskState::Ready), "a READY");
+        assert_eq!(node.set_desired("a", TaskState::Running), "a RUNNING");
+        assert_eq!(node.set_desired("a", TaskState::Running), "");
         assert_eq!(node.after(3600 * SECOND), "");
-        assert_eq!(node.want("a", TaskState::Shutdown), "a SHUTDOWN");
+        assert_eq!(node.set_desired("a", TaskState::Shutdown), "a SHUTDOWN");
         assert_eq!(node.tasks.next_due(), None);
     }
 
     #[test]
-    fn steps_take_their_time_and_give_way_to_newer_wishes() {
+    fn timed_steps_are_interrupted_by_new_desired_state() {
         let mut node = Node::new(&["prepare=2s", "run=5s", "exit=3", "stop=1s"]);
-        assert_eq!(node.want("a", TaskState::Running), "a PREPARING");
-        assert_eq!(node.want("b", TaskState::Running), "b PREPARING");
+        assert_eq!(node.set_desired("a", TaskState::Running), "a PREPARING");
+        assert_eq!(node.set_desired("b", TaskState::Running), "b PREPARING");
         assert_eq!(node.after(SECOND), "");
         assert_eq!(node.after(SECOND), "a RUNNING, b RUNNING");
         assert_eq!(node.after(4 * SECOND), "");
-        assert_eq!(node.want("b", TaskState::Shutdown), "");
+        assert_eq!(node.set_desired("b", TaskState::Shutdown), "");
         assert_eq!(node.after(SECOND), "a FAILED 3, b SHUTDOWN");
         assert_eq!(node.after(3600 * SECOND), "");
     }
 
     #[test]
-    fn a_complete_list_removes_what_is_not_in_it() {
+    fn complete_set_removes_unlisted_tasks() {
         let mut node = Node::new(&[]);
-        node.want("a", TaskState::Running);
-        node.want("b", TaskState::Running);
-        let gone = node.assign(
+        node.set_desired("a", TaskState::Running);
+        node.set_desired("b", TaskState::Running);
+        let removed = node.assign(
             ListKind::Complete,
             vec![update("b", TaskState::Running, &[])],
         );
-        assert_eq!(gone, [Arc::from("a")]);
-        assert_eq!(node.told(), "", "nothing new about the other");
+        assert_eq!(removed, [Arc::from("a")]);
+        assert_eq!(node.reported(), "", "the other task is unchanged");
         let statuses = node.tasks.statuses();
         assert_eq!(statuses.len(), 1);
         assert_eq!(statuses[0].1.state(), TaskState::Running);
     }
 
     #[test]
-    fn a_wrong_label_is_a_rejected_task() {
+    fn invalid_label_rejects_task() {
         let mut node = Node::new(&[]);
         let change = update("a", TaskState::Running, &[("sim.run", "soon")]);
         node.assign(ListKind::Incremental, vec![change]);
-        assert_eq!(node.told(), "a REJECTED");
+        assert_eq!(node.reported(), "a REJECTED");
         let (_, status) = node.tasks.statuses().remove(0);
-        assert!(status.err.contains("is no value for run"), "{}", status.err);
+        assert!(
+            status.err.contains("invalid value \"soon\" for run"),
+            "{}",
+            status.err
+        );
     }
 }
