@@ -26,6 +26,7 @@ use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
+use crate::services::bootstrap::default_cluster;
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
@@ -38,7 +39,6 @@ use crate::services::keys::network::KeyManager;
 use crate::services::keys::rekey::Rekey;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
-use crate::services::leader::bootstrap::default_cluster;
 use crate::services::leader::role_manager::{GroupControl, RoleManager};
 use crate::services::logbroker::LogServices;
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;

@@ -2,6 +2,7 @@
 
 pub mod admin;
 pub mod allocator;
+pub mod bootstrap;
 pub mod ca;
 pub mod control;
 pub mod dispatcher;
@@ -10,6 +11,7 @@ pub mod gossip;
 pub mod keys;
 pub mod leader;
 pub mod logbroker;
+pub mod members;
 pub mod orchestrator;
 pub mod records;
 pub mod scheduler;

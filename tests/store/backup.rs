@@ -100,7 +100,10 @@ fn backup_into_state_directory_is_rejected() {
             .expect("swarm-db runs");
         assert!(!refused.status.success(), "{to}");
         let printed = text(&refused);
-        assert!(printed.contains("is inside the state directory"), "{printed}");
+        assert!(
+            printed.contains("is inside the state directory"),
+            "{printed}"
+        );
         assert!(!inside.exists() && files_below(&dir) == before, "{to}");
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::types::RaftConfig;
-use crate::services::leader::bootstrap::default_cluster;
+use crate::services::bootstrap::default_cluster;
 use crate::storage::Store;
 use crate::storage::backup::checkpoints::{Checkpoints, KEPT_MAX};
 use crate::storage::backup::{BackupError, require_reserve};

@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Leadership};
+use crate::services::bootstrap::default_cluster;
 use crate::services::control::Member;
-use crate::services::leader::bootstrap::default_cluster;
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
 

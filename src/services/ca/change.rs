@@ -10,7 +10,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::signer::{LoadError, external_ca, external_urls, keys_of, signer_of};
+use super::signer::{LoadError, external_ca, external_urls, signer_of};
 use crate::api::types::{CaConfig, Cluster, RootCa as StoredRoot, RootRotation};
 use crate::identity::SecurityConfig;
 use crate::identity::clock::unix_secs;
@@ -19,6 +19,7 @@ use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::private_key::PrivateKey;
 use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
+use crate::services::keys::root_key::keys_of;
 
 /// Minimum remaining lifetime of an operator-supplied root.
 const REMAINING_LIFETIME_MIN: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -39,7 +39,7 @@ use tonic::{Request, Response, Status};
 use super::keys::autolock;
 use super::leader::reconcile::drive;
 use super::leader::{LeaderService, Ready, Term};
-use super::server::MESSAGE_BYTES_MAX;
+use super::server::{MESSAGE_BYTES_MAX, store_status};
 use crate::api::types::ca_server::{Ca, CaServer};
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_ca_server::{NodeCa, NodeCaServer};
@@ -329,15 +329,6 @@ fn final_status(node: &Node) -> Option<NodeCertificateStatusResponse> {
             certificate: Some(certificate),
         }),
         State::Unknown | State::Renew | State::Pending => None,
-    }
-}
-
-/// Maps a store error to a gRPC status.
-pub(super) fn store_status(error: StoreError) -> Status {
-    match error {
-        StoreError::Propose(error) => Status::unavailable(error.to_string()),
-        StoreError::Closed => Status::unavailable(error.to_string()),
-        error => Status::internal(error.to_string()),
     }
 }
 

@@ -61,12 +61,6 @@ pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
     }
 }
 
-/// Returns the current CA key and, during a rotation, the new one.
-pub fn keys_of(root: &mut StoredRoot) -> impl Iterator<Item = &mut Vec<u8>> {
-    let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
-    [Some(&mut root.ca_key), next].into_iter().flatten()
-}
-
 /// Returns the PEM root that should issue node certificates: the new one during a rotation.
 //@ desired_root
 pub fn wanted_root(root: &StoredRoot) -> &[u8] {

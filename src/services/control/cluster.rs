@@ -24,8 +24,8 @@ use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::cannot_follow;
-use crate::services::ca::signer::keys_of;
 use crate::services::keys::autolock;
+use crate::services::keys::root_key::keys_of;
 use crate::storage::{By, StoreObject as _, Tx};
 
 /// Name of the one cluster object.

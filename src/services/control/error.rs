@@ -10,16 +10,13 @@ use tonic::{Code, Status};
 use crate::api::validate::Invalid;
 use crate::services::allocator::AllocError;
 use crate::services::ca::change::ChangeError;
+use crate::services::members::METADATA_RETRY_SAFE;
 use crate::storage::{ProposeError, StoreError};
 
 /// Response metadata beside `update out of sequence`: the version that the caller sent.
 pub const METADATA_VERSION_GIVEN: &str = "swarm-version-given";
 /// Response metadata beside `update out of sequence`: the version that is stored.
 pub const METADATA_VERSION_STORED: &str = "swarm-version-stored";
-
-/// Response metadata of a write that was not even begun, because this manager does not lead: whoever asks
-/// the leader instead does it once.
-pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
 
 /// Why a call was refused.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -17,7 +17,6 @@ mod config;
 pub mod error;
 mod filter;
 mod join_tokens;
-mod members;
 mod network;
 mod node;
 mod resource;
@@ -43,16 +42,14 @@ use crate::identity::SecurityConfig;
 use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
+pub use super::members::{METADATA_READ, Member, MembershipView, ReadFrom, check_removal};
 pub use error::{ControlError, ControlResult};
-pub use members::{Member, MembershipView, ReadFrom, check_removal};
 pub use node::gc::{DOWN_NODE_RETENTION_LABEL, UnfinishedJoins};
 pub use node::orphans::OrphanSweep;
 pub use service::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: index of the log entry that the answer shows.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
-/// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
-pub const METADATA_READ: &str = "swarm-read";
 /// Request metadata, with any value: what would be refused for the caller's good is done all the same. Of `UpdateNode`: a
 /// demotion that leaves too few managers; of `UpdateCluster`: a rotation of the root CA that some nodes cannot follow.
 pub const METADATA_FORCE: &str = "swarm-force";

@@ -18,8 +18,8 @@ use prost_types::Timestamp;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use super::bootstrap::default_cluster;
 use super::control::{self, ControlError, ControlResult, fetch, required};
-use super::leader::bootstrap::default_cluster;
 use super::leader::reconcile::Now;
 use super::orchestrator::task::{IdSource, TaskMaker};
 use super::orchestrator::updater::records;

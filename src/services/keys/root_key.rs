@@ -15,11 +15,10 @@ use tonic::{Request, Response, Status};
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
 use crate::api::naming::is_docker_engine;
-use crate::api::types::{Cluster, Node, NodeRole};
+use crate::api::types::{Cluster, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
-use crate::services::ca::signer::keys_of;
-use crate::services::ca::store_status;
+use crate::services::server::store_status;
 use crate::storage::{By, Store, StoreError, Tx};
 
 /// An error re-encrypting the CA key, which is left unchanged.
@@ -166,11 +165,17 @@ fn engine_among_managers(tx: &Tx) -> Result<Option<String>, StoreError> {
     Ok(found.map(|node| node.id.clone()))
 }
 
+/// Returns the current CA key and, during a rotation, the new one.
+pub fn keys_of(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
+    let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
+    [Some(&mut root.ca_key), next].into_iter().flatten()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::roles::Role;
-    use crate::api::types::{EngineDescription, NodeDescription, RootCa, RootRotation};
+    use crate::api::types::{EngineDescription, NodeDescription, RootRotation};
     use crate::identity::testutil::{TestCluster, TestNode};
     use crate::storage::testutil::TestStore;
 

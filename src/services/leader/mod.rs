@@ -7,7 +7,6 @@
 //!
 //! Most services are built on [`reconcile`].
 
-pub mod bootstrap;
 pub mod reconcile;
 pub mod role_manager;
 #[cfg(test)]

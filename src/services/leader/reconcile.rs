@@ -227,7 +227,11 @@ struct EventsSince {
 impl EventsSince {
     /// Delivers the queued changes up to log index `applied`. The store publishes a change before it
     /// acknowledges the write, so these include all completed writes.
-    fn catch_up(&mut self, reconciler: &mut impl Reconciler, applied: u64) -> Result<(), RecvError> {
+    fn catch_up(
+        &mut self,
+        reconciler: &mut impl Reconciler,
+        applied: u64,
+    ) -> Result<(), RecvError> {
         while let Some(batch) = self.events.try_recv()? {
             if batch.index > self.since {
                 reconciler.observe(&batch, Now::system());

@@ -23,7 +23,7 @@ use super::{LeaderService, Ready, Term};
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
-use crate::services::control::{self, Member};
+use crate::services::members::{Member, check_removal};
 use crate::storage::{
     Action, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -278,7 +278,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
 async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
     let id = format!("{raft_id:x}");
     if !group.is_insisted(raft_id)
-        && let Err(shortage) = control::check_removal(members, raft_id)
+        && let Err(shortage) = check_removal(members, raft_id)
     {
         tracing::warn!(
             raft_id = id,

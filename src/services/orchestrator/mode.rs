@@ -21,7 +21,7 @@ use super::task::{self, ASSIGNED, IdSource, READY, TaskMaker};
 use super::updater::{UpdatePass, UpdateResults, Updates};
 use super::{pass, rebalance, repair};
 use crate::api::types::{Cluster, Node, Service, Task};
-use crate::services::leader::bootstrap::{DEFAULT_CLUSTER, default_cluster};
+use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler, drive};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{

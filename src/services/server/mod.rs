@@ -32,12 +32,14 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tower::util::MapResponseLayer;
 
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{AuthorizeLayer, Authorizer};
+use crate::storage::StoreError;
 use control_socket::ControlSocket;
 use proxy::{Proxy, ProxyLayer};
 
@@ -180,4 +182,13 @@ pub async fn serve(
     };
     close_all.cancel();
     result.map_err(|source| ServeError::Serve { name, source })
+}
+
+/// Maps a store error to a gRPC status.
+pub(super) fn store_status(error: StoreError) -> Status {
+    match error {
+        StoreError::Propose(error) => Status::unavailable(error.to_string()),
+        StoreError::Closed => Status::unavailable(error.to_string()),
+        error => Status::internal(error.to_string()),
+    }
 }

@@ -31,8 +31,8 @@ use crate::api::types::{
     TaskStatus, Version,
 };
 use crate::api::{generic, time};
+use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{revise, roll_back};
-use crate::services::leader::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::task::{IdSource, TaskMaker};
 use crate::services::testutil::objects::{
     describe_node, describe_service, node, service, span, state,

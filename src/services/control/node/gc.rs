@@ -21,10 +21,10 @@ use crate::api::time;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
+use crate::services::bootstrap::default_cluster;
 use crate::services::control::error::ControlResult;
-use crate::services::control::members::{self, MembershipView};
-use crate::services::leader::bootstrap::default_cluster;
 use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::members::{self, MembershipView};
 use crate::storage::{By, Store, Tx};
 
 /// A node registers within seconds; a machine that is being installed may take long for its first start.

@@ -14,7 +14,6 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
-use super::members::{self, Member};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
@@ -23,6 +22,7 @@ use crate::api::types::*;
 use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::ca::history::{History, certificate_not_after};
+use crate::services::members::{self, Member};
 use crate::storage::{By, Tx};
 use orphans::Orphaned;
 use removed::Removal;

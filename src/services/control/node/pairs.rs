@@ -7,8 +7,8 @@ use crate::api::admin::PairEngineRequest;
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::members::{self, Member};
 use crate::services::control::{fetch, fetch_mut};
+use crate::services::members::{self, Member};
 use crate::storage::{ReadTx, Tx};
 
 /// Pairs a manager with an Engine and dissolves any other pair that either belongs to.

@@ -17,7 +17,7 @@ use super::{ControlService, fetch, fetch_mut, present, required};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
-use crate::services::leader::bootstrap::DEFAULT_CLUSTER;
+use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater::{self, records};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};

@@ -187,5 +187,9 @@ async fn a_deposed_leader_does_not_refuse() {
     let refused = Control::remove_task(&bed.control, remove()).await;
     let refused = refused.unwrap_err();
     assert!(refused.message().ends_with("node lost leader status"));
-    assert!(refused.metadata().contains_key(error::METADATA_RETRY_SAFE));
+    assert!(
+        refused
+            .metadata()
+            .contains_key(crate::services::members::METADATA_RETRY_SAFE)
+    );
 }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE, SlotKey};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
-use crate::services::leader::bootstrap::default_cluster;
+use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::{Now, Reconciler, drive};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{

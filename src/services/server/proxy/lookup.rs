@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::raft::{self, Handle, Leadership, RaftError};
-use crate::services::control::Member;
+use crate::services::members::Member;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +59,7 @@ impl Group for Handle {
                 node_id: known.node_id.clone(),
                 addr: known.addr.clone(),
                 leader: status.leader == Some(known.raft_id),
-                learner: book.is_learner(known.raft_id),
+                learner: membership.is_learner(known.raft_id),
                 reachable: seen.is_some_and(|seen| seen.reachable),
             }
         });

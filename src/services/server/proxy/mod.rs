@@ -37,8 +37,7 @@ use crate::api::roles::{self, MethodAuth, Role};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::forwarded;
 use crate::identity::tls::connect::Connection;
-use crate::services::control::error::METADATA_RETRY_SAFE;
-use crate::services::control::{METADATA_READ, ReadFrom};
+use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::Relayed;
 use link::{LeaderLink, Sent};
 

@@ -11,6 +11,12 @@ use crate::api::types::{ManagerStatus, Node};
 use crate::raft::{self, Shortage};
 use crate::storage::ProposeError;
 
+/// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
+pub const METADATA_READ: &str = "swarm-read";
+/// Response metadata of a write that was not even begun, because this manager does not lead: whoever asks
+/// the leader instead does it once.
+pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
+
 /// One member of the raft group, as the answering manager sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
