@@ -388,7 +388,11 @@ async fn checked_identity(
     quarantine::resume(state_dir)?;
     let pending = preflight::pending_flag(state_dir, one_shot_flags(config))?;
     if !has_certificate(state_dir.path()) {
-        if let Some(flag) = pending
+        // Even a used flag must not create a new cluster in place of a missing one.
+        let given = one_shot_flags(config)
+            .into_iter()
+            .find_map(|(flag, given)| given.then_some(flag));
+        if let Some(flag) = pending.or(given.filter(|_| config.join_addr.is_none()))
             && !state_dir.has_raft_data()
         {
             let dir = config.state_dir.clone();

@@ -173,7 +173,7 @@ async fn rolled_back_disk_is_reported() {
         let log = nodes[2].drain().join("\n");
         // A new leader cannot detect the rollback, and sends the missing entries.
         let is_new = status(&nodes[0])["term"].as_u64() > term;
-        if is_new || log.contains("holds log entries it does not have") {
+        if is_new || log.contains("was rolled back") {
             Ok(())
         } else {
             Err(log)

@@ -47,6 +47,17 @@ pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
+    /// Resizes the file system so that about `free` bytes are free. Faster than filling it.
+    pub fn resize(&self, free: u64) {
+        let stat = rustix::fs::statvfs(&self.0).unwrap();
+        let size = (stat.f_blocks - stat.f_bfree) * stat.f_frsize + free;
+        let mut mount = Command::new("mount");
+        mount
+            .args(["-o", &format!("remount,size={size}")])
+            .arg(&self.0);
+        assert!(mount.status().unwrap().success());
+    }
+
     /// Of a size as `mount` takes it: `96m`. `None` where this process may not mount.
     pub fn mount(at: &Path, size: &str) -> Option<SmallDisk> {
         std::fs::create_dir_all(at).expect("a directory");

@@ -17,8 +17,8 @@ mod view;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
@@ -131,6 +131,9 @@ pub struct Db {
     db: DB,
     path: PathBuf,
     read_only: bool,
+    /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
+    /// the database must be reopened.
+    wal_error: OnceLock<DbError>,
     sealer: Arc<Sealer>,
     hasher: Arc<IndexHasher>,
     schema: Schema,
@@ -198,6 +201,7 @@ impl Db {
             db,
             path: path.to_owned(),
             read_only: false,
+            wal_error: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
             schema,
@@ -282,6 +286,7 @@ impl Db {
             db,
             path: path.to_owned(),
             read_only,
+            wal_error: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
             schema,
@@ -400,11 +405,16 @@ impl Db {
         }
     }
 
+    fn check_wal(&self) -> Result<(), DbError> {
+        self.wal_error.get().cloned().map_or(Ok(()), Err)
+    }
+
     /// Makes everything written so far durable.
     pub fn sync_wal(&self) -> Result<(), DbError> {
         fail::fail_point!("db::sync_wal", |_| Err(DbError::Files(
             "injected failure of a database sync".into()
         )));
+        self.check_wal()?;
         self.db
             .flush_wal(true)
             .map_err(|error| engine_error("sync", &self.path, error))
@@ -412,6 +422,7 @@ impl Db {
 
     /// Writes all unflushed changes of all families to table files.
     pub fn flush(&self) -> Result<(), DbError> {
+        self.check_wal()?;
         // A manual flush covers one family. `meta` holds the applied index, so it goes last.
         let _guard = FLUSH_LOCK.lock();
         for family in ColumnFamily::ALL.into_iter().rev() {
@@ -426,6 +437,7 @@ impl Db {
     /// Creates a checkpoint in the new directory `target`, using hard links where possible.
     pub fn checkpoint(&self, target: &Path) -> Result<(), DbError> {
         let _guard = FLUSH_LOCK.lock();
+        self.check_wal()?;
         Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(target))
             .map_err(|error| engine_error("copy", &self.path, error))
@@ -602,10 +614,15 @@ impl Changes<'_> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         fail::fail_point!("db::before_write");
-        self.db
-            .db
-            .write_opt(self.batch, &options)
-            .map_err(|error| engine_error("write to", &self.db.path, error))?;
+        self.db.check_wal()?;
+        if let Err(error) = self.db.db.write_opt(self.batch, &options) {
+            let in_wal = error.as_ref().contains(".log: ");
+            let error = engine_error("write to", &self.db.path, error);
+            if in_wal {
+                self.db.wal_error.get_or_init(|| error.clone());
+            }
+            return Err(error);
+        }
         fail::fail_point!("db::after_write");
         Ok(())
     }

@@ -57,7 +57,9 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_is_fd_close_on_exec(true);
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
-    db.set_log_level(LogLevel::Info);
+    // RocksDB 7.8 with assertions, as Debian builds it, aborts on the next message after its info log
+    // hits a full disk. Errors still reach the caller as statuses.
+    db.set_log_level(LogLevel::Header);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
     // Keep the manifest small; the default is 1 GiB.
