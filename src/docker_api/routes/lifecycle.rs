@@ -83,6 +83,16 @@ async fn apply_spec(cx: &Context, call: &Call, body: &Value) -> Result<()> {
     }
     if let (Some(new), Some(old)) = (&mut spec.ca_config, &current.ca_config) {
         new.force_rotate = new.force_rotate.max(old.force_rotate);
+        if new.external_cas.is_empty() {
+            new.external_cas.clone_from(&old.external_cas);
+        }
+    }
+    if spec
+        .task_defaults
+        .as_ref()
+        .is_none_or(|defaults| defaults.log_driver.is_none())
+    {
+        spec.task_defaults.clone_from(&current.task_defaults);
     }
     if spec != current {
         let request = UpdateClusterRequest {

@@ -1,4 +1,4 @@
-//! Validation of `init` and `join` requests. Nothing here changes the node.
+//! Validation of `init` and `join` requests. A rejected request changes nothing.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;

@@ -350,6 +350,8 @@ impl Daemon {
         let message = error.to_string();
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
+            // A retry could force a new cluster during a brief outage of the other managers.
+            OnFailure::Keep if launch.config.force_new_cluster => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
             OnFailure::Resume(previous) => {
                 // A refused request must not leave a flag in the unit file armed.
