@@ -1,21 +1,20 @@
-//! Which address a node listens on and which one it tells the others.
+//! Selection of the listen and advertise addresses.
 //!
-//! An unspecified address is never advertised: a worker that is told `0.0.0.0` would dial itself. When
-//! none is given and the machine has exactly one usable address, that one is taken; with several the
-//! choice is the operator's.
+//! An unspecified address is never advertised, because a worker given `0.0.0.0` would dial itself.
+//! The default is the host's only usable address; with several, the operator must choose.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// Port of the remote API: what `docker swarm join HOST` dials when no port is given.
+/// The port that `docker swarm join HOST` dials by default.
 pub const DEFAULT_REMOTE_PORT: u16 = 2377;
 
-/// Ends the errors about choosing an address.
+/// The suffix of errors about choosing an address.
 pub(super) const FLAG_HINT: &str = " - specify one with --advertise-remote-api";
 
-/// Addresses that a hint names.
+/// The maximum number of local addresses listed in a warning.
 const CANDIDATES_MAX: usize = 8;
 
-/// Why no address could be settled on. The first two texts are those that Docker's users know.
+/// An invalid or ambiguous address. The first two messages match Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     #[error("could not find the system's IP address{FLAG_HINT}")]
@@ -39,7 +38,7 @@ pub struct InterfaceAddress {
     pub ip: IpAddr,
 }
 
-/// All addresses of this machine.
+/// Returns all addresses of this host.
 pub fn all_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
     let all = if_addrs::get_if_addrs()?.into_iter();
     Ok(all
@@ -50,8 +49,7 @@ pub fn all_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
         .collect())
 }
 
-/// The addresses of this machine that another one could reach: no loopback, no link-local ones, none of
-/// the bridges that a container engine makes for itself.
+/// Returns the addresses that other hosts may reach: not loopback, link-local or container bridges.
 pub fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
     let all = if_addrs::get_if_addrs()?;
     Ok(all
@@ -126,8 +124,8 @@ pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, Addres
     }
 }
 
-/// The address to tell others: the given one, else the listen address if it is a real one, else the only
-/// usable one of `usable` with the listen port. Port 0 of a given address means the bound port.
+/// Returns the address to advertise: `given`, else `bound` if it is specific, else the only one in
+/// `usable`. A missing or zero port means the bound port.
 pub fn advertise(
     given: Option<&str>,
     bound: SocketAddr,
@@ -156,10 +154,9 @@ pub fn advertise(
     Ok(SocketAddr::new(only_address(usable)?, bound.port()))
 }
 
-/// What to tell the operator when a given address is not one of this machine's own: behind a translation of
-/// addresses that is right, on a machine that was renumbered or restored elsewhere nobody would reach it.
-/// Nothing if `address` is on one of the interfaces `all`.
-pub fn foreign_hint(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
+/// Returns a warning if `address` is not in `all`. That is correct behind NAT, but makes a
+/// renumbered or restored host unreachable.
+pub fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
     if address.is_loopback() || all.iter().any(|own| own.ip == address) {
         return None;
     }
@@ -169,18 +166,18 @@ pub fn foreign_hint(address: IpAddr, all: &[InterfaceAddress]) -> Option<String>
         .take(CANDIDATES_MAX)
         .map(|own| format!("{} on {}", own.ip, own.interface))
         .collect();
-    let own = match own.is_empty() {
-        true => "none".to_string(),
-        false => own.join(", "),
+    let own = if own.is_empty() {
+        "none".to_string()
+    } else {
+        own.join(", ")
     };
     Some(format!(
-        "no interface of this machine has the advertised address {address}; unless somebody translates it, \
-         nobody can reach this node, and --advertise-remote-api has to be changed. Addresses of this machine: \
-         {own}"
+        "no interface of this machine has the advertised address {address}; unless it is \
+         behind NAT, change --advertise-remote-api. Addresses of this machine: {own}"
     ))
 }
 
-/// The one address of the first family that has any, IPv4 before IPv6.
+/// Returns the only IPv4 address or, if there is none, the only IPv6 address.
 fn only_address(usable: &[InterfaceAddress]) -> Result<IpAddr, AddressError> {
     for v4 in [true, false] {
         let family: Vec<&InterfaceAddress> = usable
@@ -190,13 +187,15 @@ fn only_address(usable: &[InterfaceAddress]) -> Result<IpAddr, AddressError> {
         match family.as_slice() {
             [] => continue,
             [one] => return Ok(one.ip),
-            [first, second, ..] => return Err(AddressError::Several(several(first, second))),
+            [first, second, ..] => {
+                return Err(AddressError::Several(describe_ambiguity(first, second)));
+            }
         }
     }
     Err(AddressError::None)
 }
 
-fn several(first: &InterfaceAddress, second: &InterfaceAddress) -> String {
+fn describe_ambiguity(first: &InterfaceAddress, second: &InterfaceAddress) -> String {
     if first.interface == second.interface {
         format!(
             "on interface {} ({} and {})",
@@ -222,23 +221,27 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_no_interface_is_told_with_candidates() {
+    fn non_local_address_warning_lists_local_addresses() {
         let all = [on("lo", "127.0.0.1"), on("eth0", "10.0.0.5")];
         for here in ["127.0.0.1", "127.0.0.9", "10.0.0.5"] {
-            assert_eq!(foreign_hint(here.parse().unwrap(), &all), None, "{here}");
+            assert_eq!(
+                non_local_warning(here.parse().unwrap(), &all),
+                None,
+                "{here}"
+            );
         }
-        let hint = foreign_hint("10.0.0.6".parse().unwrap(), &all).unwrap();
+        let hint = non_local_warning("10.0.0.6".parse().unwrap(), &all).unwrap();
         assert!(hint.contains("10.0.0.6;"), "{hint}");
         assert!(
             hint.ends_with("of this machine: 10.0.0.5 on eth0"),
             "{hint}"
         );
-        let hint = foreign_hint("10.0.0.6".parse().unwrap(), &all[..1]).unwrap();
+        let hint = non_local_warning("10.0.0.6".parse().unwrap(), &all[..1]).unwrap();
         assert!(hint.ends_with("none"), "{hint}");
     }
 
     #[test]
-    fn listen_addresses() {
+    fn listen_address_accepts_ips_and_interfaces() {
         let parse = |text| parse_listen("--listen-remote-api", text);
         assert_eq!(parse("0.0.0.0:4000"), Ok("0.0.0.0:4000".parse().unwrap()));
         assert_eq!(parse("127.0.0.1"), Ok("127.0.0.1:2377".parse().unwrap()));
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_address_is_advertised_and_several_are_listed() {
+    fn default_advertise_address_must_be_unambiguous() {
         let any: SocketAddr = "0.0.0.0:2377".parse().unwrap();
         let one = [on("eth0", "10.0.0.5"), on("eth0", "fd00::5")];
         assert_eq!(
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_given_address_wins_but_never_an_unspecified_one() {
+    fn explicit_advertise_address_takes_precedence() {
         let bound: SocketAddr = "127.0.0.1:4001".parse().unwrap();
         assert_eq!(advertise(None, bound, &[]), Ok(bound));
         assert_eq!(
@@ -286,7 +289,7 @@ mod tests {
             advertise(Some("10.0.0.9:7"), bound, &[]),
             Ok("10.0.0.9:7".parse().unwrap())
         );
-        // Behind a translation of ports, on whatever address the interface has.
+        // An interface name with a forwarded port.
         assert_eq!(
             advertise(Some("lo:7"), bound, &[]),
             Ok("127.0.0.1:7".parse().unwrap())

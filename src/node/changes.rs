@@ -1,7 +1,7 @@
-//! What a node does about what the managers say of it: certificates, roots, roles.
+//! Reactions to changes of this node's role, certificate status and root CA.
 //!
-//! The wish for a role is followed by level: whenever the wish or the certificate changes, the two are
-//! compared, and as long as they differ the renewal is asked for a certificate of the other role.
+//! Role changes are level-triggered: renewal is requested for as long as the desired role differs
+//! from the certificate's.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::api::types::NodeRole;
 use crate::identity::enroll::renewal::RenewNow;
 use crate::identity::{RootCa, SecurityConfig};
 
-/// Follows the managers' word. See the module's comment.
-pub struct Changes {
+/// Applies the changes that the agent receives from the managers.
+pub struct ChangeHandler {
     pub security: Arc<SecurityConfig>,
     pub renew: RenewNow,
 }
 
-impl Changes {
-    /// Runs until the agent ends or `cancel` fires.
+impl ChangeHandler {
+    /// Runs until the agent stops or `cancel` fires.
     pub async fn follow(self, mut changes: NodeChanges, cancel: CancellationToken) {
         let mut credentials = self.security.subscribe();
         let mut desired = None;
@@ -29,27 +29,27 @@ impl Changes {
                 () = cancel.cancelled() => return,
                 change = changes.next() => match change {
                     None => return,
-                    Some(change) => self.act(change, &mut desired),
+                    Some(change) => self.apply(change, &mut desired),
                 },
                 changed = credentials.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    self.compare(desired);
+                    self.reconcile_role(desired);
                 }
             }
         }
     }
 
-    fn act(&self, change: NodeChange, desired: &mut Option<Role>) {
+    fn apply(&self, change: NodeChange, desired: &mut Option<Role>) {
         match change {
             NodeChange::CertificateRotation => self.renew.request(),
-            NodeChange::RootCa(roots) => self.trust(&roots),
+            NodeChange::RootCa(roots) => self.update_roots(&roots),
             NodeChange::DesiredRole(role) => {
                 *desired = Some(role_of(role));
-                self.compare(*desired);
+                self.reconcile_role(*desired);
             }
-            // The managers will now issue what was perhaps asked for in vain before.
+            // The CA now issues this role, so retry a pending renewal immediately.
             NodeChange::Role(role) => {
                 if self.renew.expected() == Some(role_of(role)) {
                     self.renew.request();
@@ -59,20 +59,20 @@ impl Changes {
         }
     }
 
-    fn compare(&self, desired: Option<Role>) {
+    fn reconcile_role(&self, desired: Option<Role>) {
         let Some(desired) = desired else {
             return;
         };
         if desired == self.security.current().role() {
             self.renew.expect_nothing();
         } else if self.renew.expected() != Some(desired) {
-            tracing::info!(role = desired.unit(), "this node is to have another role");
+            tracing::info!(role = desired.unit(), "desired role changed");
             self.renew.expect(desired);
         }
     }
 
-    /// Trusts other roots if they differ from the present ones.
-    fn trust(&self, roots: &[u8]) {
+    /// Installs new root certificates.
+    fn update_roots(&self, roots: &[u8]) {
         let current = self.security.current();
         if current.root().roots_pem() == roots {
             return;
@@ -85,10 +85,10 @@ impl Changes {
         });
         match result {
             Ok(()) => {
-                tracing::info!("the cluster has other root certificates; they are trusted now")
+                tracing::info!("updated root certificates")
             }
             Err(error) => {
-                tracing::error!(%error, "the cluster's new root certificates were not taken over")
+                tracing::error!(%error, "cannot update root certificates")
             }
         }
     }

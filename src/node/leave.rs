@@ -1,11 +1,11 @@
-//! Leaving the cluster: a node ends for good, in an order in which nothing is lost that others need.
+//! Leaving the cluster.
 //!
-//! Whoever may enter the state directory asks over a socket in it, whatever the node's role. A manager first
-//! has itself demoted, which the cluster refuses if too few managers would be left; then the tasks of the
-//! node are removed, which may take a minute; last goes what the node keeps on disk. A kill in between
-//! leaves a node that can be started, and asked to leave, again.
+//! `swarmd leave` connects to a socket in the state directory, which exists for every role. A
+//! manager first demotes itself, which fails if the cluster would lose its quorum. The node then
+//! removes its tasks, which may take a minute, and finally erases its state. If it crashes before
+//! that, it can be restarted and leave again.
 //!
-//! The node's object stays in the cluster, as *down*, until somebody removes it.
+//! The node object stays in the cluster, marked down, until an operator removes it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use super::error::LeaveError;
 use super::supervisor::RunningManager;
 use crate::api::admin::node_server::{Node as NodeApi, NodeServer};
 use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse};
@@ -30,59 +31,30 @@ use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{self, Listener, ServeError};
 use crate::storage::quarantine;
-use crate::storage::state_dir::{StateDir, StateDirError};
+use crate::storage::state_dir::StateDir;
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
-/// Longest wait for the demotion of a manager that leaves.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the wish is written anew because the node's object has changed meanwhile: it also holds what the
-/// managers observe.
+/// Status updates also change the node's version, so a demotion may need retries.
 const DEMOTION_ATTEMPTS: u32 = 10;
-/// How long the last answer may take to get out.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time allowed for in-flight responses at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a node does not leave.
-#[derive(Debug, thiserror::Error)]
-pub enum LeaveError {
-    #[error("this manager is just starting or stopping; try again in a moment, or use --force")]
-    NotRunning,
-    #[error("this node is a manager and cannot be demoted: {0}; use --force to leave all the same")]
-    Demotion(String),
-    #[error(
-        "this manager is to be demoted, but that is not done after {} s; it goes on, so leave again \
-         later, or use --force",
-        DEMOTION_TIMEOUT.as_secs()
-    )]
-    Slow,
-    #[error(
-        "{0} tasks of this node could not be removed; leave again later, or use --force to leave them \
-         behind"
-    )]
-    Tasks(usize),
-    #[error(
-        "this manager is locked, so it cannot have itself demoted first: unlock it with `swarmctl unlock`, or use \
-         --force. Nothing is disclosed by that: what the node keeps stays sealed, and is moved aside"
-    )]
-    Locked,
-    #[error(transparent)]
-    Aside(StateDirError),
-}
-
-/// Path of the node's socket.
+/// Returns the path of the socket that accepts leave requests.
 pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join(SOCKET)
 }
 
-/// The socket, served.
+/// The server for leave requests.
 pub struct NodeSocket {
     stop: CancellationToken,
     serving: JoinHandle<Result<(), ServeError>>,
 }
 
 impl NodeSocket {
-    /// Serves until stopped. A socket that cannot be made, for instance because its path is too long, is
-    /// only logged: a node that cannot be asked to leave can still work.
+    /// Starts serving. A bind failure, such as an overlong path, is only logged, because the node
+    /// works without this socket.
     pub fn start(
         state_dir: &StateDir,
         security: &Arc<SecurityConfig>,
@@ -91,7 +63,7 @@ impl NodeSocket {
         let socket = match ControlSocket::bind(&socket_path(state_dir.path()), None) {
             Ok(socket) => socket,
             Err(error) => {
-                tracing::warn!(%error, "this node cannot be asked to leave");
+                tracing::warn!(%error, "cannot bind the socket for `swarmd leave`");
                 return None;
             }
         };
@@ -107,9 +79,9 @@ impl NodeSocket {
         Some(NodeSocket { stop, serving })
     }
 
-    /// Lets the last answer out and ends.
+    /// Finishes in-flight responses and stops.
     pub async fn stop(self) {
-        server::end(self.serving, &self.stop, ANSWER_TIMEOUT).await;
+        server::end(self.serving, &self.stop, DRAIN_TIMEOUT).await;
     }
 }
 
@@ -131,7 +103,7 @@ impl NodeApi for NodeService {
     }
 }
 
-/// Has the manager of this node demoted and waits until it is gone. Nothing to do on a worker.
+/// Demotes this node and waits until its manager has stopped. Does nothing on a worker.
 pub(super) async fn demote(
     security: &SecurityConfig,
     running: &watch::Receiver<Option<RunningManager>>,
@@ -144,7 +116,7 @@ pub(super) async fn demote(
             Role::Manager => Err(LeaveError::NotRunning),
         };
     };
-    let refused = |status: Status| LeaveError::Demotion(status.message().to_owned());
+    let rejected = |status: Status| LeaveError::Demotion(status.message().to_owned());
     let mut control = ControlClient::new(manager.channel.clone());
     drop(manager);
     let node_id = credentials.node_id().to_owned();
@@ -152,8 +124,8 @@ pub(super) async fn demote(
         node_id: node_id.clone(),
     };
     for attempt in 1.. {
-        let answer = control.get_node(request.clone()).await.map_err(refused)?;
-        let node = answer.into_inner().node.unwrap_or_default();
+        let response = control.get_node(request.clone()).await.map_err(rejected)?;
+        let node = response.into_inner().node.unwrap_or_default();
         let mut spec = node.spec.unwrap_or_default();
         if spec.desired_role() == NodeRole::Worker {
             break;
@@ -166,8 +138,8 @@ pub(super) async fn demote(
         };
         match control.update_node(request).await {
             Ok(_) => break,
-            Err(status) if attempt < DEMOTION_ATTEMPTS && is_stale(&status) => {}
-            Err(status) => return Err(refused(status)),
+            Err(status) if attempt < DEMOTION_ATTEMPTS && is_version_conflict(&status) => {}
+            Err(status) => return Err(rejected(status)),
         }
     }
     let mut running = running.clone();
@@ -180,15 +152,14 @@ pub(super) async fn demote(
     };
     tokio::time::timeout(DEMOTION_TIMEOUT, demoted)
         .await
-        .map_err(|_| LeaveError::Slow)
+        .map_err(|_| LeaveError::DemotionTimeout(DEMOTION_TIMEOUT))
 }
 
-/// Whether an update was refused because it was made on an older version.
-fn is_stale(status: &Status) -> bool {
+fn is_version_conflict(status: &Status) -> bool {
     status.metadata().contains_key(METADATA_VERSION_STORED)
 }
 
 /// Erases the state of a node that has left; see [`quarantine::erase_node`]. Blocks.
 pub fn wipe(state_dir: &StateDir) -> Result<(), LeaveError> {
-    quarantine::erase_node(state_dir).map_err(LeaveError::Aside)
+    quarantine::erase_node(state_dir).map_err(LeaveError::StateDir)
 }

@@ -1,12 +1,10 @@
-//! A manager that cannot read its own keys yet: it stays up and waits for the unlock key.
+//! Autolock: a manager whose keys are encrypted with the unlock key.
 //!
-//! Before anything else is started, [`resolve_key`] looks whether the node key is locked. A key that was given and fits
-//! opens it; one that does not fit ends the start with the reason. Without any, the node waits, and says so
-//! wherever it is asked: on the control socket every call is answered with the reason but `Status` and
-//! `Unlock` of `Admin`, health says NOT_SERVING, the metrics page has a gauge, and the remote port is closed.
-//! What the start was asked for, such as `--force-new-cluster`, is done once it is unlocked.
+//! A wrong key at startup is an error. Without a key the node waits: the remote port stays closed,
+//! health reports NOT_SERVING, a gauge is set, and the control socket serves only `Admin.Status`
+//! and `Admin.Unlock`. Flags such as `--force-new-cluster` take effect after unlocking.
 //!
-//! Leaving is possible without the key, when it is forced: what the node keeps is moved aside, sealed as it is.
+//! A forced leave needs no key and quarantines the encrypted state.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,8 +19,9 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::leave::{self, LeaveError};
-use super::{NodeConfig, NodeError};
+use super::config::NodeConfig;
+use super::error::{LeaveError, NodeError, WrongKey};
+use super::leave;
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
 use crate::api::ids::new_id;
@@ -43,21 +42,10 @@ use crate::services::server::{self, Listener, ServeError};
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
 
-/// What everybody is told who wants something from a locked node.
-const REFUSAL: &str =
+const LOCKED_MESSAGE: &str =
     "node is locked, and needs a valid unlock key; give it with `swarmctl unlock`";
-/// How long the last answers may take to get out.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// None of the keys that were given opens the node.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the unlock key is wrong: this manager needs the one that was valid at {written}, when it last wrote its own \
-     keys. `swarmctl unlock-key` on a manager that runs shows the present one"
-)]
-pub struct WrongKey {
-    written: String,
-}
+/// The time allowed for in-flight responses at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the directory holds any part of a node. A key may exist without its certificate
 /// after a crash.
@@ -110,7 +98,7 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
     }
     quarantine::create(dir, Kind::Node)
         .map(Some)
-        .map_err(LeaveError::Aside)
+        .map_err(LeaveError::StateDir)
 }
 
 /// Reads the node's identity from its certificate, which is never encrypted.
@@ -154,14 +142,14 @@ impl LockedServer {
             security.clone(),
             Arc::new(Authorizer::new(security, |_| false)),
             None,
-            routes(Locked {
+            routes(LockedAdmin {
                 dir: dir.path().to_owned(),
                 started: Instant::now(),
                 keys: sender,
             }),
             stop.clone(),
         ));
-        let metrics = tokio::spawn(show_metrics(config.metrics, stop.clone()));
+        let metrics = tokio::spawn(serve_metrics(config.metrics, stop.clone()));
         tracing::warn!(
             socket = %config.control_socket.display(),
             "node is locked, and needs a valid unlock key: run `swarmctl unlock`, or start it with \
@@ -182,7 +170,7 @@ impl LockedServer {
 
     /// Releases the socket and the port, which the manager binds next.
     pub async fn stop(self) {
-        server::end(self.control, &self.stop, ANSWER_TIMEOUT).await;
+        server::end(self.control, &self.stop, DRAIN_TIMEOUT).await;
         let _ = self.metrics.await;
     }
 }
@@ -190,7 +178,7 @@ impl LockedServer {
 /// Generates in-memory credentials for a local socket that must work without the node's key.
 pub(super) fn ephemeral_credentials(dir: &StateDir) -> Result<Arc<SecurityConfig>, NodeError> {
     let clock = Clock::system();
-    let failed = |error: &dyn std::fmt::Display| NodeError::Locked(error.to_string());
+    let failed = |error: &dyn std::fmt::Display| NodeError::EphemeralCredentials(error.to_string());
     let root = RootCa::generate(clock.now()).map_err(|error| failed(&error))?;
     let key = PrivateKey::generate().map_err(|error| failed(&error))?;
     let public = key.public_key_info().map_err(|error| failed(&error))?;
@@ -213,22 +201,22 @@ pub(super) fn ephemeral_credentials(dir: &StateDir) -> Result<Arc<SecurityConfig
     security.map(Arc::new).map_err(|error| failed(&error))
 }
 
-fn routes(locked: Locked) -> Routes {
+fn routes(locked: LockedAdmin) -> Routes {
     let health = HealthService::default();
     health.set_serving(health::CONTROL_API, false);
     health.set_serving(health::RAFT, false);
-    let refuse = async || refusal().into_http::<axum::body::Body>();
-    Routes::from(axum::Router::new().fallback(refuse))
+    let reject = async || locked_status().into_http::<axum::body::Body>();
+    Routes::from(axum::Router::new().fallback(reject))
         .add_service(health.server())
         .add_service(AdminServer::new(locked))
 }
 
-fn refusal() -> Status {
-    Status::failed_precondition(REFUSAL)
+fn locked_status() -> Status {
+    Status::failed_precondition(LOCKED_MESSAGE)
 }
 
-/// Shows on the metrics page that the node waits, if there is a page.
-async fn show_metrics(address: Option<std::net::SocketAddr>, stop: CancellationToken) {
+/// Serves the metrics endpoint, if configured, with the `locked` gauge set.
+async fn serve_metrics(address: Option<std::net::SocketAddr>, stop: CancellationToken) {
     let Ok(metrics) = Metrics::of_process() else {
         return;
     };
@@ -242,20 +230,20 @@ async fn show_metrics(address: Option<std::net::SocketAddr>, stop: CancellationT
         metrics::serve(listener, metrics.clone(), None, stop.clone()).await
     };
     if let Err(error) = served.await {
-        tracing::warn!(%error, "the metrics page does not show that the node is locked");
+        tracing::warn!(%error, "cannot serve metrics while locked");
     }
     metrics.locked.set(0);
 }
 
-/// `Admin` of a locked node.
-struct Locked {
+/// The `Admin` service of a locked node.
+struct LockedAdmin {
     dir: PathBuf,
     started: Instant,
     keys: mpsc::Sender<UnlockKey>,
 }
 
 #[tonic::async_trait]
-impl Admin for Locked {
+impl Admin for LockedAdmin {
     type CreateBackupStream = ReceiverStream<Result<CreateBackupResponse, Status>>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -286,10 +274,10 @@ impl Admin for Locked {
         let key = key
             .map_err(|_| Status::aborted("the node is stopping"))?
             .map_err(|error| {
-                tracing::warn!("a wrong unlock key was refused");
+                tracing::warn!("rejected wrong unlock key");
                 Status::permission_denied(error.to_string())
             })?;
-        // Whoever was first has unlocked it already.
+        // If the channel is full, a concurrent request has already unlocked the node.
         let _ = self.keys.try_send(key);
         Ok(Response::new(UnlockResponse {}))
     }
@@ -298,27 +286,27 @@ impl Admin for Locked {
         &self,
         _: Request<RotateDataKeyRequest>,
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
-        Err(refusal())
+        Err(locked_status())
     }
 
     async fn create_backup(
         &self,
         _: Request<CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        Err(refusal())
+        Err(locked_status())
     }
 
     async fn list_backups(
         &self,
         _: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
-        Err(refusal())
+        Err(locked_status())
     }
 }
 
 #[cfg(all(test, feature = "failpoints"))]
 mod tests {
-    //! The two files that hang on the unlock key, through every order of changes and kills.
+    //! Crash consistency of the node key and the worker key, which share the unlock key.
 
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::path::PathBuf;
@@ -331,14 +319,14 @@ mod tests {
     use crate::identity::testutil::TestCluster;
     use crate::identity::{DekHeaders, Kek, KeyFile, KeyText, NodePair, UnlockKey};
 
-    /// Orders that are tried, and changes in each.
-    const ORDERS: u64 = 10;
+    /// The number of random sequences, and of changes in each.
+    const SEQUENCES: u64 = 10;
     const CHANGES: usize = 6;
 
-    /// What can change the files of a manager.
+    /// An operation that rewrites a key file.
     #[derive(Debug, Clone, Copy)]
     enum Change {
-        /// The cluster has another unlock key, or none.
+        /// The unlock key is rotated or removed.
         UnlockKey,
         BeginDataKey,
         FinishDataKey,
@@ -377,7 +365,7 @@ mod tests {
             self.dir.path().join("key")
         }
 
-        /// Starts the node: with whichever of these keys fits.
+        /// Opens both files with whichever key fits, as a starting node does.
         fn start(&self, keks: [&Kek; 2]) -> KeyFile {
             let content = std::fs::read(self.dir.path().join("swarm-node.key")).unwrap();
             let keys: Vec<UnlockKey> = keks
@@ -423,24 +411,23 @@ mod tests {
         }
     }
 
-    /// Whether the keys on the disk are those from before or from after a change; the data that they seal can be
-    /// read with either, since a pending key stands beside the current one.
+    /// Returns whether the stored DEKs are those from before or after a change. Either set decrypts
+    /// the data, because a pending key is stored next to the current one.
     fn is_one_of(found: &DekHeaders, before: &DekHeaders, after: Option<&DekHeaders>) -> bool {
         let same =
             |other: &DekHeaders| found.current == other.current && found.pending == other.pending;
         same(before) || after.is_none_or(same)
     }
 
-    // 02-A26, with autolock: unlock key, data key and certificate change in any order, with a kill at any step, and
-    // one of the two latest unlock keys opens everything.
+    // After any sequence of changes and crashes, one of the last two unlock keys opens both files.
     #[test]
-    fn no_order_of_changes_and_kills_locks_anybody_out() {
+    fn key_files_stay_readable_across_crashes() {
         let scenario = fail::FailScenario::setup();
-        for seed in 0..ORDERS {
+        for seed in 0..SEQUENCES {
             let mut random = StdRng::seed_from_u64(seed);
             let mut disk = Disk::new();
-            let mut former = disk.kek.clone();
-            let mut story = Vec::new();
+            let mut previous = disk.kek.clone();
+            let mut history = Vec::new();
             for step in 1..=CHANGES as u64 {
                 let change = match random.random_range(0..8) {
                     0..=3 => Change::UnlockKey,
@@ -449,17 +436,17 @@ mod tests {
                     6 => Change::RequestDataKey,
                     _ => Change::Certificate,
                 };
-                let key_file = disk.start([&former, &disk.kek]);
+                let key_file = disk.start([&previous, &disk.kek]);
                 if let Change::UnlockKey = change {
-                    // The change before may have been cut off; the cluster goes on all the same.
-                    former = key_file.kek();
+                    // The cluster rotates its key even if this node's last change was interrupted.
+                    previous = key_file.kek();
                     let key = format!("key {step}");
                     let key = if random.random_bool(0.3) { "" } else { &key };
                     disk.kek = Kek::new(key.as_bytes(), step);
                 }
                 let kill = [None, Some("kek::before_key"), Some("kek::after_key")];
                 let kill = kill[random.random_range(0..kill.len())];
-                story.push((change, kill));
+                history.push((change, kill));
                 let before = key_file.deks();
                 let pair = disk.cluster.pair("node", Role::Manager);
                 if let Some(point) = kill {
@@ -471,14 +458,14 @@ mod tests {
                 }
                 let after = done.is_ok().then(|| key_file.deks());
                 drop(key_file);
-                let started = disk.start([&former, &disk.kek]);
+                let started = disk.start([&previous, &disk.kek]);
                 let found = started.deks();
                 assert!(
                     is_one_of(&found, &before, after.as_ref()),
-                    "{seed}: {story:?}"
+                    "{seed}: {history:?}"
                 );
                 if done.is_ok() && matches!(change, Change::UnlockKey) {
-                    assert_eq!(started.kek().key(), disk.kek.key(), "{seed}: {story:?}");
+                    assert_eq!(started.kek().key(), disk.kek.key(), "{seed}: {history:?}");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! How the parts of a node find managers: the renewal of its certificate, and its agent's sessions.
+//! Manager selection and dialing for certificate renewal and agent sessions.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,36 +14,36 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::join::Managers;
 use crate::identity::tls::connect::{Address, connect_manager};
 
-/// The managers a certificate can be asked from: this node's own first, while it runs.
+/// The managers that can renew this node's certificate. The local one is preferred.
 pub struct NodeManagers {
     node_id: String,
     remotes: SharedRemotes,
-    own: watch::Receiver<Option<RunningManager>>,
-    own_socket: PathBuf,
+    local: watch::Receiver<Option<RunningManager>>,
+    local_socket: PathBuf,
 }
 
 impl NodeManagers {
     pub fn new(
         node_id: String,
         remotes: SharedRemotes,
-        own: watch::Receiver<Option<RunningManager>>,
-        own_socket: PathBuf,
+        local: watch::Receiver<Option<RunningManager>>,
+        local_socket: PathBuf,
     ) -> NodeManagers {
         NodeManagers {
             node_id,
             remotes,
-            own,
-            own_socket,
+            local,
+            local_socket,
         }
     }
 }
 
 impl Managers for NodeManagers {
     fn pick(&self, remote_only: bool) -> Option<Address> {
-        if !remote_only && self.own.borrow().is_some() {
-            return Some(Address::Unix(self.own_socket.clone()));
+        if !remote_only && self.local.borrow().is_some() {
+            return Some(Address::Unix(self.local_socket.clone()));
         }
-        // The list may still name this node, whose manager does not run.
+        // The list may still include this node after its manager has stopped.
         let others = self.remotes.select(&[&self.node_id]);
         let remote = others.or_else(|_| self.remotes.select(&[])).ok()?;
         Some(Address::tcp(&remote.addr))

@@ -1,9 +1,8 @@
-//! Many simulated nodes in one process, against managers that run elsewhere.
+//! Simulated nodes for load tests, many in one process.
 //!
-//! Each node joins with a token and has its own certificate, connection and session, so the managers cannot
-//! tell it from a machine; what it is told to run only takes time ([`crate::agent::exec::sim`]). Nothing is kept on
-//! the disk: a node that ends here never comes back. Its certificate is not renewed, so a fleet is for hours,
-//! not for months.
+//! Each node has its own certificate, connection and session, so managers treat it as a real one.
+//! Its tasks are simulated by [`crate::agent::exec::sim`]. Nothing is stored on disk and
+//! certificates are not renewed, so a fleet is short-lived.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,23 +23,23 @@ use crate::identity::tls::SecurityError;
 use crate::identity::tls::connect::Address;
 use crate::identity::{Clock, JoinToken, Kek, KeyFile, RootCa, SecurityConfig};
 
-/// Nodes that join at the same time. More only wait for the managers.
-const JOINING_MAX: usize = 32;
+/// The number of concurrent joins; more would only queue at the managers.
+const MAX_CONCURRENT_JOINS: usize = 32;
 
-/// What is started.
+/// The configuration of a [`Fleet`].
 pub struct FleetConfig {
     pub count: usize,
-    /// Host names are this and a number.
+    /// The hostname prefix, followed by the node's number.
     pub name: String,
     /// A manager, `HOST[:PORT]`.
     pub join_addr: String,
     pub join_token: String,
-    /// How the tasks behave.
+    /// The behaviour of the simulated tasks.
     pub plan: Plan,
     pub capacity: Capacity,
 }
 
-/// Why the nodes did not start.
+/// An error while starting a fleet.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetError {
     #[error(transparent)]
@@ -68,7 +67,8 @@ struct SimNode {
 }
 
 impl Fleet {
-    /// Joins all nodes and waits until each has a session. `progress` is told the number of those that have.
+    /// Joins all nodes and waits for their sessions. Calls `progress` with the number of ready
+    /// nodes.
     pub async fn start(
         config: FleetConfig,
         mut progress: impl FnMut(usize),
@@ -79,14 +79,14 @@ impl Fleet {
         let root = join::download_root(&manager, Some(&token.digest), &clock)
             .await
             .map_err(FleetError::Root)?;
-        let joining = Joining {
+        let context = JoinContext {
             config: &config,
             manager,
             root,
             clock,
         };
-        let nodes = futures::stream::iter(0..config.count).map(|number| joining.join(number));
-        let mut nodes = nodes.buffer_unordered(JOINING_MAX);
+        let nodes = futures::stream::iter(0..config.count).map(|number| context.join(number));
+        let mut nodes = nodes.buffer_unordered(MAX_CONCURRENT_JOINS);
         let mut fleet = Fleet {
             nodes: Vec::with_capacity(config.count),
         };
@@ -101,7 +101,7 @@ impl Fleet {
         self.nodes.iter().map(|node| node.id.as_str())
     }
 
-    /// Has every node give up its session and open another one, all at the same time.
+    /// Makes all nodes reopen their sessions at once.
     pub fn reconnect(&self) {
         for node in &self.nodes {
             node.executor.next_round();
@@ -109,25 +109,25 @@ impl Fleet {
         }
     }
 
-    /// Ends all sessions. The managers take the nodes as down after a while.
+    /// Closes all sessions. The managers mark the nodes down after the heartbeat timeout.
     pub async fn stop(self) {
         let stops = self.nodes.iter().map(|node| async {
-            // One that has ended by itself is stopped too.
+            // An agent that has already failed counts as stopped.
             let _ = node.agent.stop().await;
         });
         futures::future::join_all(stops).await;
     }
 }
 
-/// What nodes need for joining.
-struct Joining<'a> {
+/// The state shared by all joins.
+struct JoinContext<'a> {
     config: &'a FleetConfig,
     manager: Address,
     root: RootCa,
     clock: Clock,
 }
 
-impl Joining<'_> {
+impl JoinContext<'_> {
     async fn join(&self, number: usize) -> Result<SimNode, FleetError> {
         let name = format!("{}{number}", self.config.name);
         let security = self.identity(&name).await?;
@@ -139,13 +139,13 @@ impl Joining<'_> {
             node_id: String::new(),
             addr: self.config.join_addr.clone(),
         }]);
-        let (tls_info, seen) = watch::channel(Some(security.current().tls_info()));
+        let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
         let id = security.current().node_id().to_owned();
         let agent = Agent::start_simulated(SimAgentConfig {
             hostname: name.clone(),
             broker: Broker::remote_only(remotes, Arc::new(NodeDialer(security))),
             executor: executor.clone(),
-            tls_info: seen,
+            tls_info: tls_info_rx,
         });
         let ready = agent.ready().await;
         ready.map_err(|source| FleetError::Agent { name, source })?;
@@ -158,17 +158,17 @@ impl Joining<'_> {
     }
 
     async fn identity(&self, name: &str) -> Result<Arc<SecurityConfig>, FleetError> {
-        let applicant = JoinCredential::Token {
+        let credential = JoinCredential::Token {
             token: self.config.join_token.clone(),
             availability: Availability::Active as i32,
         };
         let obtained =
-            join::obtain_certificate(&self.manager, &self.root, &applicant, &self.clock).await;
+            join::obtain_certificate(&self.manager, &self.root, &credential, &self.clock).await;
         let obtained = obtained.map_err(|source| FleetError::Join {
             name: name.to_owned(),
             source,
         })?;
-        // The files are never written: that happens when something is renewed.
+        // Only a renewal would write to this directory.
         let dir = Path::new("");
         let key_file = Arc::new(KeyFile::new(dir, Kek::default()));
         let (root, clock) = (self.root.clone(), self.clock.clone());

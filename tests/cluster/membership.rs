@@ -77,7 +77,7 @@ fn a_manager_that_cannot_run_tasks_does_not_get_into_the_group() {
     assert!(!node.ready_or_ended());
     assert!(!node.wait_end().success());
     let said = node.drain().join("\n");
-    assert!(said.contains("the task executor cannot be used"), "{said}");
+    assert!(said.contains("cannot create the task executor"), "{said}");
     assert_eq!(raft_ids(&first).len(), 1);
 }
 

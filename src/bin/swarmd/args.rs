@@ -1,4 +1,4 @@
-//! The flags of `swarmd`. A flag whose part does not exist yet is refused by name, never ignored.
+//! Command-line flags. Unsupported flags are rejected by name, never ignored.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,18 +14,20 @@ use swarm_manager::identity::UnlockKey;
 const EXAMPLES: &str = "\
 Examples:
   swarmd dev
-      a throw-away cluster on this machine, to try things
+      Start a temporary one-node cluster
+  swarmd --wait-for-init --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
+      Pair with this host's Docker Engine and wait for `docker swarm init` or `join`
   swarmd --state-dir /var/lib/swarmd --advertise-remote-api 10.0.0.5
-      the first manager of a new cluster, or a restart of it
+      Create a cluster, or restart its first manager
   swarmd --join-addr 10.0.0.5 --join-token SWMTKN-1-...
-      a worker of that cluster
+      Join that cluster
   swarmd --backup-dir /var/backups/swarmd --backup-interval 6h --backup-keep 28
-      a manager that backs itself up four times a day and keeps a week
+      Back up every six hours and keep a week of backups
   swarmd --unlock-key-file /run/secrets/swarm.key
-      a locked manager; without its key it waits for `swarmctl unlock`";
+      Start a locked manager without waiting for `swarmctl unlock`";
 
 #[derive(Parser)]
-#[command(name = "swarmd", version, about = "A node of a Swarm cluster: worker, and manager when its role says so", after_help = EXAMPLES)]
+#[command(name = "swarmd", version, about = "Run a Swarm manager or worker", after_help = EXAMPLES)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Cli {
     #[command(flatten)]
@@ -35,34 +37,34 @@ pub struct Cli {
     #[command(flatten)]
     pub keys: KeyFlags,
     #[command(flatten)]
-    pub later: LaterFlags,
+    pub unsupported: UnsupportedFlags,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Start a throw-away one-node cluster on loopback addresses
+    /// Start a temporary one-node cluster on loopback
     #[command(after_help = "Example:\n  swarmd dev --state-dir ./try")]
     Dev {
-        /// Keep the state here instead of a temporary directory
+        /// State directory (default: a temporary directory)
         #[arg(short = 'd', long)]
         state_dir: Option<PathBuf>,
-        /// Control socket; in the state directory unless given
+        /// Control socket (default: control.sock in the state directory)
         #[arg(long)]
         listen_control_api: Option<PathBuf>,
         #[arg(short, long, value_enum, default_value_t)]
         log_level: LogLevel,
     },
-    /// Take the node out of its cluster: its tasks are removed, then everything it keeps
+    /// Leave the cluster, removing this node's tasks and state
     #[command(
-        after_help = "Example:\n  swarmd leave --state-dir /var/lib/swarmd\n\nRun it beside the running swarmd. The node stays listed as down until `swarmctl node rm`."
+        after_help = "Example:\n  swarmd leave --state-dir /var/lib/swarmd\n\nRun this while swarmd is running. The node stays listed as down until `swarmctl node rm`."
     )]
     Leave {
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
-        /// Also a manager that the others cannot do without, or tasks that cannot be removed
+        /// Leave even if the cluster would lose its quorum or tasks cannot be removed
         #[arg(short, long)]
         force: bool,
     },
@@ -101,12 +103,12 @@ impl LogLevel {
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum ExecutorName {
-    /// Tasks whose image is `host` run as supervised processes
+    /// Run tasks with the image `host` as supervised processes
     #[default]
     Process,
-    /// This node runs no tasks
+    /// Run no tasks
     None,
-    /// Tasks only take time, for load tests: see --sim
+    /// Simulate tasks, for load tests (see --sim)
     Sim,
 }
 
@@ -121,31 +123,31 @@ pub enum GossipMode {
 
 #[derive(Args)]
 pub struct NodeFlags {
-    /// How much to log: to standard error
+    /// Log level; logs go to standard error
     #[arg(short, long, value_enum, default_value_t)]
     pub log_level: LogLevel,
-    /// Log lines as JSON
+    /// Write logs as JSON
     #[arg(long)]
     pub log_json: bool,
-    /// Everything this node keeps
+    /// Directory for certificates, raft data and task state
     #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
     pub state_dir: PathBuf,
     /// Manager to join through, HOST[:PORT]
     #[arg(long)]
     pub join_addr: Option<String>,
-    /// Token that admits this node
+    /// Worker or manager join token
     #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
     pub join_token: Option<String>,
-    /// Host name to report instead of the machine's
+    /// Hostname to report (default: the system's; with --pair-engine, HOSTNAME-swarmd)
     #[arg(long)]
     pub hostname: Option<String>,
-    /// Address others reach this node at, an IP or an interface, with an optional port
+    /// Address to advertise to other nodes: an IP or interface, with an optional port
     #[arg(long)]
     pub advertise_remote_api: Option<String>,
-    /// Address to listen on for nodes of the cluster
+    /// Listen address for cluster traffic
     #[arg(long, default_value = "0.0.0.0:2377")]
     pub listen_remote_api: String,
-    /// Control socket
+    /// Control socket for swarmctl
     #[arg(long, default_value = DEFAULT_SOCKET)]
     pub listen_control_api: PathBuf,
     /// Group that may use the control socket
@@ -173,51 +175,50 @@ pub struct NodeFlags {
     /// Form one node with the Docker Engine at this socket, which runs the containers
     #[arg(long, value_name = "SOCKET", help_heading = "Docker", conflicts_with_all = ["executor", "generic_node_resources"])]
     pub pair_engine: Option<PathBuf>,
-    /// Address of the pages /metrics and /healthz, such as 127.0.0.1:9323
+    /// Listen address for /metrics and /healthz, such as 127.0.0.1:9323
     #[arg(long)]
     pub listen_metrics: Option<std::net::SocketAddr>,
-    /// What runs the tasks of this node
+    /// Task executor
     #[arg(long, value_enum, default_value_t)]
     pub executor: ExecutorName,
-    /// With --executor sim: how tasks behave, such as run=exp(10m), fail.start=0.1; repeatable
+    /// Task behaviour for --executor sim, such as run=exp(10m) or fail.start=0.1; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     pub sim: Vec<String>,
-    /// Memory file system for the files of tasks (default: /run/swarmd as root)
+    /// A tmpfs directory for task secrets and configs (default for root: /run/swarmd)
     #[arg(long)]
     pub task_tmpfs: Option<PathBuf>,
     /// Generic resources of this node, such as fpga=2,gpu=UUID1,gpu=UUID2
     #[arg(long)]
     pub generic_node_resources: Option<String>,
-    /// Availability of this node when it is added: active, pause or drain
+    /// Initial availability: active, pause or drain
     #[arg(long, default_value = "active")]
     pub availability: String,
     #[command(flatten)]
     pub network: NetworkFlags,
-    /// Length of a raft tick
+    /// Duration of a raft tick
     #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
     pub raft_tick: Duration,
-    /// Ticks between heartbeats of the leader
+    /// Heartbeat interval, in ticks
     #[arg(long, default_value_t = 1)]
     pub heartbeat_tick: u32,
-    /// Ticks without a leader before an election
+    /// Election timeout, in ticks
     #[arg(long, default_value_t = 10)]
     pub election_tick: u32,
-    /// Start although the raft log lost entries (this manager must be alone); says how many
+    /// Start a sole manager even though its raft log has lost entries
     #[arg(long)]
     pub accept_log_loss: bool,
-    /// The other managers are lost for good: go on with this one alone. Acts once, even if it is left in
-    /// place
+    /// Recover from quorum loss by making this the only manager. Applies once, even if the flag
+    /// stays set
     #[arg(long)]
     pub force_new_cluster: bool,
-    /// With --force-new-cluster: only say what it would do, and change nothing
+    /// Show what --force-new-cluster would do, without changing anything
     #[arg(long, requires = "force_new_cluster")]
     pub dry_run: bool,
-    /// With --force-new-cluster: drop the log entries of which it is not known whether they were committed,
-    /// instead of keeping them
+    /// With --force-new-cluster, drop log entries that are not known to be committed
     #[arg(long, requires = "force_new_cluster")]
     pub discard_uncommitted: bool,
-    /// Give up this manager's raft data, which is moved aside, and get a copy from the other managers. Acts
-    /// once, even if it is left in place
+    /// Quarantine the local raft data and fetch a new copy from the other managers. Applies once,
+    /// even if the flag stays set
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
     pub rejoin: bool,
     /// Join as a manager even if the cluster's managers are Docker Engines (for migrations)
@@ -261,29 +262,30 @@ impl NetworkFlags {
     }
 }
 
-/// Backups that a manager makes by itself.
+/// Scheduled backups.
 #[derive(Args)]
 #[command(next_help_heading = "Backups")]
 pub struct BackupFlags {
-    /// Directory of this manager's backups, outside the state directory; best on another disk
+    /// Backup directory, outside the state directory and preferably on another disk
     #[arg(long)]
     pub backup_dir: Option<PathBuf>,
-    /// Time from one backup to the next; 0s makes only those that `swarmctl backup create` asks for
+    /// Interval between backups; 0s disables the schedule
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
-    /// How many backups of this manager are kept; the oldest go when the next one made by itself has been read back
+    /// Number of backups to keep; older ones are deleted after a scheduled backup is verified
     #[arg(long, default_value_t = 7, requires = "backup_dir")]
     pub backup_keep: u32,
-    /// File with the passphrase that seals the backups; read for each of them
+    /// File with the passphrase that encrypts backups; read before each backup
     #[arg(long, requires = "backup_dir")]
     pub backup_passphrase_file: Option<PathBuf>,
 }
 
-/// The key that wraps the keys of a manager.
+/// The unlock key and its sources.
 #[derive(Args)]
 #[command(next_help_heading = "Autolock")]
 pub struct KeyFlags {
-    /// A new cluster locks its managers, with the unlock key if one is given; `swarmctl unlock-key` shows it
+    /// Enable autolock in a new cluster, with the given unlock key or a generated one (see
+    /// `swarmctl unlock-key`)
     #[arg(long)]
     pub autolock: bool,
     #[command(flatten)]
@@ -294,7 +296,7 @@ pub struct KeyFlags {
 }
 
 impl KeyFlags {
-    /// The unlock keys, if any were given.
+    /// Reads the unlock keys, if any were given.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         match &self.unlock_key_command {
             Some(command) => unlock::run(command),
@@ -303,9 +305,9 @@ impl KeyFlags {
     }
 }
 
-/// Flags of parts that do not exist yet.
+/// SwarmKit flags that are not supported.
 #[derive(Args)]
-pub struct LaterFlags {
+pub struct UnsupportedFlags {
     #[arg(long, hide = true)]
     external_ca: Vec<String>,
     #[arg(long, hide = true)]
@@ -313,12 +315,12 @@ pub struct LaterFlags {
 }
 
 impl Cli {
-    /// The first flag that is given although its part does not exist yet.
+    /// Returns the first unsupported flag or combination.
     pub fn unavailable(&self) -> Option<&'static str> {
-        let later = &self.later;
+        let unsupported = &self.unsupported;
         let given = [
-            (!later.external_ca.is_empty(), "--external-ca"),
-            (later.listen_debug.is_some(), "--listen-debug"),
+            (!unsupported.external_ca.is_empty(), "--external-ca"),
+            (unsupported.listen_debug.is_some(), "--listen-debug"),
             (
                 !self.node.sim.is_empty() && self.node.executor != ExecutorName::Sim,
                 "--sim without --executor sim",

@@ -1,18 +1,16 @@
-//! In builds for crash tests only: the process can be told to end, as by SIGKILL, or to hang at a named step of its
-//! work.
+//! Failpoints that kill or block the process, configured through the environment. Test builds only.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// `point:pass`: ends the process when it comes to this failpoint for the `pass`-th time, from 1.
+/// `POINT:N` sends SIGKILL when the failpoint is reached for the Nth time.
 const KILL_VARIABLE: &str = "SWARM_TEST_KILL_AT";
-/// `point:path`: whoever comes to this failpoint stays there for as long as the file exists.
+/// `POINT:PATH` blocks any thread at the failpoint while the file exists.
 const HOLD_VARIABLE: &str = "SWARM_TEST_HOLD_AT";
-/// Time between two looks at the file.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Arms the failpoints that the environment names, if it names any.
+/// Arms the failpoints named in the environment.
 pub fn arm() {
     arm_one(KILL_VARIABLE, |pass: usize| {
         let passes = AtomicUsize::new(0);
@@ -26,13 +24,13 @@ pub fn arm() {
     arm_one(HOLD_VARIABLE, |file: PathBuf| {
         move || {
             while file.exists() {
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
     });
 }
 
-/// Has an action done at the failpoint that a variable names, which depends on what the variable says behind it.
+/// Arms the failpoint in `variable` with an action built from the text after the last colon.
 fn arm_one<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
     variable: &str,
     action: impl FnOnce(T) -> A,
@@ -42,10 +40,10 @@ fn arm_one<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
     };
     let parts = text.rsplit_once(':');
     let Some((point, Ok(argument))) = parts.map(|(point, text)| (point, text.parse())) else {
-        eprintln!("{variable} cannot be read: {text}");
+        eprintln!("invalid {variable}: {text}");
         return;
     };
     if let Err(error) = fail::cfg_callback(point, action(argument)) {
-        eprintln!("{variable}: {point} cannot be armed: {error}");
+        eprintln!("{variable}: cannot arm {point}: {error}");
     }
 }

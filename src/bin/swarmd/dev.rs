@@ -1,4 +1,4 @@
-//! `swarmd dev`: a throw-away one-node cluster on this machine.
+//! `swarmd dev`: a temporary one-node cluster.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -18,15 +18,13 @@ use swarm_manager::node::daemon::{Daemon, DaemonConfig};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow::Result<()> {
-    // Removed when this function ends, so only a directory of our own making is.
-    let temporary = match state_dir {
-        Some(_) => None,
-        None => Some(tempfile::Builder::new().prefix("swarmd-dev-").tempdir()?),
-    };
-    let state_dir = match (&state_dir, &temporary) {
-        (Some(dir), _) => std::path::absolute(dir)?,
-        (None, Some(dir)) => dir.path().to_owned(),
-        (None, None) => return Ok(()),
+    let temporary;
+    let state_dir = match state_dir {
+        Some(dir) => std::path::absolute(dir)?,
+        None => {
+            temporary = tempfile::Builder::new().prefix("swarmd-dev-").tempdir()?;
+            temporary.path().to_owned()
+        }
     };
     let socket = control.unwrap_or_else(|| state_dir.join("control.sock"));
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
@@ -49,7 +47,7 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     daemon.run(|| Ok(Vec::new())).await
 }
 
-/// 2377 if it is free, else any free port.
+/// Returns the default port if it is free, or else any free port.
 fn free_port() -> anyhow::Result<u16> {
     let listener = TcpListener::bind(("127.0.0.1", DEFAULT_REMOTE_PORT))
         .or_else(|_| TcpListener::bind(("127.0.0.1", 0)))

@@ -1,4 +1,4 @@
-//! Which executor runs this node's tasks, from the flags.
+//! Selection of the task executor.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use swarm_manager::agent::exec::none::NoneExecutor;
 use swarm_manager::agent::exec::process::{ProcessConfig, ProcessExecutor};
 use swarm_manager::agent::exec::sim::{Capacity, Plan, SimExecutor};
 use swarm_manager::api::generic;
-use swarm_manager::node::{ExecutorMaker, ExecutorParts};
+use swarm_manager::node::{ExecutorFactory, ExecutorParts};
 
-/// How to make the executor that the flags ask for.
-pub fn maker(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
+/// Returns a factory for the executor that the flags select.
+pub fn factory(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     if flags.pair_engine.is_some() {
         return Ok(none());
     }
@@ -23,17 +23,17 @@ pub fn maker(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
     }
 }
 
-fn sim(settings: &[String]) -> anyhow::Result<ExecutorMaker> {
+fn sim(settings: &[String]) -> anyhow::Result<ExecutorFactory> {
     let executor = SimExecutor::new(Plan::with_settings(settings)?, Capacity::default());
     let executor = Arc::new(executor);
     Ok(Arc::new(move |_| Ok(executor.clone())))
 }
 
-fn none() -> ExecutorMaker {
+fn none() -> ExecutorFactory {
     Arc::new(|_| Ok(Arc::new(NoneExecutor)))
 }
 
-fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorMaker> {
+fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     let task_tmpfs = flags.task_tmpfs.clone();
     let generic_resources = match &flags.generic_node_resources {
         Some(text) => generic::parse(text).context("--generic-node-resources")?,

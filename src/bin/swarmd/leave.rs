@@ -1,4 +1,4 @@
-//! `swarmd leave`: asks the running node of a state directory to leave its cluster.
+//! `swarmd leave`: removes a node from its cluster.
 
 use std::path::Path;
 
@@ -16,44 +16,45 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     let channel = match connect::control_socket(&socket).await {
         Ok(channel) => channel,
         Err(error) if !force => bail!(
-            "no node that could leave runs in {} ({error}); start it first, or use --force to only \
-             erase what it keeps",
+            "no node is running in {} ({error}); start it first, or use --force to erase \
+             its state",
             state_dir.display()
         ),
         Err(_) => return erase(state_dir),
     };
-    let answer = NodeClient::new(channel)
+    let response = NodeClient::new(channel)
         .leave(LeaveNodeRequest { force })
         .await
         .map_err(|status| anyhow::anyhow!("{}", status.message()))?
         .into_inner();
     println!(
-        "Node {id} has left its cluster. On a manager, `swarmctl node rm {id}` removes it from the list.",
-        id = answer.node_id
+        "Node {id} left the cluster. To remove it from the node list, run `swarmctl node rm \
+         {id}` on a manager.",
+        id = response.node_id
     );
-    if answer.tasks_left > 0 {
+    if response.tasks_left > 0 {
         println!(
-            "{} tasks of it may still be running here.",
-            answer.tasks_left
+            "{} tasks may still be running on this host.",
+            response.tasks_left
         );
     }
     Ok(())
 }
 
-/// Erases the state of a node that does not run. One that is locked is moved aside, as when it runs.
+/// Erases the state of a stopped node, or quarantines it if the node is locked.
 fn erase(state_dir: &Path) -> anyhow::Result<()> {
     if !state_dir.is_dir() {
         bail!("there is no state directory at {}", state_dir.display());
     }
-    let state_dir = StateDir::open(state_dir).context("the node cannot be erased")?;
+    let state_dir = StateDir::open(state_dir).context("cannot erase the node")?;
     if let Some(path) = locked::erase_or_quarantine(&state_dir)? {
         println!(
-            "The node is locked: what it kept is in {} now, sealed as it was. Its tasks, if any, may still be running \
-             here.",
+            "The node is locked; its encrypted state was moved to {}. Its tasks may still \
+             be running.",
             path.display()
         );
         return Ok(());
     }
-    println!("Erased what the node kept. Its tasks, if any, may still be running here.");
+    println!("Erased the node's state. Its tasks may still be running.");
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! `swarmd`: a node of a Swarm cluster. Argument parsing, logging, signals; the node does the rest.
+//! `swarmd`: argument parsing, logging and signal handling around the node daemon.
 
-// Help texts write options as HOST[:PORT], which the documentation would take for a link.
+// Rustdoc mistakes HOST[:PORT] in help texts for a link.
 #![allow(rustdoc::broken_intra_doc_links)]
 
 mod args;
@@ -35,20 +35,20 @@ use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 
-/// Shortest time between two backups: each of them is read back.
+/// Every backup is verified, which takes time.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// What the command line parser ends with as well.
-const WRONG_USAGE: u8 = 2;
-const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>; `swarmctl cluster tokens` on a manager shows \
-                          those of the cluster, `swarmctl token create` makes another one.";
+/// The exit code that clap uses for usage errors.
+const EXIT_USAGE: u8 = 2;
+const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
+     tokens` or `swarmctl token create` on a manager.";
 
-/// Threads for the network and the services. The raft member and the applier have threads of their own.
+/// Tokio worker threads. The raft loop and the applier have their own threads.
 const WORKER_THREADS_MIN: usize = 2;
 
 fn main() -> ExitCode {
-    // The stores' engines create files with the default mode; nobody else is to read them. Whoever needs
-    // another mode asks for it: the control socket, the processes of tasks.
+    // RocksDB and raft-engine create files with the default mode; keep them private. Sockets and
+    // task processes set their own modes.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]
     crash::arm();
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
             eprintln!("Error: {}", causes(&error));
             if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
                 eprintln!("{TOKEN_HINT}");
-                return ExitCode::from(WRONG_USAGE);
+                return ExitCode::from(EXIT_USAGE);
             }
             ExitCode::FAILURE
         }
@@ -105,8 +105,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The threads of the network and the services are named `net`. The runtime starts them first; those
-/// that it starts later do what may block (long lists, small files) and are named so.
+/// Builds the runtime. Tokio starts its workers first, named `net`; later threads belong to the
+/// blocking pool.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
     let threads = threads.max(WORKER_THREADS_MIN);
@@ -119,10 +119,10 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         })
         .enable_all()
         .build()
-        .context("cannot start the network threads")
+        .context("cannot start the async runtime")
 }
 
-/// Logs go to standard error. `RUST_LOG` refines what the flag says.
+/// Sends logs to standard error. `RUST_LOG` overrides the level.
 fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
         .with_default_directive(level.directive().parse()?)
@@ -187,7 +187,7 @@ fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
     })
 }
 
-/// The node's configuration from the flags; everything that can be judged without starting is.
+/// Validates the flags and builds the node's configuration.
 fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
@@ -196,7 +196,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         bail!("--raft-tick must be longer than zero");
     }
     if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
-        bail!("--election-tick must be larger than --heartbeat-tick, and that at least 1");
+        bail!("--election-tick must be larger than --heartbeat-tick, which must be at least 1");
     }
     // Keeps hostnames unique where both nodes of a pair are listed.
     let paired_hostname = flags.pair_engine.is_some().then(|| {
@@ -210,7 +210,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         listen_remote: parse_listen("--listen-remote-api", &flags.listen_remote_api)?,
         availability: availability(&flags.availability)?,
         network: flags.network.config()?,
-        executor: executor::maker(&flags)?,
+        executor: executor::factory(&flags)?,
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,
         join_token: flags.join_token,
@@ -233,7 +233,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     })
 }
 
-/// Which backups the manager of this node makes by itself.
+/// Validates the backup flags.
 fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     let interval = flags.backup_interval;
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
@@ -246,7 +246,7 @@ fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
         std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
     };
     if let Some(path) = &flags.backup_passphrase_file {
-        // Found out now, not when the first backup is due.
+        // Fail at startup rather than at the first backup.
         read_passphrase(path)?;
     }
     Ok(BackupOptions {
@@ -266,7 +266,7 @@ fn availability(text: &str) -> anyhow::Result<Availability> {
     }
 }
 
-/// The numeric ID of a group that is given by name or number.
+/// Resolves a group name or number to its ID.
 fn group_id(group: &str) -> anyhow::Result<u32> {
     if let Ok(id) = group.parse() {
         return Ok(id);

@@ -30,7 +30,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Node;
 use super::NodeConfig;
-use super::leave::{self, LeaveError, NodeSocket};
+use super::error::LeaveError;
+use super::leave::{self, NodeSocket};
 use super::locked::{self, LockedServer};
 use crate::api::roles::Role;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
@@ -203,7 +204,7 @@ impl Daemon {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
         // Only the command line rearms a flag. Later starts in this process never have one.
-        for (flag, given) in super::one_shot_flags(&config) {
+        for (flag, given) in config.one_shot_flags() {
             if !given {
                 flag.rearm(&self.state_dir)?;
             }

@@ -1,0 +1,102 @@
+//! Node configuration.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::agent::exec::Executor;
+use crate::agent::exec::dependencies::Dependencies;
+use crate::agent::key::WorkerKey;
+use crate::api::network::NetworkConfig;
+use crate::api::types::node_spec::Availability;
+use crate::identity::{CaPassphrases, UnlockKey};
+use crate::services::admin::backups::BackupOptions;
+use crate::storage::safety::OneShotFlag;
+
+/// The configuration of a node.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The directory with the node's certificates, raft data and task database.
+    pub state_dir: PathBuf,
+    /// A manager to join through, as `HOST[:PORT]`. Without one, a new node creates a cluster.
+    pub join_addr: Option<String>,
+    /// The token that admits a new node.
+    pub join_token: Option<String>,
+    /// Overrides the system's hostname.
+    pub hostname: Option<String>,
+    /// The listen address of the manager's remote API.
+    pub listen_remote: SocketAddr,
+    /// The address announced to other nodes: an IP or interface, with an optional port.
+    pub advertise_remote: Option<String>,
+    /// The path of the manager's control socket.
+    pub control_socket: PathBuf,
+    /// The ID of a group that may use the control socket.
+    pub control_group: Option<u32>,
+    /// The listen address of `/metrics` and `/healthz`.
+    pub metrics: Option<SocketAddr>,
+    /// The initial availability of a new node.
+    pub availability: Availability,
+    /// Network settings, used only when this node creates a cluster.
+    pub network: NetworkConfig,
+    /// The duration of one raft tick.
+    pub raft_tick: Duration,
+    /// The leader's heartbeat interval, in ticks.
+    pub heartbeat_ticks: u32,
+    /// The election timeout, in ticks.
+    pub election_ticks: u32,
+    /// Allows a sole manager to start after its log has lost entries.
+    pub accept_log_loss: bool,
+    /// Allows joining a raft group of Docker Engine managers.
+    pub allow_engine_managers: bool,
+    /// Enables the gossip rendezvous.
+    pub gossip: bool,
+    /// Scheduled backups.
+    pub backups: BackupOptions,
+    /// Makes this node the only manager of its cluster.
+    pub force_new_cluster: bool,
+    /// With `force_new_cluster`, drops log entries that are not known to be committed.
+    pub discard_uncommitted: bool,
+    /// Quarantines the raft data and fetches a new copy from the other managers.
+    pub rejoin: bool,
+    /// Key-encryption settings.
+    pub keys: NodeKeys,
+    /// Creates the task executor.
+    pub executor: ExecutorFactory,
+}
+
+impl NodeConfig {
+    /// Returns each one-shot flag and whether it is given.
+    pub(super) fn one_shot_flags(&self) -> [(OneShotFlag, bool); 3] {
+        [
+            (OneShotFlag::ForceNewCluster, self.force_new_cluster),
+            (OneShotFlag::Rejoin, self.rejoin),
+            (OneShotFlag::AcceptLogLoss, self.accept_log_loss),
+        ]
+    }
+}
+
+/// The keys and passphrases that encrypt other keys.
+#[derive(Debug, Default, Clone)]
+pub struct NodeKeys {
+    /// Enables autolock in a new cluster, with `unlock_key` or a generated key.
+    pub autolock: bool,
+    /// The key of a locked manager.
+    pub unlock_key: Option<UnlockKey>,
+    /// The passphrases of the root CA key in the cluster object.
+    pub ca_passphrases: Arc<CaPassphrases>,
+}
+
+/// The arguments of an [`ExecutorFactory`].
+pub struct ExecutorParts {
+    pub node_id: String,
+    /// `<state directory>/worker`.
+    pub worker_dir: PathBuf,
+    pub worker_key: WorkerKey,
+    /// The secrets and configs assigned to this node.
+    pub dependencies: Arc<Dependencies>,
+}
+
+/// Creates the executor once the node has an identity. Called on every start of the node.
+pub type ExecutorFactory =
+    Arc<dyn Fn(ExecutorParts) -> anyhow::Result<Arc<dyn Executor>> + Send + Sync>;

@@ -1,0 +1,90 @@
+//! Node errors.
+
+use std::sync::Arc;
+
+use super::addresses::AddressError;
+use super::preflight::PreflightError;
+use crate::agent::AgentError;
+use crate::agent::key::KeyError;
+use crate::identity::enroll::start::StartError;
+use crate::identity::keys::key_file::KeyFileError;
+use crate::identity::tls::connect::ConnectError;
+use crate::manager::ManagerError;
+use crate::services::server::ServeError;
+use crate::storage::state_dir::StateDirError;
+
+/// An error that prevents a node from starting or stops it.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    #[error(transparent)]
+    Identity(#[from] StartError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error("cannot list the network interfaces: {0}")]
+    Interfaces(std::io::Error),
+    #[error(transparent)]
+    Listen(#[from] ServeError),
+    #[error("manager stopped: {0}")]
+    Manager(#[from] ManagerError),
+    #[error("cannot connect to the local control socket: {0}")]
+    Control(#[from] ConnectError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error("cannot read the list of managers: {0}")]
+    Remotes(std::io::Error),
+    #[error("agent stopped: {0}")]
+    Agent(#[from] AgentError),
+    #[error("cannot create the task executor: {0:#}")]
+    Executor(anyhow::Error),
+    #[error("cannot read the unlock key: {0:#}")]
+    UnlockKey(anyhow::Error),
+    #[error(transparent)]
+    WrongKey(#[from] WrongKey),
+    #[error("cannot generate credentials for the local sockets: {0}")]
+    EphemeralCredentials(String),
+    #[error(transparent)]
+    Preflight(#[from] PreflightError),
+    #[error("cannot drop the data key of the erased raft data: {0}")]
+    DataKey(KeyFileError),
+    #[error(transparent)]
+    Leave(#[from] LeaveError),
+    #[error("the node was interrupted")]
+    Interrupted,
+    #[error("{0}")]
+    Ended(Arc<NodeError>),
+}
+
+/// An error that prevents a node from leaving.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaveError {
+    #[error("cannot leave: the node is not fully started; try again, or use --force")]
+    NotRunning,
+    #[error("cannot demote this manager: {0}; use --force to leave anyway")]
+    Demotion(String),
+    #[error("demotion is still in progress after {0:?}; try again later, or use --force")]
+    DemotionTimeout(std::time::Duration),
+    #[error(
+        "cannot remove {0} tasks of this node; try again later, or use --force to abandon them"
+    )]
+    Tasks(usize),
+    #[error(
+        "cannot demote this manager: it is locked; run `swarmctl unlock`, or use --force to \
+         quarantine its encrypted state"
+    )]
+    Locked,
+    #[error(transparent)]
+    StateDir(StateDirError),
+}
+
+/// None of the given keys unlocks the node.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the unlock key is wrong: this manager needs the one that was valid at {written}, when \
+     it last wrote its key file; `swarmctl unlock-key` on a running manager shows the \
+     current one"
+)]
+pub struct WrongKey {
+    pub(super) written: String,
+}

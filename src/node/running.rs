@@ -1,0 +1,408 @@
+//! Startup and shutdown of a node: identity first, then the manager, then the agent.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use super::changes::ChangeHandler;
+use super::config::{ExecutorFactory, ExecutorParts, NodeConfig};
+use super::error::{LeaveError, NodeError};
+use super::preflight::{IdentityState, PreflightError};
+use super::remotes::{NodeDialer, NodeManagers};
+use super::supervisor::{RunningManager, Supervisor};
+use super::{addresses, leave, preflight};
+use crate::agent::connect::Broker;
+use crate::agent::exec::Executor;
+use crate::agent::exec::dependencies::Dependencies;
+use crate::agent::key::WorkerKey;
+use crate::agent::remotes::{Remote, SharedRemotes, load};
+use crate::agent::worker::Left;
+use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
+use crate::api::roles::Role;
+use crate::identity::enroll::renewal::Renewer;
+use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
+use crate::identity::{JoinToken, SecurityConfig};
+use crate::storage::quarantine;
+use crate::storage::state_dir::{StateDir, create_dir};
+
+/// A running node.
+pub struct Node {
+    agent: AgentHandle,
+    security: Arc<SecurityConfig>,
+    /// The manager, if one is running.
+    running: watch::Receiver<Option<RunningManager>>,
+    supervision: JoinHandle<()>,
+    /// The supervisor's fatal error.
+    failed: watch::Receiver<Option<Arc<NodeError>>>,
+    remotes: SharedRemotes,
+    /// Stops the supervisor, certificate renewal and other background tasks.
+    cancel: CancellationToken,
+    /// Holds the directory lock until all writers have stopped.
+    state_dir: Arc<StateDir>,
+}
+
+impl Node {
+    /// Locks the state directory, obtains an identity and starts the components for its role.
+    pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
+        let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        Node::start_in(config, state_dir, CancellationToken::new()).await
+    }
+
+    /// Starts a node in a locked state directory. `cancel` aborts a join that is in progress.
+    pub(super) async fn start_in(
+        config: NodeConfig,
+        state_dir: Arc<StateDir>,
+        cancel: CancellationToken,
+    ) -> Result<Node, NodeError> {
+        let (security, is_new) = cancel
+            .run_until_cancelled(checked_identity(&config, &state_dir))
+            .await
+            .ok_or(NodeError::Interrupted)??;
+        let worker_key = open_worker_key(&state_dir, &security)?;
+        let remotes = known_managers(&config, &state_dir, is_new)?;
+
+        // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
+        let runtime = TaskRuntime::new(config.executor.clone(), &state_dir, worker_key, &security)?;
+        let (running, manager_rx) = watch::channel(None);
+        let socket = config.control_socket.clone();
+        let node_id = security.current().node_id().to_owned();
+        let managers = NodeManagers::new(node_id, remotes.clone(), manager_rx.clone(), socket);
+        let renewer = Renewer::new(security.clone(), Arc::new(managers));
+        let renew = renewer.trigger();
+        let supervisor = Supervisor {
+            config: config.clone(),
+            state_dir: state_dir.clone(),
+            security: security.clone(),
+            remotes: remotes.clone(),
+            renew: renew.clone(),
+            renewals: renewer.outcome(),
+            running,
+            cancel: cancel.clone(),
+        };
+        supervisor.release_raft_data().await?;
+        let manager = match security.current().role() {
+            Role::Manager => Some(supervisor.start_first().await?),
+            Role::Worker => None,
+        };
+        fail::fail_point!("node::agent");
+        tokio::spawn(renewer.run(cancel.clone()));
+        let dialer = Arc::new(NodeDialer(security.clone()));
+        let broker = Broker::new(
+            remotes.clone(),
+            dialer,
+            local_channel(manager_rx.clone(), cancel.clone()),
+        );
+        let agent_settings = AgentSettings {
+            hostname: config.hostname.unwrap_or_default(),
+            // An existing member tries other managers if one belongs to a different cluster.
+            fail_if_untrusted: config.join_addr.is_some() && is_new,
+        };
+        let agent = start_agent(
+            agent_settings,
+            &state_dir,
+            runtime,
+            &security,
+            broker,
+            &cancel,
+        )
+        .await;
+        let agent = match agent {
+            Ok(agent) => agent,
+            Err(error) => {
+                cancel.cancel();
+                if let Some(manager) = manager {
+                    manager.stop().await?;
+                }
+                return Err(error);
+            }
+        };
+        let changes = ChangeHandler {
+            security: security.clone(),
+            renew,
+        };
+        tokio::spawn(changes.follow(agent.changes(), cancel.clone()));
+        let (failure, failed) = watch::channel(None);
+        let supervision = tokio::spawn(async move {
+            if let Err(error) = supervisor.run(manager).await {
+                failure.send_replace(Some(Arc::new(error)));
+            }
+        });
+        Ok(Node {
+            agent,
+            running: manager_rx,
+            supervision,
+            failed,
+            remotes,
+            security,
+            cancel,
+            state_dir,
+        })
+    }
+
+    /// Waits until the node is registered with a manager.
+    pub async fn ready(&self) -> Result<(), NodeError> {
+        Ok(self.agent.ready().await?)
+    }
+
+    /// Returns the node's credentials.
+    pub fn security(&self) -> &Arc<SecurityConfig> {
+        &self.security
+    }
+
+    /// Returns the local manager, if one is running.
+    pub fn manager(&self) -> Option<RunningManager> {
+        self.running.borrow().clone()
+    }
+
+    /// Waits until the agent or the manager fails.
+    pub async fn failed(&self) -> NodeError {
+        let mut failed = self.failed.clone();
+        let manager = async {
+            match failed.wait_for(Option::is_some).await {
+                Ok(failure) => failure.clone(),
+                // The supervisor stopped without an error.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            error = manager => error.map_or(NodeError::Interrupted, NodeError::Ended),
+            result = self.agent.ended() => match result {
+                Ok(()) => AgentError::Stopped.into(),
+                Err(error) => error.into(),
+            },
+        }
+    }
+
+    pub(super) fn watch_manager(&self) -> watch::Receiver<Option<RunningManager>> {
+        self.running.clone()
+    }
+
+    pub(super) fn watch_remotes(&self) -> watch::Receiver<Vec<Remote>> {
+        self.remotes.watch()
+    }
+
+    /// Demotes this node and waits until its manager has stopped. Does nothing on a worker.
+    pub(super) async fn demote(&self) -> Result<(), LeaveError> {
+        leave::demote(&self.security, &self.running).await
+    }
+
+    /// Removes the node's tasks, stops it and erases its state. Tasks that cannot be removed are an
+    /// error unless `force` is set, in which case their number is returned.
+    pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
+        let tasks_left = match self.agent.leave().await? {
+            Left::Clean => 0,
+            Left::Remaining(count) => count,
+        };
+        let state_dir = self.state_dir.clone();
+        if let Err(error) = self.stop_manager(Ok(())).await {
+            tracing::warn!(%error, "node did not stop cleanly");
+        }
+        if tasks_left > 0 && !force {
+            return Err(LeaveError::Tasks(tasks_left).into());
+        }
+        let wiped = tokio::task::spawn_blocking(move || leave::wipe(&state_dir)).await;
+        wiped.map_err(|_| NodeError::Interrupted)??;
+        Ok(tasks_left)
+    }
+
+    /// Stops the agent, then the manager. Tasks keep running.
+    pub async fn stop(self) -> Result<(), NodeError> {
+        let agent = self.agent.stop().await;
+        self.stop_manager(agent).await
+    }
+
+    /// Stops the manager and returns its error, or else the agent's.
+    async fn stop_manager(self, agent: Result<(), AgentError>) -> Result<(), NodeError> {
+        self.cancel.cancel();
+        self.supervision.await.map_err(|_| NodeError::Interrupted)?;
+        if let Some(error) = self.failed.borrow().clone() {
+            return Err(NodeError::Ended(error));
+        }
+        Ok(agent?)
+    }
+}
+
+/// Tracks the channel to the local manager. The sender stays open until `cancel` fires.
+fn local_channel(
+    mut running: watch::Receiver<Option<RunningManager>>,
+    cancel: CancellationToken,
+) -> watch::Receiver<Option<Channel>> {
+    let channel_of =
+        |running: &Option<RunningManager>| running.as_ref().map(|running| running.channel.clone());
+    let sender = watch::Sender::new(channel_of(&running.borrow_and_update()));
+    let receiver = sender.subscribe();
+    tokio::spawn(async move {
+        while let Some(Ok(())) = cancel.run_until_cancelled(running.changed()).await {
+            sender.send_replace(channel_of(&running.borrow_and_update()));
+        }
+        cancel.cancelled().await;
+    });
+    receiver
+}
+
+/// Loads or obtains the node's identity and checks the flags against it. Also returns whether the
+/// identity is new.
+async fn checked_identity(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+) -> Result<(Arc<SecurityConfig>, bool), NodeError> {
+    quarantine::resume(state_dir)?;
+    let pending = preflight::pending_flag(state_dir, config.one_shot_flags())?;
+    if !has_certificate(state_dir.path()) {
+        // Even a used flag must not create a new cluster in place of a missing one.
+        let given = config
+            .one_shot_flags()
+            .into_iter()
+            .find_map(|(flag, given)| given.then_some(flag));
+        if let Some(flag) = pending.or(given.filter(|_| config.join_addr.is_none()))
+            && !state_dir.has_raft_data()
+        {
+            let dir = config.state_dir.clone();
+            return Err(PreflightError::NoIdentity { flag, dir }.into());
+        }
+        return Ok((identity(config, state_dir).await?, true));
+    }
+    let security = identity(config, state_dir).await?;
+    if let Some(flag) = pending
+        && security.current().role() == Role::Worker
+    {
+        return Err(PreflightError::Worker(flag).into());
+    }
+    if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
+        let (addr, token) = (
+            addresses::with_default_port(addr),
+            JoinToken::parse(token).map_err(StartError::Token)?,
+        );
+        let state = preflight::check_token(state_dir, &security, &addr, &token, pending.is_none());
+        if state.await? == IdentityState::Quarantined {
+            return Ok((identity(config, state_dir).await?, true));
+        }
+    }
+    Ok((security, false))
+}
+
+async fn identity(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+) -> Result<Arc<SecurityConfig>, NodeError> {
+    let options = StartOptions {
+        join_addr: config.join_addr.clone(),
+        join_token: config.join_token.clone(),
+        availability: config.availability as i32,
+        force_new_cluster: config.force_new_cluster,
+        unlock_key: config.keys.unlock_key.clone(),
+        autolock: config.keys.autolock,
+        ca_passphrases: config.keys.ca_passphrases.clone(),
+        ..StartOptions::new(state_dir.path())
+    };
+    Ok(load_or_create(&options).await?)
+}
+
+/// Returns the managers to contact at startup.
+///
+/// `--join-addr` may stay in a unit file long after that manager is gone, so an existing member
+/// also keeps its saved list as a fallback.
+fn known_managers(
+    config: &NodeConfig,
+    state_dir: &StateDir,
+    is_new: bool,
+) -> Result<SharedRemotes, NodeError> {
+    let saved = || load(&state_dir.state_json());
+    let Some(addr) = &config.join_addr else {
+        let initial = match saved() {
+            Err(_) if config.force_new_cluster => Vec::new(),
+            list => list.map_err(NodeError::Remotes)?,
+        };
+        return Ok(SharedRemotes::new(initial));
+    };
+    let given = SharedRemotes::new([Remote {
+        node_id: String::new(),
+        addr: addresses::with_default_port(addr),
+    }]);
+    if !is_new {
+        // `--join-addr` is also the remedy for an unreadable list.
+        given.add_spare(saved().unwrap_or_default());
+    }
+    Ok(given)
+}
+
+/// Opens the agent's data key and ties its KEK to the node key's. Must run before any KEK change.
+fn open_worker_key(
+    state_dir: &StateDir,
+    security: &SecurityConfig,
+) -> Result<WorkerKey, NodeError> {
+    let worker_dir = state_dir.worker();
+    create_dir(&worker_dir)?;
+    let path = worker_dir.join("key");
+    let key_file = security.key_file();
+    let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
+    key_file.set_follower(key.follower(&path));
+    Ok(key)
+}
+
+/// The executor and the state that it shares with the agent.
+struct TaskRuntime {
+    worker_key: WorkerKey,
+    executor: Arc<dyn Executor>,
+    dependencies: Arc<Dependencies>,
+}
+
+impl TaskRuntime {
+    fn new(
+        factory: ExecutorFactory,
+        state_dir: &StateDir,
+        worker_key: WorkerKey,
+        security: &SecurityConfig,
+    ) -> Result<TaskRuntime, NodeError> {
+        let dependencies = Dependencies::new();
+        let executor = factory(ExecutorParts {
+            node_id: security.current().node_id().to_owned(),
+            worker_dir: state_dir.worker(),
+            worker_key: worker_key.clone(),
+            dependencies: dependencies.clone(),
+        });
+        Ok(TaskRuntime {
+            worker_key,
+            executor: executor.map_err(NodeError::Executor)?,
+            dependencies,
+        })
+    }
+}
+
+struct AgentSettings {
+    hostname: String,
+    fail_if_untrusted: bool,
+}
+
+async fn start_agent(
+    settings: AgentSettings,
+    state_dir: &StateDir,
+    runtime: TaskRuntime,
+    security: &Arc<SecurityConfig>,
+    broker: Broker,
+    cancel: &CancellationToken,
+) -> Result<AgentHandle, NodeError> {
+    let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
+    let mut credentials = security.subscribe();
+    let cancel = cancel.clone();
+    tokio::spawn(async move {
+        while let Some(Ok(())) = cancel.run_until_cancelled(credentials.changed()).await {
+            tls_info.send_replace(Some(credentials.borrow_and_update().tls_info()));
+        }
+    });
+    Ok(Agent::start(AgentConfig {
+        hostname: settings.hostname,
+        worker_dir: state_dir.worker(),
+        worker_key: runtime.worker_key,
+        state_file: state_dir.state_json(),
+        broker,
+        executor: runtime.executor,
+        dependencies: runtime.dependencies,
+        tls_info: tls_info_rx,
+        fail_if_untrusted: settings.fail_if_untrusted,
+    })
+    .await?)
+}
