@@ -1,4 +1,4 @@
-# `make demo` shows the main job; `make test` runs every test. Both install what they need (Debian).
+# `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
 
 CARGO ?= cargo
 # Nextest gives each test its own process and a time limit; plain `cargo test` works too.
@@ -12,7 +12,7 @@ help:
 	@echo "make test         every test, a tenth of the full counts (root for the Docker Engine tests)"
 	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts"
-	@echo "make bench        benchmarks, beside the disk's own sync rate"
+	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make lint         formatting, clippy, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"

@@ -1,5 +1,4 @@
-//! Addresses: what an operator gave is never replaced by what others see; machines that have moved; ports that are
-//! passed on.
+//! Advertised addresses, address changes and port forwarding.
 
 use crate::harness::group::Group;
 use crate::harness::members::{IDLE, create, group, id_of, status};
@@ -19,9 +18,9 @@ fn addresses(node: &Swarmd) -> Vec<String> {
     found
 }
 
-// All managers are seen as coming from one address that is not theirs; what they advertise stays.
+// All managers connect from one source address that none of them advertises.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_advertised_is_never_replaced_by_what_is_seen() {
+async fn observed_address_never_replaces_advertised_address() {
     let mut group = Group::start_apart(3).await;
     let before = addresses(&group.nodes[0]);
     for at in 0..3 {
@@ -33,10 +32,9 @@ async fn what_is_advertised_is_never_replaced_by_what_is_seen() {
     }
 }
 
-// A restored manager on a machine that has not the stored address advertises one that it has, or says which
-// there are to choose from. It never keeps the dead one.
+// If the stored address is not local, the manager picks a local one or lists the candidates.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_manager_does_not_keep_a_dead_address() {
+async fn restored_manager_drops_stale_address() {
     let mut old = Swarmd::start(IDLE);
     create(&old, "kept").await;
     let backups = old.dir.path().join("backups");
@@ -53,7 +51,7 @@ async fn a_restored_manager_does_not_keep_a_dead_address() {
         .output()
         .expect("swarm-db runs");
     assert!(restored.status.success(), "{restored:?}");
-    // The last flag that names the address counts: any interface, so that one has to be chosen.
+    // The last address flag wins. A wildcard forces the manager to pick an address.
     let mut command = new.command();
     let arguments: Vec<String> = command
         .get_args()
@@ -90,10 +88,9 @@ async fn a_restored_manager_does_not_keep_a_dead_address() {
     new.extra.clear();
 }
 
-// A worker that joined through a passed-on port is told the advertised addresses; when all was cut it finds
-// its managers again as soon as one of them can be reached.
+// The worker learns the advertised addresses, and reconnects once any manager is reachable.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_behind_a_passed_on_port_comes_back() {
+async fn worker_behind_forwarded_port_reconnects() {
     let manager = Swarmd::start(IDLE);
     let network = Network::new();
     let worker_number = 1;
@@ -107,14 +104,15 @@ async fn a_worker_behind_a_passed_on_port_comes_back() {
     worker.spawn();
     tokio::task::block_in_place(|| worker.wait_ready());
     let id = id_of(&worker);
-    // It is told the addresses with its first session, and keeps them a moment later.
+    // The worker persists the addresses shortly after its first session starts.
     tokio::task::block_in_place(|| {
         let kept = worker.state_dir().join("state.json");
         wait_for("the worker keeps the manager's address", SOON, || {
             let list = std::fs::read_to_string(&kept).unwrap_or_default();
-            match list.contains(&manager.remote()) {
-                true => Ok(()),
-                false => Err(list),
+            if list.contains(&manager.remote()) {
+                Ok(())
+            } else {
+                Err(list)
             }
         });
     });
@@ -128,17 +126,18 @@ async fn a_worker_behind_a_passed_on_port_comes_back() {
         manager.restart();
         wait_for("the worker is back", SOON, || {
             let record = manager.ctl_json(&["node", "inspect", &id]);
-            match record["status"]["state"] == "READY" {
-                true => Ok(()),
-                false => Err(record["status"].to_string()),
+            if record["status"]["state"] == "READY" {
+                Ok(())
+            } else {
+                Err(record["status"].to_string())
             }
         });
     });
 }
 
-// An address that this machine has not is told at the start, with those that it has.
+// The message also lists the local addresses.
 #[test]
-fn an_address_that_is_not_here_is_told() {
+fn non_local_address_is_reported_at_startup() {
     let nobody = format!("192.0.2.1:{}", free_port());
     let mut node = Swarmd::prepare(&[IDLE, &["--advertise-remote-api", &nobody]].concat());
     node.spawn();

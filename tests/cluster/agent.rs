@@ -1,4 +1,4 @@
-//! Tasks of a node whose `swarmd` is killed: they go on, and what became of them is not lost.
+//! Tasks and their exit statuses survive a `swarmd` crash.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -25,7 +25,7 @@ fn create(node: &Swarmd, name: &str, script: &str) {
     ]);
 }
 
-/// Waits until the one task of a service is in a state; returns the task.
+/// Waits until the service's only task reaches `state`, and returns the task.
 fn wait_state(node: &Swarmd, name: &str, state: &str) -> serde_json::Value {
     wait_for(&format!("{name} is {state}"), SOON, || {
         let tasks = node.ctl_json(&["service", "ps", "--all", name]);
@@ -43,7 +43,7 @@ fn starts(marks: &Path) -> usize {
 }
 
 #[test]
-fn a_killed_agent_finds_its_tasks_again() {
+fn killed_agent_reattaches_to_its_tasks() {
     let mut node = Swarmd::start(&[]);
     let path = |name: &str| node.dir.path().join(name);
     let (stays, ends) = (path("stays"), path("ends"));
@@ -93,7 +93,7 @@ fn a_killed_agent_finds_its_tasks_again() {
     assert_eq!((starts(&stays), starts(&ends)), (1, 1), "started once");
     assert!(Path::new("/proc").join(pid.trim()).exists(), "untouched");
 
-    // What is removed ends.
+    // Removing the service stops the task.
     node.ctl(&["service", "rm", "stays"]);
     wait_for("the program is gone", SOON, || {
         if Path::new("/proc").join(pid.trim()).exists() {

@@ -1,8 +1,7 @@
-//! The remote port of a running manager against callers who are not who they should be: each is refused
-//! with the specified error, the manager goes on serving, and nothing is written.
+//! Unauthorized callers on the remote port get the specified error, write nothing, and do not
+//! disrupt the manager.
 //!
-//! The manager belongs to a CA whose key the test holds, so that it can show certificates that a cluster
-//! would never issue.
+//! The test holds the CA key, so it can present certificates that a cluster would never issue.
 
 use crate::harness::authority::{Authority, Identity, Tls, handshake};
 use crate::harness::swarmd::Swarmd;
@@ -24,24 +23,24 @@ use swarm_manager::identity::pki::private_key::PrivateKey;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// Life of the certificates of the test's CA is 90 days; this is longer ago.
+/// Exceeds the test CA's 90-day certificate lifetime.
 const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
-/// Clients that connect and say nothing, and what they may cost another client.
+/// The number of idle connections, and the latency they may add for another client.
 const SILENT_CLIENTS: usize = 100;
 const SILENCE_COST_MAX: Duration = Duration::from_millis(100);
-/// How long a silent client may stay: the deadline of a handshake, and some time to be scheduled.
+/// The handshake timeout plus scheduling slack.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Wrong tokens from one address before it is not listened to for a minute.
+/// Invalid tokens allowed per address before it is blocked for a minute.
 const WRONG_TOKENS_MAX: usize = 10;
 
-/// Each version that is spoken, alone.
+/// Each supported TLS version on its own.
 static TLS_VERSIONS: [&[&SupportedProtocolVersion]; 2] = [&[&TLS12], &[&TLS13]];
 
-/// A manager of the test's CA.
+/// A manager whose certificate comes from the test CA.
 struct Manager {
     node: Swarmd,
     authority: Authority,
-    /// Where the object store was before anybody strange called.
+    /// The applied index before any unauthorized call.
     applied: u64,
 }
 
@@ -83,7 +82,7 @@ impl Manager {
         handshake(&self.node.remote(), config).await
     }
 
-    /// Nothing was written, and those who belong here are served.
+    /// Asserts that nothing was written and that authorized callers are still served.
     async fn assert_undisturbed(&self) {
         assert_eq!(self.applied().await, self.applied, "something was written");
         let manager = self.authority.issue(Role::Manager);
@@ -95,7 +94,7 @@ impl Manager {
     }
 }
 
-/// Calls any method with an empty message; its refusal does not depend on what it is asked.
+/// Calls a method with an empty request. Authorization does not depend on the body.
 async fn call(channel: &Channel, path: &'static str) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.expect("a connection");
@@ -113,7 +112,7 @@ fn assert_denied(result: Result<(), Status>, text: &str, what: &str) {
     assert_eq!(seen, (Code::PermissionDenied, text), "{what}");
 }
 
-/// The text for a direct caller.
+/// Returns the error message for a call that was not forwarded.
 fn unauthorized(reason: &str) -> String {
     let nested = format!("rpc error: code = PermissionDenied desc = {reason}");
     format!("Permission denied: unauthorized peer role: {nested}")
@@ -124,7 +123,7 @@ const NOT_A_MANAGER: &str =
     "Permission denied: remote certificate not part of OUs: [swarm-manager]";
 
 #[tokio::test]
-async fn every_method_is_closed_to_those_who_may_not_call_it() {
+async fn every_method_rejects_unauthorized_callers() {
     let mut manager = Manager::start().await;
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
@@ -142,7 +141,7 @@ async fn every_method_is_closed_to_those_who_may_not_call_it() {
         }
     }
     assert!(closed.len() > 50, "only {} methods", closed.len());
-    // It is on record who called what, from where, and why that was refused.
+    // The log records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
     let line = manager.node.seen.last().expect("a line");
     for part in [closed[0].path, "127.0.0.1", NO_CERTIFICATE] {
@@ -165,7 +164,7 @@ async fn every_method_is_closed_to_those_who_may_not_call_it() {
         "another cluster",
     );
 
-    // What is open to everyone stays open.
+    // Public methods remain accessible.
     let root = CaClient::new(anonymous)
         .get_root_ca_certificate(GetRootCaCertificateRequest {})
         .await
@@ -175,8 +174,7 @@ async fn every_method_is_closed_to_those_who_may_not_call_it() {
 }
 
 #[tokio::test]
-async fn nobody_but_a_manager_passes_on_calls_of_others() {
-    // 02-A15, the part of a leader
+async fn only_managers_may_forward_calls() {
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
     let forged = || {
@@ -203,7 +201,7 @@ async fn nobody_but_a_manager_passes_on_calls_of_others() {
 }
 
 #[tokio::test]
-async fn bad_certificates_end_the_handshake() {
+async fn bad_certificates_fail_the_handshake() {
     let manager = Manager::start().await;
     let now = SystemTime::now();
     let own = &manager.authority;
@@ -211,7 +209,7 @@ async fn bad_certificates_end_the_handshake() {
     let foreign = Authority::new().issue_for(Role::Manager, "node", &own.cluster_id, now);
     let expired = own.issue_for(Role::Manager, "node", &own.cluster_id, now - LONG_AGO);
     let early = own.issue_for(Role::Manager, "node", &own.cluster_id, now + LONG_AGO);
-    // A foreign root has the same name as ours, so it is its signature that does not fit.
+    // The foreign root has the same subject as ours, so the signature check is what fails.
     for versions in TLS_VERSIONS {
         let how = Tls {
             versions,
@@ -234,7 +232,7 @@ async fn bad_certificates_end_the_handshake() {
         let refused = manager.handshake(&good, &http1).await;
         assert_eq!(refused, Err(AlertDescription::NoApplicationProtocol));
     }
-    // The same offer as TLS 1.2 gets an answer, as TLS 1.1 a refusal.
+    // The same ClientHello is accepted as TLS 1.2 and rejected as TLS 1.1.
     let remote = manager.node.remote();
     assert_eq!(offer(&remote, [3, 3]).first(), Some(&HANDSHAKE));
     let refusal = offer(&remote, [3, 2]);
@@ -244,11 +242,11 @@ async fn bad_certificates_end_the_handshake() {
     manager.assert_undisturbed().await;
 }
 
-/// Types of TLS records.
+/// TLS record types.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 
-/// Offers a connection in one version of TLS, 1.2 at most, and returns the first record of the answer.
+/// Sends a ClientHello for `version` (at most TLS 1.2) and returns the first response record.
 fn offer(remote: &str, version: [u8; 2]) -> Vec<u8> {
     const CLIENT_HELLO: u8 = 1;
     let extensions: [&[u8]; 4] = [
@@ -283,8 +281,7 @@ fn offer(remote: &str, version: [u8; 2]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_removed_node_is_shut_out() {
-    // 02-A16, the part of a leader; 05-A1
+async fn removed_node_is_denied() {
     let mut manager = Manager::start().await;
     let (node_id, _) = join(&manager, &manager.node.token("worker"))
         .await
@@ -310,7 +307,7 @@ async fn a_removed_node_is_shut_out() {
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
     let text = unauthorized(&reason);
     for channel in channels {
-        // The connection that was open is of no use any more, nor is a new one.
+        // Both existing and new connections are denied.
         let path = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
         assert_denied(call(&channel, path).await, &text, "an open connection");
     }
@@ -321,7 +318,7 @@ async fn a_removed_node_is_shut_out() {
     manager.assert_undisturbed().await;
 }
 
-/// Asks for a certificate with a token, as a new node does; returns the node's ID.
+/// Requests a certificate with a join token, as a new node does.
 async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Status> {
     let key = PrivateKey::generate().expect("a key");
     let csr = signing_request(&key).expect("a request");
@@ -337,8 +334,7 @@ async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Statu
 }
 
 #[tokio::test]
-async fn a_wrong_token_makes_no_node_and_cannot_be_guessed() {
-    // 02-A10, the refusals
+async fn wrong_tokens_are_rejected_and_rate_limited() {
     let manager = Manager::start().await;
     let right = manager.node.token("manager");
     let mut wrong = right.clone();
@@ -360,7 +356,7 @@ async fn a_wrong_token_makes_no_node_and_cannot_be_guessed() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_large_is_refused() {
+async fn oversized_message_is_rejected() {
     let manager = Manager::start().await;
     let identity = manager.authority.issue(Role::Manager);
     let request = || CreateConfigRequest {
@@ -383,7 +379,7 @@ async fn a_message_that_is_too_large_is_refused() {
         "{status:?}"
     );
 
-    // Whoever may not call at all is told that, whatever the size.
+    // Authorization is checked before size.
     let worker = manager.authority.issue(Role::Worker);
     let mut control = ControlClient::new(manager.dial(Some(&worker)).await);
     let result = control.create_config(request()).await.map(|_| ());
@@ -392,7 +388,7 @@ async fn a_message_that_is_too_large_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_clients_delay_nobody_and_are_dropped() {
+async fn idle_connections_time_out_without_delaying_others() {
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
     let alone = quickest_handshake(&manager, &worker).await;
@@ -401,7 +397,7 @@ async fn silent_clients_delay_nobody_and_are_dropped() {
         .map(|number| {
             let mut stream = TcpStream::connect(manager.node.remote()).expect("a connection");
             if number % 2 == 0 {
-                // Half of them begin a handshake and then say no more.
+                // Half of the clients stall in mid-handshake.
                 stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("a write");
             }
             stream
@@ -428,7 +424,7 @@ async fn silent_clients_delay_nobody_and_are_dropped() {
     manager.assert_undisturbed().await;
 }
 
-/// The quickest of some handshakes: what they need at least, without the machine's other work.
+/// Returns the fastest of several handshakes, to filter out scheduling noise.
 async fn quickest_handshake(manager: &Manager, identity: &Identity) -> Duration {
     let mut quickest = Duration::MAX;
     for _ in 0..5 {

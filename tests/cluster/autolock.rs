@@ -1,4 +1,4 @@
-//! Locked managers: what they need to start, what they say until they have it, and how a group changes its key.
+//! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
 use crate::harness::members::{IDLE, create, group, id_of, status, wait_whole};
 use crate::harness::swarmd::Swarmd;
@@ -11,7 +11,7 @@ use swarm_manager::api::types::HealthCheckRequest;
 use swarm_manager::api::types::health_client::HealthClient;
 use swarm_manager::identity::{DekHeaders, Kek, KeyText, UnlockKey};
 
-/// What everybody is told who asks a locked manager for anything.
+/// The error that a locked manager returns for any request.
 const LOCKED: &str = "node is locked, and needs a valid unlock key";
 
 fn key_file(node: &Swarmd) -> String {
@@ -36,13 +36,13 @@ fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
     text.deks(&kek).expect("data keys")
 }
 
-/// The unlock key that a manager shows.
+/// Returns the unlock key that a manager reports.
 fn shown_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
     let shown = node.ctl_json(&[&["unlock-key"], args].concat());
     UnlockKey::parse(shown["unlockKey"].as_str().expect("a key")).expect("a key")
 }
 
-/// Locks the managers and waits until these have done it.
+/// Enables autolock and waits until `nodes` have encrypted their key files.
 pub fn lock(nodes: &[Swarmd]) -> UnlockKey {
     nodes[0].ctl(&["cluster", "update", "--autolock=true"]);
     let key = shown_key(&nodes[0], &[]);
@@ -52,14 +52,15 @@ pub fn lock(nodes: &[Swarmd]) -> UnlockKey {
 
 fn wait_opened_by(nodes: &[Swarmd], key: &UnlockKey) {
     wait_for("the managers follow the unlock key", SOON, || {
-        match nodes.iter().all(|node| opens(node, key)) {
-            true => Ok(()),
-            false => Err("not all".to_owned()),
+        if nodes.iter().all(|node| opens(node, key)) {
+            Ok(())
+        } else {
+            Err("not all".to_owned())
         }
     });
 }
 
-/// A file with an unlock key; returns the flags that name it.
+/// Writes `key` to a file and returns the flags that refer to it.
 pub fn key_flags(node: &Swarmd, key: &UnlockKey) -> [String; 2] {
     let path = node.dir.path().join("unlock.key");
     std::fs::write(&path, format!("{}\n", key.text().as_str())).expect("a file");
@@ -84,14 +85,14 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
     child.wait_with_output().expect("an end")
 }
 
-/// Everything that must never be written, in the forms it could have.
+/// Secrets that must never be logged, in each possible encoding.
 struct Needles(Vec<(String, Vec<u8>)>);
 
 impl Needles {
     fn add(&mut self, name: &str, secret: &[u8]) {
         let base64 = data_encoding::BASE64_NOPAD.encode(secret);
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-        // As a list of numbers, and as text with escapes.
+        // Debug formats: a byte list and an escaped string.
         let list = format!("{:?}", &secret[..secret.len().min(12)]);
         let list = list.trim_matches(['[', ']']).to_owned();
         let escaped: String = secret.escape_ascii().take(24).map(char::from).collect();
@@ -120,10 +121,9 @@ impl Needles {
     }
 }
 
-/// One manager through everything that has to do with its keys, at trace level: nothing secret is written.
-// 02-A20 02-A21 02-A22 02-A36 P058 P060
+/// Runs every key operation at trace level and checks that no secret is logged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_manager_through_its_life() {
+async fn locked_manager_lifecycle_logs_no_secrets() {
     let passphrase = "needle-of-the-root";
     let mut node = Swarmd::prepare(&["--executor", "none", "--log-level", "trace"]);
     let variables = [("SWARM_ROOT_CA_PASSPHRASE", passphrase)];
@@ -137,7 +137,7 @@ async fn a_locked_manager_through_its_life() {
     needles.add("the first data key", plain.as_bytes());
     let id = id_of(&node);
 
-    // Locking: the key file, and the data key that was in clear.
+    // Locking encrypts the key file and rotates the data key, which was stored in plaintext.
     let begin = Instant::now();
     node.ctl(&["cluster", "update", "--autolock"]);
     let key = shown_key(&node, &[]);
@@ -147,9 +147,10 @@ async fn a_locked_manager_through_its_life() {
             let deks = data_keys(&node, Some(&key));
             !deks.rotation_due() && deks.current.as_ref() != Some(&plain)
         };
-        match is_done {
-            true => Ok(()),
-            false => Err(key_file(&node).lines().take(5).collect()),
+        if is_done {
+            Ok(())
+        } else {
+            Err(key_file(&node).lines().take(5).collect())
         }
     });
     eprintln!("locked, with another data key, after {:?}", begin.elapsed());
@@ -160,7 +161,7 @@ async fn a_locked_manager_through_its_life() {
     let refused = unlock(&node, &key.text());
     assert!(error_of(&refused).contains("not locked"));
 
-    // Without its key it stays up, and says why it does nothing.
+    // Without the key, the process stays up and reports that it is locked.
     log.extend_from_slice(node.drain());
     node.kill();
     node.spawn();
@@ -184,7 +185,7 @@ async fn a_locked_manager_through_its_life() {
         "{refused}"
     );
 
-    // Malformed, wrong, right.
+    // A malformed key, a wrong key, then the correct key.
     assert!(error_of(&unlock(&node, "SWMKEY")).contains("invalid key string"));
     let other = UnlockKey::generate().expect("a key");
     let refused = error_of(&unlock(&node, &other.text()));
@@ -195,7 +196,7 @@ async fn a_locked_manager_through_its_life() {
     assert_eq!(id_of(&node), id);
     node.ctl(&["service", "ls"]);
 
-    // A wrong key that was given ends the start; a right one may come from a command.
+    // A wrong key fails startup. The key can also come from a command.
     log.extend_from_slice(node.drain());
     assert!(node.stop().0.success());
     let output = node.command().args(key_flags(&node, &other)).output();
@@ -205,7 +206,7 @@ async fn a_locked_manager_through_its_life() {
     let [_, file] = key_flags(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.extra.extend(flags);
-    // The other passphrase comes at the same time: the next leader changes it.
+    // Also supply a new CA passphrase, which the next leader applies.
     let changed = "needle-of-another-root";
     needles.add("the next passphrase", changed.as_bytes());
     node.variables = vec![
@@ -215,17 +216,20 @@ async fn a_locked_manager_through_its_life() {
     node.restart();
     let state = node.ctl_json(&["cluster", "rotate-kek"]);
     assert_eq!(state["protection"], "current", "{state}");
-    // And certificates are issued with it.
+    // The CA still issues certificates.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
     let worker = Swarmd::start(&[&join[..], IDLE].concat());
     assert!(!is_locked(&worker));
 
-    // Not locked any more: the data key stays, and a key that is still given does no harm.
+    // Disabling autolock keeps the data key. A leftover unlock key is ignored.
     node.ctl(&["cluster", "update", "--autolock=false"]);
-    wait_for("a key file in clear", SOON, || match is_locked(&node) {
-        true => Err("locked".to_owned()),
-        false => Ok(()),
+    wait_for("a key file in clear", SOON, || {
+        if is_locked(&node) {
+            Err("locked".to_owned())
+        } else {
+            Ok(())
+        }
     });
     assert_eq!(data_keys(&node, None).current, Some(locked_dek));
     log.extend_from_slice(node.drain());
@@ -237,13 +241,12 @@ async fn a_locked_manager_through_its_life() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
-/// A locked group: newcomers, workers, managers that were away, and the last survivor.
-// 02-A23 02-A35 P056 P058 P059
+/// Covers joining managers, workers, offline managers and the last survivor.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_group_changes_its_key_and_is_recovered() {
+async fn locked_cluster_rotates_key_and_recovers() {
     let mut nodes = group(2);
     let first = lock(&nodes);
-    // A newcomer's key is never in clear.
+    // A joining manager never stores its key in plaintext.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let mut third =
         Swarmd::prepare(&[&["--join-addr", &address, "--join-token", &token][..], IDLE].concat());
@@ -259,13 +262,13 @@ async fn a_locked_group_changes_its_key_and_is_recovered() {
     wait_whole(&nodes);
     create(&nodes[0], "kept").await;
 
-    // One is away while the key changes, and needs the former one.
+    // A manager that is down during the rotation needs the previous key.
     nodes[2].kill();
     let second = shown_key(&nodes[0], &["--rotate"]);
     assert_ne!(first, second);
     wait_opened_by(&nodes[..2], &second);
     assert!(opens(&nodes[2], &first));
-    // It even joins anew, and takes over what the group has now.
+    // It rejoins and adopts the current key.
     let flags = key_flags(&nodes[2], &first);
     nodes[2].extra.extend(flags);
     nodes[2].extra.push("--rejoin".to_owned());
@@ -274,26 +277,32 @@ async fn a_locked_group_changes_its_key_and_is_recovered() {
     wait_opened_by(&nodes, &second);
     wait_whole(&nodes);
 
-    // The lock is taken off while one is away: that one needs its key once more, and none from then on.
+    // A manager that is down when autolock is disabled needs its key one last time.
     nodes[2].kill();
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
     key_flags(&nodes[2], &second);
     nodes[2].restart();
-    wait_for("a key file in clear", SOON, || match is_locked(&nodes[2]) {
-        true => Err("locked".to_owned()),
-        false => Ok(()),
+    wait_for("a key file in clear", SOON, || {
+        if is_locked(&nodes[2]) {
+            Err("locked".to_owned())
+        } else {
+            Ok(())
+        }
     });
     let second = lock(&nodes);
 
-    // A demoted manager is not locked any more.
+    // Demotion unlocks the node.
     let id = id_of(&nodes[2]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
-    wait_for("a worker's key file", SOON, || match is_locked(&nodes[2]) {
-        true => Err("locked".to_owned()),
-        false => Ok(()),
+    wait_for("a worker's key file", SOON, || {
+        if is_locked(&nodes[2]) {
+            Err("locked".to_owned())
+        } else {
+            Ok(())
+        }
     });
 
-    // The majority is lost. A wrong key changes nothing; without one the recovery waits for it.
+    // Quorum is lost. A wrong key changes nothing, and without a key recovery waits for one.
     nodes[1].kill();
     nodes[0].kill();
     let before = key_file(&nodes[0]);
@@ -328,7 +337,7 @@ async fn a_locked_group_changes_its_key_and_is_recovered() {
     assert!(opens(&survivor, &second));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
-    // A backup is locked as the manager was, and needs the same key to be restored and started.
+    // Restoring and starting a backup needs the manager's unlock key.
     let backups = survivor.dir.path().join("backups");
     survivor.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     let mut backup = std::fs::read_dir(&backups).expect("a directory");
@@ -355,7 +364,7 @@ async fn a_locked_group_changes_its_key_and_is_recovered() {
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
     assert!(opens(&restored, &second));
 
-    // Who is locked and has no key can leave, and what it kept is still there, sealed.
+    // A locked manager can leave without its key. Its data is kept, still encrypted.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let left = leave(&survivor, &["--force"]);
@@ -366,14 +375,14 @@ async fn a_locked_group_changes_its_key_and_is_recovered() {
     assert_eq!(aside.count(), 1);
 }
 
-/// A wrong key ends the start, so that a manager whose key is lost does not run when it is to leave.
+/// A wrong key fails startup, so a manager whose key is lost must be able to leave offline.
 #[test]
-fn a_locked_manager_that_is_stopped_leaves_and_can_still_be_opened() {
+fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let mut nodes = vec![Swarmd::start(IDLE)];
     let key = lock(&nodes);
     let node = &mut nodes[0];
     node.stop();
-    // The second time nobody is there any more who could leave.
+    // The second attempt finds no node.
     for _ in 0..2 {
         let left = leave(node, &["--force"]);
         assert!(left.status.success(), "{left:?}");
@@ -388,10 +397,10 @@ fn a_locked_manager_that_is_stopped_leaves_and_can_still_be_opened() {
     assert!(aside.join("raft/db").is_dir());
 }
 
-/// Killed at any moment around a change of its unlock key, a manager opens with exactly one of the two, and goes
-/// over to the new one.
+/// After a crash during rotation, exactly one of the two keys unlocks the manager, which then
+/// switches to the new key.
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_while_the_unlock_key_changes() {
+async fn crash_during_unlock_key_rotation() {
     let mut nodes = vec![Swarmd::start(IDLE)];
     let mut old = lock(&nodes);
     let node = &mut nodes[0];
@@ -403,7 +412,7 @@ async fn killed_while_the_unlock_key_changes() {
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
         node.kill();
         assert_ne!(opens(node, &old), opens(node, &new), "round {round}");
-        // Both in one file: whoever does not know which it is need not find out.
+        // The file may hold both keys, so the operator need not know which one applies.
         let both = format!("{}\n{}\n", old.text().as_str(), new.text().as_str());
         std::fs::write(node.dir.path().join("unlock.key"), both).expect("a file");
         node.restart();

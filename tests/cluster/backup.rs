@@ -1,4 +1,4 @@
-//! Backups of running managers, and what is restored from them.
+//! Online backup and restore.
 
 use crate::harness::members;
 use crate::harness::mounts::SmallDisk;
@@ -13,7 +13,7 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use tonic::transport::Channel;
 
-/// Callers that write while a backup is made.
+/// Concurrent writers during a backup.
 const CALLERS: usize = 16;
 
 type Names = Arc<Mutex<BTreeSet<String>>>;
@@ -46,8 +46,7 @@ async fn names(node: &Swarmd) -> BTreeSet<String> {
         .collect()
 }
 
-/// Writes as fast as it can until it is told to stop or cut off; notes what was begun and what was
-/// acknowledged.
+/// A write load that records attempted and acknowledged writes until stopped or disconnected.
 struct Load {
     begun: Names,
     acknowledged: Names,
@@ -120,7 +119,7 @@ fn path_text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// Restores a backup into the state directory of a node that was not started yet.
+/// Restores a backup into the state directory of a node that has never started.
 fn restore(backup: &str, node: &Swarmd, more: &[&str]) {
     let dir = node.state_dir();
     let args = [&["restore", backup, path_text(&dir)], more].concat();
@@ -137,14 +136,13 @@ fn create_backup(node: &Swarmd, dir: &Path) -> serde_json::Value {
     node.ctl_json(&["backup", "create", "--dir", path_text(dir)])
 }
 
-/// Runs without the event loop being held up.
+/// Runs `work` on the blocking pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("it ends")
 }
 
-// 03-A39, P157, and 03-A18 and 03-A19 from a restored backup
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_under_load_is_restored_elsewhere_as_a_cluster_of_its_own() {
+async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
@@ -165,7 +163,7 @@ async fn a_backup_under_load_is_restored_elsewhere_as_a_cluster_of_its_own() {
     let backup = info["path"].as_str().expect("a path").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
 
-    // Elsewhere, with the old group still running.
+    // Restore while the original cluster is still running.
     let mut restored = Swarmd::prepare(&["--executor", "none"]);
     restore(&backup, &restored, &[]);
     let refused = restored.command().output().expect("swarmd runs");
@@ -191,7 +189,7 @@ async fn a_backup_under_load_is_restored_elsewhere_as_a_cluster_of_its_own() {
     assert_ne!(members[0]["raftId"], status["members"][0]["raftId"]);
     let mut client = restored.control().await;
     create(&mut client, "afterwards").await.expect("a write");
-    // Killed, and started with the flag left in place and without it: nothing happens again.
+    // Restarting, with or without the flag, does not repeat the recovery.
     for flags in [restored.extra.clone(), plain] {
         restored.kill();
         restored.extra = flags;
@@ -200,7 +198,7 @@ async fn a_backup_under_load_is_restored_elsewhere_as_a_cluster_of_its_own() {
         let again = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(again["members"][0]["raftId"], members[0]["raftId"]);
     }
-    // The old one has not noticed.
+    // The original cluster is unaffected.
     let mut old = node.control().await;
     create(&mut old, "here").await.expect("a write");
     let unchanged = node.ctl_json(&["cluster", "status"]);
@@ -214,9 +212,9 @@ async fn a_backup_under_load_is_restored_elsewhere_as_a_cluster_of_its_own() {
     assert!(check.status.success(), "{}", text(&check));
 }
 
-// Spec 03 section 20.9: keys and tables of one moment
+// A backup must capture keys and tables at the same instant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_backup_opens_however_often_the_data_key_is_exchanged_meanwhile() {
+async fn backups_stay_readable_during_data_key_rotation() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
@@ -234,7 +232,7 @@ async fn every_backup_opens_however_often_the_data_key_is_exchanged_meanwhile() 
         let check = swarm_db(&["check", backup]);
         assert!(check.status.success(), "{backup}: {}", text(&check));
     }
-    // A backup can be looked into like a state directory.
+    // A backup can be inspected like a state directory.
     let backup = listed[0]["path"].as_str().expect("a path");
     let shown = swarm_db(&["inspect", backup, "--limit", "1"]);
     assert!(shown.status.success(), "{}", text(&shown));
@@ -242,7 +240,7 @@ async fn every_backup_opens_however_often_the_data_key_is_exchanged_meanwhile() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_killed_during_a_backup_leaves_whole_ones_and_remains_that_go() {
+async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let mut client = node.control().await;
@@ -260,7 +258,7 @@ async fn a_manager_killed_during_a_backup_leaves_whole_ones_and_remains_that_go(
                 &["--format", "json", "backup", "create", "--dir", &dir],
             )
         });
-        // Another moment in each round; a backup of this size takes some tens of milliseconds.
+        // Vary the crash time per round. A backup of this size takes tens of milliseconds.
         tokio::time::sleep(Duration::from_millis((round as u64 * 37) % 160)).await;
         node.kill();
         let output = asking.await.expect("swarmctl ends");
@@ -285,8 +283,7 @@ async fn a_manager_killed_during_a_backup_leaves_whole_ones_and_remains_that_go(
     assert!(!node.state_dir().join("raft/backup").exists());
 }
 
-/// All backups that were reported are there; all that are listed as complete are whole, the others are
-/// refused.
+/// Asserts that every reported backup exists, complete backups verify, and partial ones fail.
 fn verify_all(node: &Swarmd, backups: &Path, whole: &BTreeSet<PathBuf>) {
     let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(backups)]);
     let mut complete = BTreeSet::new();
@@ -308,7 +305,7 @@ fn verify_all(node: &Swarmd, backups: &Path, whole: &BTreeSet<PathBuf>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_of_backups_is_told_and_does_not_hurt_the_manager() {
+async fn full_backup_disk_is_reported_and_harmless() {
     let node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
     for number in 0..300 {
@@ -328,7 +325,7 @@ async fn a_full_disk_of_backups_is_told_and_does_not_hurt_the_manager() {
         text(&failed)
     );
     assert_eq!(std::fs::read_dir(&small).expect("a directory").count(), 0);
-    // It crosses file systems if there is room.
+    // A backup to another file system succeeds if there is space.
     let roomy = node.dir.path().join("roomy");
     let _roomy = SmallDisk::mount(&roomy, "64m").expect("a mount");
     let info = create_backup(&node, &roomy);
@@ -340,7 +337,7 @@ async fn a_full_disk_of_backups_is_told_and_does_not_hurt_the_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schedule_makes_seals_and_thins_out_backups_and_tells_of_failures() {
+async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let passphrase = node.dir.path().join("passphrase");
@@ -374,7 +371,7 @@ async fn a_schedule_makes_seals_and_thins_out_backups_and_tells_of_failures() {
         }
     });
     assert!(backups.join("notes.txt").exists());
-    // The schedule goes on where it was, on the grounds of what is there.
+    // The schedule resumes from the existing backups.
     node.extra.retain(|flag| flag != "1s");
     let interval = node
         .extra
@@ -404,7 +401,7 @@ async fn a_schedule_makes_seals_and_thins_out_backups_and_tells_of_failures() {
         newest
     );
 
-    // One that is asked for is sealed in the same way, and restored with its passphrase only.
+    // A manual backup is also encrypted, and restoring it needs the passphrase.
     let info = node.ctl_json(&["backup", "create"]);
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("a path");
@@ -420,7 +417,7 @@ async fn a_schedule_makes_seals_and_thins_out_backups_and_tells_of_failures() {
     restored.restart();
     restored.stop();
 
-    // A failure is seen by whoever looks, and by whoever reads the log.
+    // Failures appear in both the status and the log.
     std::fs::remove_dir_all(&backups).expect("removed");
     std::fs::write(&backups, "a file in its place").expect("a file");
     let failed = node.ctl_output(&["backup", "create"]);
@@ -431,7 +428,7 @@ async fn a_schedule_makes_seals_and_thins_out_backups_and_tells_of_failures() {
 }
 
 #[test]
-fn what_cannot_be_a_backup_directory_is_refused() {
+fn invalid_backup_directory_is_rejected() {
     let node = Swarmd::start(&["--executor", "none"]);
     let inside = node.state_dir().join("backups");
     let refused = node.ctl_output(&["backup", "create", "--dir", path_text(&inside)]);
@@ -453,9 +450,9 @@ fn what_cannot_be_a_backup_directory_is_refused() {
     assert!(text(&alone).contains("--backup-dir"), "{}", text(&alone));
 }
 
-// 03-A18 from a restored backup: a kill leaves the step undone or done, never half
+// Forcing a new cluster is atomic across a crash.
 #[test]
-fn a_restored_manager_that_is_killed_while_it_becomes_a_cluster_of_its_own_tries_again() {
+fn restored_manager_retries_force_new_cluster_after_crash() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let backup = create_backup(&node, &backups);
@@ -472,7 +469,7 @@ fn a_restored_manager_that_is_killed_while_it_becomes_a_cluster_of_its_own_tries
             ));
             restored.kill();
         }
-        // Done or not: without the flag it starts as the one member, or says what it wants.
+        // Without the flag, the manager either starts as the only member or asks for the flag.
         restored.extra.retain(|flag| flag != "--force-new-cluster");
         restored.spawn();
         restored.wait_line_of(&["node is ready", "--force-new-cluster"]);
@@ -498,7 +495,7 @@ fn a_restored_manager_that_is_killed_while_it_becomes_a_cluster_of_its_own_tries
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
+async fn managers_join_cluster_restored_from_follower_backup() {
     let first = Swarmd::start(&["--executor", "none"]);
     let (address, token) = (first.remote(), first.token("manager"));
     let join = [
@@ -534,7 +531,7 @@ async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
     );
     let status = restored.ctl_json(&["cluster", "status"]);
     assert_eq!(status["members"].as_array().expect("members").len(), 1);
-    // The next one gets the state as a whole.
+    // The next manager receives a snapshot.
     restored.compact_often().await;
     let mut client = restored.control().await;
     for number in 0..40 {
@@ -551,7 +548,7 @@ async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
         &token,
     ]);
     wait_for("two managers again", SOON, || {
-        // It may begin anew with the state of the group, and then says nothing.
+        // Status is unavailable while the manager restarts to install the snapshot.
         let status = members::status(&third);
         match status["members"].as_array().map(Vec::len) {
             Some(2) => Ok(()),
@@ -564,7 +561,7 @@ async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
         third.restart();
         assert_eq!(names(&third).await.len(), 41);
     }
-    // Followers first: nobody writes any more when the other one stops.
+    // Stop the follower first, so that nothing commits before the leader stops.
     third.stop();
     restored.kill();
     let (one, other) = (restored.state_dir(), third.state_dir());
@@ -572,10 +569,9 @@ async fn a_follower_is_backed_up_and_other_managers_join_what_is_restored() {
     assert_eq!(same.status.code(), Some(0), "{}", text(&same));
 }
 
-/// The manager keeps earlier states; what was deleted since is looked up in one of them while it runs, and comes
-/// back out of it.
+/// A deleted object can be found in, and recovered from, a checkpoint of a running manager.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_deleted_by_mistake_is_found_in_a_checkpoint() {
+async fn deleted_object_is_recovered_from_checkpoint() {
     let node = Swarmd::start(&["--executor", "none"]);
     node.ctl(&[
         "cluster",
@@ -588,7 +584,7 @@ async fn what_was_deleted_by_mistake_is_found_in_a_checkpoint() {
     let mut client = node.control().await;
     create(&mut client, "wanted").await.expect("a write");
     let root = node.state_dir().join("raft/checkpoints");
-    // One that holds everything up to now, which takes some more entries.
+    // Writes more entries until a checkpoint covers the current state.
     let mut checkpoint = async |round: u64| {
         let now = node.ctl_json(&["cluster", "status"])["appliedIndex"].as_u64();
         for number in 0..20 {
@@ -628,7 +624,7 @@ async fn what_was_deleted_by_mistake_is_found_in_a_checkpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_log_is_gone_is_backed_up_without_it_only_on_demand() {
+async fn backup_without_raft_log_requires_flag() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
     create(&mut client, "kept").await.expect("a write");

@@ -1,4 +1,4 @@
-//! `swarmctl` says one clear line and fails when something is wrong.
+//! `swarmctl` output and error reporting.
 
 use crate::harness::scaled;
 use crate::harness::swarmd::{Swarmd, swarmctl};
@@ -14,7 +14,7 @@ fn assert_one_line(output: &Output, wanted: &str) {
 }
 
 #[test]
-fn an_unreachable_socket_is_one_clear_line() {
+fn unreachable_socket_prints_one_line_error() {
     let output = swarmctl(Path::new("/nonexistent/control.sock"), &["service", "ls"]);
     assert_one_line(
         &output,
@@ -23,14 +23,14 @@ fn an_unreachable_socket_is_one_clear_line() {
 }
 
 #[test]
-fn a_bad_flag_names_itself() {
+fn invalid_flag_is_named_in_error() {
     let output = swarmctl(Path::new("/nonexistent"), &["service", "ls", "--colour"]);
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("--colour"));
 }
 
 #[test]
-fn unknown_objects_and_refused_specs() {
+fn unknown_objects_and_invalid_specs() {
     let node = Swarmd::start(&["--executor", "none"]);
     for (args, wanted) in [
         (
@@ -93,9 +93,9 @@ fn unknown_objects_and_refused_specs() {
     assert!(scale("web=2").status.success());
 }
 
-/// Managers write to a service too, which moves its version. Here somebody writes what is there already.
+/// Managers also write to services, which bumps the version. No-op writes simulate that here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_is_not_refused_because_only_the_version_has_moved() {
+async fn update_retries_on_version_conflict() {
     let node = Swarmd::start(&["--executor", "none"]);
     let create = ["service", "create", "--name", "web", "--image", "host"];
     node.ctl(&[&create[..], &["--replicas", "0", "--command", "true"]].concat());
@@ -117,9 +117,9 @@ async fn a_change_is_not_refused_because_only_the_version_has_moved() {
             spec: service.spec,
             ..Default::default()
         };
-        // Refused if the label was changed in between.
+        // Fails if the label changed concurrently.
         let _ = control.update_service(request).await;
-        // One write in the time of a command, so that one of its attempts comes between two of them.
+        // Write once per command duration, so that some retry fits between two writes.
         let socket = node.socket();
         let look = move || swarmctl(&socket, &["service", "ls"]);
         tokio::task::spawn_blocking(look).await.expect("a list");
@@ -128,7 +128,7 @@ async fn a_change_is_not_refused_because_only_the_version_has_moved() {
 }
 
 #[test]
-fn lists_are_tables_for_people_and_json_for_programs() {
+fn lists_print_tables_and_json() {
     let node = Swarmd::start(&["--executor", "none"]);
     let table = node.ctl(&["node", "ls"]);
     assert!(table.starts_with("ID"), "{table}");
@@ -140,9 +140,9 @@ fn lists_are_tables_for_people_and_json_for_programs() {
     }
 }
 
-// Told before anybody is asked; nobody answers at this address.
+// The token is validated before connecting. Nothing listens on this address.
 #[test]
-fn what_is_no_join_token_is_told_at_once() {
+fn malformed_join_token_fails_immediately() {
     let node_id = "pvkmaoxxdp1knrp7qhrb1a6cj";
     let node = Swarmd::prepare(&["--join-addr", "192.0.2.1", "--join-token", node_id]);
     let begin = std::time::Instant::now();

@@ -1,5 +1,5 @@
-//! Clocks that jump: what a member believes the time to be decides nothing about leadership or heartbeats,
-//! and an hour of difference is within what certificates allow.
+//! Wall clock jumps affect neither leadership nor heartbeats, and certificates tolerate an hour of
+//! skew.
 
 use super::failover::{create, names};
 use crate::harness::group::Group;
@@ -8,11 +8,11 @@ use crate::harness::{SOON, wait_for};
 use std::time::{Duration, Instant};
 
 const HOUR_SECS: i64 = 3600;
-/// How long a member is watched after a jump: whoever measures with this clock has it in the next tick. All jumps
-/// together take longer than an election timeout, and than an agent may be silent.
+/// Observation time per jump. A timer that used the wall clock would fire on the next tick. The
+/// total exceeds both the election timeout and the heartbeat timeout.
 const WATCH: Duration = Duration::from_secs(1);
 
-/// States of all nodes, as one manager lists them.
+/// Returns all node states as listed by `node`.
 fn states(node: &Swarmd) -> Vec<String> {
     let nodes = node.ctl_json(&["node", "ls"]);
     let nodes = nodes.as_array().expect("a list").iter();
@@ -21,7 +21,7 @@ fn states(node: &Swarmd) -> Vec<String> {
         .collect()
 }
 
-/// While the clock of one member is off: writes through all, no election, all nodes ready.
+/// Asserts that every manager accepts writes, no election occurs, and all nodes stay ready.
 async fn watch(group: &Group, label: &str) {
     let leader = group.wait_leader().await;
     let term = group.status(leader).await.expect("a status").term;
@@ -42,7 +42,7 @@ async fn watch(group: &Group, label: &str) {
     assert_eq!(after, term, "{label}: an election");
 }
 
-/// A worker that joins through this manager, ready.
+/// Joins a worker through `manager` and waits until it is ready.
 fn join(manager: &Swarmd) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let flags = [
@@ -58,8 +58,8 @@ fn join(manager: &Swarmd) -> Swarmd {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
-async fn a_clock_that_jumps_disturbs_nobody() {
-    // An authority that is older than the jumps are wide.
+async fn clock_jumps_cause_no_disruption() {
+    // The CA must be older than the largest backward jump.
     let mut group = Group::start_at(3, -2 * HOUR_SECS).await;
     for node in &group.nodes {
         node.set_clock(0);
@@ -75,7 +75,7 @@ async fn a_clock_that_jumps_disturbs_nobody() {
         (leader, -HOUR_SECS),
     ] {
         group.nodes[who].set_clock(offset_secs);
-        // A certificate made meanwhile holds at once, also for those whose clock is right.
+        // A certificate issued now is immediately valid on nodes with a correct clock.
         workers.push(tokio::task::block_in_place(|| join(&group.nodes[who])));
         wait_for("all nodes are ready", SOON, || {
             match states(&group.nodes[follower]) {
@@ -84,13 +84,13 @@ async fn a_clock_that_jumps_disturbs_nobody() {
             }
         });
         watch(&group, &format!("{who}-{offset_secs}")).await;
-        // The next jump is another one, or back to the right time.
+        // Reset the clock unless the next jump replaces this one.
         if offset_secs < 0 {
             group.nodes[who].set_clock(0);
             watch(&group, &format!("{who}-back")).await;
         }
     }
-    // New connections are made with the same certificates.
+    // The same certificates work for new connections.
     group.nodes[follower].set_clock(HOUR_SECS);
     group.kill_and_restart(follower).await;
     group.nodes[leader].set_clock(-HOUR_SECS);

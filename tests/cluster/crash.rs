@@ -1,4 +1,4 @@
-//! No acknowledged write is lost when the manager is killed at a random moment of a load of creates.
+//! Killing the manager under write load loses no acknowledged write.
 
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
@@ -11,7 +11,7 @@ use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::*;
 use tonic::transport::Channel;
 
-/// Creates in one round, and callers that share them.
+/// Creates per round, shared among the callers.
 const CREATES: usize = 5_000;
 const CALLERS: usize = 64;
 
@@ -34,7 +34,7 @@ fn spec(name: &str) -> ServiceSpec {
     }
 }
 
-/// Creates services until told to stop by an error; notes each acknowledged one.
+/// Creates services until the first error, recording each acknowledged one.
 async fn create_until_cut_off(
     mut client: ControlClient<Channel>,
     round: usize,
@@ -56,7 +56,7 @@ async fn create_until_cut_off(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_acknowledged_create_is_there_after_a_kill() {
+async fn acknowledged_creates_survive_a_kill() {
     let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     let mut node = Swarmd::start(&["--executor", "none"]);
     for round in 0..scaled(20) {
@@ -72,7 +72,7 @@ async fn every_acknowledged_create_is_there_after_a_kill() {
                 ))
             })
             .collect();
-        // A different moment in each round: after a number of acknowledged creates, not after a time.
+        // Vary the kill point per round, by acknowledged creates rather than by time.
         let moment = before + 1 + (round * 997) % (CREATES * 3 / 4);
         while acknowledged.lock().unwrap().len() < moment
             && callers.iter().any(|caller| !caller.is_finished())

@@ -1,4 +1,4 @@
-//! Managers that were off for longer than their certificates last, and whose clocks were wrong.
+//! Recovery from expired certificates and wrong clocks.
 
 use super::autolock::{key_flags, lock};
 use super::forced::refused;
@@ -23,11 +23,11 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
         .expect("swarm-db runs")
 }
 
-// A locked manager, with a passphrase over the CA key, is off for 120 days. Then its clock turns out to have been
-// wrong, and in the end its certificate is lost.
+// A locked manager with an encrypted CA key is down for 120 days. Then its clock is corrected, and
+// finally its certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
-async fn a_manager_gets_another_certificate_by_itself() {
+async fn manager_reissues_its_own_certificate() {
     let mut node = Swarmd::prepare(IDLE);
     node.with_clock();
     node.set_clock(0);
@@ -69,7 +69,7 @@ async fn a_manager_gets_another_certificate_by_itself() {
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
-    // Half a file, and none. Who the node is stands in its log as well.
+    // A truncated file, then a missing one. The Raft log also records the node's identity.
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let whole = std::fs::read(&certificate).expect("a certificate");
     std::fs::write(&certificate, &whole[..whole.len() / 2]).expect("half a file");
@@ -84,9 +84,9 @@ async fn a_manager_gets_another_certificate_by_itself() {
     assert_eq!((id_of(&node), config_count(&node).await), (id, 1));
 }
 
-// Who was removed by mistake comes back by itself.
+// A worker that was removed by mistake reconnects automatically once readmitted.
 #[test]
-fn a_removed_worker_is_taken_back_by_the_book() {
+fn removed_worker_is_readmitted() {
     let manager = Swarmd::start(IDLE);
     let mut worker = join(&manager, IDLE);
     let id = id_of(&worker);
@@ -108,7 +108,7 @@ fn a_removed_worker_is_taken_back_by_the_book() {
     );
 }
 
-/// A worker whose clock shows what the managers' clocks do.
+/// Starts a worker with the same clock offset as the managers.
 fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     let address = manager.remote();
     let join = ["--join-addr", &address, "--join-token", token];
@@ -119,10 +119,10 @@ fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     node
 }
 
-// By the book, see handbook.rs. Nodes keep their IDs, the cluster its root and its tokens; workers join anew.
+// Runs a recipe (see handbook.rs). Node IDs, the root CA and tokens are kept; workers rejoin.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
-async fn a_cluster_wakes_up_after_a_year() {
+async fn cluster_restarts_after_a_year() {
     const OFF: i64 = 400 * DAY;
     let mut group = Group::start(3).await;
     create(&group.nodes[0], "kept").await;

@@ -1,11 +1,11 @@
-//! People ask any manager why something does not run.
+//! Explanations of why a task is not running.
 
 use crate::harness::members::{group, status};
 use crate::harness::{SOON, wait_for};
 
-// P154, SCHED: the reason comes from the leader, whoever is asked.
+// Followers forward the request to the leader.
 #[test]
-fn any_manager_says_why_something_does_not_run() {
+fn any_manager_explains_pending_tasks() {
     let managers = group(2);
     let follower = managers
         .iter()
@@ -16,9 +16,10 @@ fn any_manager_says_why_something_does_not_run() {
     follower.ctl(&[&create[..], &spec].concat());
     let told = wait_for("the task needs a node", SOON, || {
         let told = follower.ctl_json(&["task", "explain", "web.1"]);
-        match told["stage"] == "scheduling" {
-            true => Ok(told),
-            false => Err(told.to_string()),
+        if told["stage"] == "scheduling" {
+            Ok(told)
+        } else {
+            Err(told.to_string())
         }
     });
     assert_eq!(told["refusals"][0]["filter"], "executor", "{told}");
@@ -38,6 +39,6 @@ fn any_manager_says_why_something_does_not_run() {
     let near = follower.ctl_output(&["service", "explain", "webb"]);
     let near = String::from_utf8_lossy(&near.stderr).into_owned();
     assert!(near.contains("did you mean web?"), "{near}");
-    // Nothing runs there, so there is nothing to wait for.
+    // The node has no tasks, so the drain returns immediately.
     follower.ctl(&["node", "drain", "self", "--wait"]);
 }

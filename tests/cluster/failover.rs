@@ -1,5 +1,5 @@
-//! Managers that are killed, frozen and stopped while writes go on: what was acknowledged stays, and service
-//! comes back.
+//! Killing, freezing or stopping managers under load loses no acknowledged write, and the cluster
+//! recovers.
 
 use super::nodes::{join, sleepers, wait_state};
 use crate::harness::members::{id_of, wait_acknowledged};
@@ -42,7 +42,7 @@ fn reachable(node: &Swarmd) -> usize {
     up.count()
 }
 
-/// The position of the node that leads and says so.
+/// Returns the index of the node that reports itself as leader.
 fn leader_of(nodes: &[Swarmd]) -> Option<usize> {
     nodes.iter().position(|node| {
         let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
@@ -82,11 +82,11 @@ pub async fn names(node: &Swarmd) -> Result<BTreeSet<String>, tonic::Status> {
         .collect())
 }
 
-/// A writer at one control socket, which connects anew whenever that goes away.
+/// Writes through one control socket, reconnecting as needed.
 pub struct Writer {
     stop: Arc<AtomicBool>,
     acknowledged: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
-    /// Milliseconds since the beginning at the last acknowledgement.
+    /// Time of the last acknowledgement, in milliseconds since the start.
     last_ms: Arc<AtomicU64>,
 }
 
@@ -136,7 +136,7 @@ impl Writer {
     }
 }
 
-/// Waits until this writer was acknowledged something after `since`; how long that took.
+/// Waits for a write acknowledged after `since`, and returns the delay.
 pub async fn next_write(writer: &Writer, begin: Instant, since: Instant) -> Duration {
     let since_ms = since.duration_since(begin).as_millis() as u64;
     loop {
@@ -153,7 +153,6 @@ pub async fn next_write(writer: &Writer, begin: Instant, since: Instant) -> Dura
     }
 }
 
-// Members are killed under load; nothing that was acknowledged is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_members_lose_nothing() {
     let mut nodes = three_managers();
@@ -165,7 +164,7 @@ async fn killed_members_lose_nothing() {
     let mut waits = Vec::new();
     for round in 0..scaled(40) {
         let leader = wait_leader(&nodes);
-        // Two rounds of three hit the leader.
+        // Kill the leader in two rounds out of three.
         let victim = match round % 3 {
             2 => (leader + 1) % 3,
             _ => leader,
@@ -202,9 +201,8 @@ async fn killed_members_lose_nothing() {
     assert!(*slowest < Duration::from_secs(6), "{waits:?}");
 }
 
-// An orderly stop of the leader: the others do not notice.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_orderly_stop_of_the_leader_fails_no_write() {
+async fn graceful_leader_shutdown_fails_no_write() {
     let mut nodes = three_managers();
     let leader = wait_leader(&nodes);
     let begin = Instant::now();
@@ -227,9 +225,9 @@ async fn an_orderly_stop_of_the_leader_fails_no_write() {
     }
 }
 
-// Without a quorum callers are told at once, and what is missing.
+// Requests fail immediately.
 #[test]
-fn a_lost_quorum_is_told_with_names_and_numbers() {
+fn quorum_loss_error_lists_missing_members() {
     let mut nodes = three_managers();
     let survivor = nodes.remove(0);
     let gone: Vec<String> = nodes.iter().map(Swarmd::remote).collect();
@@ -238,7 +236,7 @@ fn a_lost_quorum_is_told_with_names_and_numbers() {
         2 => Ok(()),
         up => Err(up.to_string()),
     });
-    // The next one is needed, and says so before it goes.
+    // Stopping this manager loses quorum, so it logs a warning first.
     nodes[1].stop();
     let said = nodes[1].drain().join("\n");
     assert!(said.contains("3 managers, 1 reachable, 2 needed"), "{said}");
@@ -252,7 +250,7 @@ fn a_lost_quorum_is_told_with_names_and_numbers() {
             begin.elapsed()
         );
         text = String::from_utf8_lossy(&output.stderr).into_owned();
-        // That there is no leader may be noticed before the last of the others is missed.
+        // The loss of the leader may be detected before the last peer is marked unreachable.
         let told = [
             "does not have a leader",
             "1 of 3 managers reachable, 2 needed",
@@ -267,7 +265,7 @@ fn a_lost_quorum_is_told_with_names_and_numbers() {
         assert!(text.contains(&address), "{text}");
     }
     assert!(text.contains("--force-new-cluster"), "{text}");
-    // Old knowledge can still be read.
+    // Stale reads still work.
     assert!(survivor.ctl(&["node", "ls", "--stale"]).contains("READY"));
     assert!(
         survivor
@@ -285,10 +283,9 @@ fn a_lost_quorum_is_told_with_names_and_numbers() {
     });
 }
 
-// The last survivor goes on alone with everything it knew, its workers find it, and the flag acts
-// once.
+// The survivor keeps its state, workers reconnect, and the flag takes effect only once.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_survivor_makes_a_new_cluster() {
+async fn last_survivor_forces_new_cluster() {
     let mut nodes = three_managers();
     let leader = wait_leader(&nodes);
     let mut control = nodes[leader].control().await;
@@ -301,7 +298,7 @@ async fn the_last_survivor_makes_a_new_cluster() {
     sleepers(&nodes[leader], "3");
     let tasks = ["service", "ps", "web", "--all", "--quiet"];
     let before = nodes[leader].ctl(&tasks);
-    // The others were enough for all that.
+    // The other two form a quorum, so the survivor may lag.
     wait_acknowledged(&nodes);
     let mut survivor = nodes.remove((leader + 1) % 3);
     for node in &mut nodes {
@@ -330,7 +327,7 @@ async fn the_last_survivor_makes_a_new_cluster() {
     wait_state(&survivor, &id_of(&worker), "READY");
     assert_eq!(survivor.ctl(&tasks), before, "a task was replaced");
 
-    // A manager that joins now stays, although the flag is still there.
+    // A newly joined manager remains a member although the flag is still set.
     let (address, token) = (survivor.remote(), survivor.token("manager"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(IDLE);
@@ -345,7 +342,7 @@ async fn the_last_survivor_makes_a_new_cluster() {
         2 => Ok(()),
         up => Err(up.to_string()),
     });
-    // One of the lost ones comes back: it was struck off, and joins anew with an empty disk's rights.
+    // A lost manager returns. It was removed, so it rejoins as if its disk were empty.
     nodes[0].revive();
     wait_for("three managers", SOON, || match reachable(&survivor) {
         3 => Ok(()),

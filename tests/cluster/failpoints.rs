@@ -1,6 +1,5 @@
-//! Kills at each durable step: of append, apply, compaction, rotation of the data key, backup and
-//! installation of a snapshot. After each of them the directory adds up, and what was acknowledged is
-//! there.
+//! Crashes at each durable step of append, apply, compaction, data key rotation, backup and
+//! snapshot installation. The state must stay consistent and keep every acknowledged write.
 
 use crate::harness::members::status;
 use crate::harness::swarmd::Swarmd;
@@ -14,39 +13,38 @@ use swarm_manager::api::types::*;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Rounds of the full count.
+/// Rounds at full scale.
 const ROUNDS: usize = 200;
 /// Callers that create configs until the manager dies.
 const CALLERS: usize = 8;
-/// Creates of one caller at most: far more than are needed to get to any point.
+/// Per-caller limit, far more than any failpoint needs.
 const CREATES_MAX: usize = 5_000;
-/// Where the process of one manager dies, and at which passes at most. What happens once per round dies at
-/// the first.
-type Point = (&'static str, usize, Act);
+/// A failpoint, its maximum hit count (1 if it is hit once per round), and its trigger.
+type Point = (&'static str, usize, Trigger);
 const WRITE_POINTS: [Point; 6] = [
-    ("log::before_append", 150, Act::Nothing),
-    ("log::after_append", 150, Act::Nothing),
-    ("db::before_write", 150, Act::Nothing),
-    ("db::after_write", 150, Act::Nothing),
-    ("log::before_compact", 3, Act::Nothing),
-    ("log::after_compact", 3, Act::Nothing),
+    ("log::before_append", 150, Trigger::Nothing),
+    ("log::after_append", 150, Trigger::Nothing),
+    ("db::before_write", 150, Trigger::Nothing),
+    ("db::after_write", 150, Trigger::Nothing),
+    ("log::before_compact", 3, Trigger::Nothing),
+    ("log::after_compact", 3, Trigger::Nothing),
 ];
 const ROTATION_POINTS: [Point; 6] = [
-    ("rotation::pending", 1, Act::Rotate),
-    ("rotation::switched", 1, Act::Rotate),
-    ("rotation::rows", 1, Act::Rotate),
-    ("rotation::merging", 1, Act::Rotate),
-    ("rotation::finishing", 1, Act::Rotate),
-    ("rotation::done", 1, Act::Rotate),
+    ("rotation::pending", 1, Trigger::Rotate),
+    ("rotation::switched", 1, Trigger::Rotate),
+    ("rotation::rows", 1, Trigger::Rotate),
+    ("rotation::merging", 1, Trigger::Rotate),
+    ("rotation::finishing", 1, Trigger::Rotate),
+    ("rotation::done", 1, Trigger::Rotate),
 ];
 const BACKUP_POINTS: [Point; 5] = [
-    ("backup::after_checkpoint", 1, Act::BackUp),
-    ("backup::after_file", 3, Act::BackUp),
-    ("backup::before_manifest", 1, Act::BackUp),
-    ("backup::after_manifest", 1, Act::BackUp),
-    ("backup::before_rename", 1, Act::BackUp),
+    ("backup::after_checkpoint", 1, Trigger::BackUp),
+    ("backup::after_file", 3, Trigger::BackUp),
+    ("backup::before_manifest", 1, Trigger::BackUp),
+    ("backup::after_manifest", 1, Trigger::BackUp),
+    ("backup::before_rename", 1, Trigger::BackUp),
 ];
-/// Where a joining manager dies while it takes the state of its group over.
+/// Failpoints in snapshot installation on a joining manager.
 const INSTALL_POINTS: [&str; 5] = [
     "snapshot::after_active",
     "snapshot::after_accept",
@@ -55,9 +53,9 @@ const INSTALL_POINTS: [&str; 5] = [
     "snapshot::before_accept",
 ];
 
-/// What brings the manager to its point, beside the load.
+/// The action that triggers a failpoint, in addition to the write load.
 #[derive(Debug, Clone, Copy)]
-enum Act {
+enum Trigger {
     Nothing,
     Rotate,
     BackUp,
@@ -120,45 +118,44 @@ pub fn check(node: &Swarmd, when: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_at_any_step_of_a_write_loses_nothing_acknowledged() {
+async fn crash_during_write_keeps_acknowledged_writes() {
     kill_at_each(&WRITE_POINTS).await;
 }
 
-// 03-A37 03-A20
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_at_any_step_of_a_rotation_loses_nothing_acknowledged() {
+async fn crash_during_rotation_keeps_acknowledged_writes() {
     kill_at_each(&ROTATION_POINTS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_at_any_step_of_a_backup_loses_nothing_acknowledged() {
+async fn crash_during_backup_keeps_acknowledged_writes() {
     kill_at_each(&BACKUP_POINTS).await;
 }
 
-/// This kind's share of the rounds; a new manager whenever each point has had its turn.
+/// Runs a proportional share of the rounds, with a new manager for each pass over `points`.
 async fn kill_at_each(points: &[Point]) {
     let all = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
     let rounds = (scaled(ROUNDS) * points.len()).div_ceil(all);
     for first in (0..rounds).step_by(points.len()) {
-        let mut life = Life::begin().await;
+        let mut life = CrashTarget::begin().await;
         for (turn, point) in points.iter().enumerate() {
             life.round(first + turn, point).await;
         }
     }
 }
 
-/// One manager that is killed again and again, and what it has acknowledged.
-struct Life {
+/// A repeatedly killed manager and its acknowledged writes.
+struct CrashTarget {
     node: Swarmd,
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
 }
 
-impl Life {
-    async fn begin() -> Life {
+impl CrashTarget {
+    async fn begin() -> CrashTarget {
         let node = Swarmd::start(&["--executor", "none"]);
         node.compact_often().await;
         let acknowledged = Arc::default();
-        Life { node, acknowledged }
+        CrashTarget { node, acknowledged }
     }
 
     async fn round(&mut self, round: usize, (point, passes, act): &Point) {
@@ -167,7 +164,7 @@ impl Life {
         self.node.kill();
         arm(&mut self.node, point, pass);
         self.node.spawn();
-        // A point that is passed at the start already may end it before it is ready.
+        // The failpoint may fire during startup.
         if self.node.ready_or_ended() {
             let load = self.load(round).await;
             self.act(*act).await;
@@ -199,15 +196,15 @@ impl Life {
         callers.collect()
     }
 
-    /// The answer may be cut off.
-    async fn act(&self, act: Act) {
+    /// Triggers the failpoint. The crash may drop the response.
+    async fn act(&self, act: Trigger) {
         match act {
-            Act::Nothing => {}
-            Act::Rotate => {
+            Trigger::Nothing => {}
+            Trigger::Rotate => {
                 let request = RotateDataKeyRequest {};
                 let _ = self.node.admin().await.rotate_data_key(request).await;
             }
-            Act::BackUp => {
+            Trigger::BackUp => {
                 let dir = self.node.dir.path().join("backups");
                 let dir = dir.to_string_lossy().into_owned();
                 let _ = self.node.ctl_output(&["backup", "create", "--dir", &dir]);
@@ -217,7 +214,7 @@ impl Life {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_at_any_step_of_an_installation_is_made_good() {
+async fn crash_during_snapshot_install_recovers() {
     for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
         let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];
         let first = Swarmd::start(&["--executor", "none"]);
@@ -251,10 +248,10 @@ async fn a_kill_at_any_step_of_an_installation_is_made_good() {
     }
 }
 
-/// Waits until the log of a node no longer begins at its first entry.
+/// Waits until the node has compacted its log.
 fn wait_compacted(node: &Swarmd, when: &str) {
     wait_for("a compacted log", SOON, || {
-        // It may begin anew meanwhile, and then says nothing.
+        // Status is unavailable while the manager restarts.
         match status(node)["firstIndex"].as_u64() {
             Some(index) if index > 1 => Ok(()),
             index => Err(format!("{when}: first index {index:?}")),

@@ -1,5 +1,5 @@
-//! A leader that does nothing any more, although its heartbeats go on: another one takes over, and it says itself
-//! what hangs.
+//! A leader that stalls but keeps sending heartbeats is replaced, and reports the stalled
+//! component.
 
 use crate::harness::members::{IDLE, create, status, wait_applied, wait_whole};
 use crate::harness::swarmd::Swarmd;
@@ -11,9 +11,9 @@ use swarm_manager::api::types::HealthCheckRequest;
 use swarm_manager::api::types::health_check_response::ServingStatus;
 use swarm_manager::api::types::health_client::HealthClient;
 
-/// Time without progress after which these managers count as hanging, instead of half a minute.
+/// The stall threshold for these tests. The default is 30 seconds.
 const HANGS_AFTER: Duration = Duration::from_secs(2);
-/// So much later another manager leads.
+/// The deadline for another manager to take over.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(15);
 
 fn manager(flags: &[&str]) -> Swarmd {
@@ -25,7 +25,7 @@ fn manager(flags: &[&str]) -> Swarmd {
     node
 }
 
-/// Status line and body of the health page.
+/// Returns the status line and body of the health endpoint.
 fn healthz(address: &str) -> Result<String, String> {
     let ask = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
@@ -56,7 +56,7 @@ async fn serves(node: &Swarmd) -> ServingStatus {
     answer.expect("an answer").into_inner().status()
 }
 
-/// Has a leader hang at a failpoint; `part` is the name of what hangs then.
+/// Blocks the leader at a failpoint. `part` is the component it should report as stalled.
 async fn hangs(point: &str, part: &str) {
     let pages = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes: Vec<Swarmd> = Vec::new();
@@ -74,7 +74,7 @@ async fn hangs(point: &str, part: &str) {
     }
     wait_whole(&nodes);
     create(&nodes[1], "before").await;
-    // A disk that is busy for two seconds makes another one lead as well.
+    // A two-second disk stall can also move leadership.
     let leader = wait_for("somebody leads", SOON, || {
         let leads = |node: &Swarmd| status(node)["isLeader"] == true;
         nodes.iter().position(leads).ok_or("nobody".to_owned())
@@ -86,7 +86,7 @@ async fn hangs(point: &str, part: &str) {
 
     let begin = Instant::now();
     nodes[0].hold();
-    // Something that the leader has to write; nobody expects an answer.
+    // Trigger a write on the leader. No response is expected.
     let mut control = nodes[0].control().await;
     let request = swarm_manager::api::types::CreateConfigRequest {
         spec: Some(swarm_manager::api::types::ConfigSpec {
@@ -128,11 +128,11 @@ async fn hangs(point: &str, part: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_applies_nothing_is_replaced_and_says_so() {
+async fn leader_stalled_in_apply_is_replaced() {
     hangs("db::before_write", "apply").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_writer_lock_is_held_is_replaced_and_says_so() {
+async fn leader_stalled_on_writer_lock_is_replaced() {
     hangs("store::writing", "store").await;
 }

@@ -1,59 +1,59 @@
-//! The judge of histories is judged: what it must accept, what it must refuse, and a plain search that agrees with it.
+//! Tests of the linearizability checker, including a comparison with brute-force search.
 
-use crate::harness::history::{Ask, Call, Seen, Told};
+use crate::harness::history::{Call, Observed, Op, OpResult};
 use crate::harness::order::{Effect, effect, is_linearizable};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
-/// Calls as (asked, told, begin, end).
-fn calls(steps: &[(Ask, Told, u64, u64)]) -> Vec<Call> {
-    let call = |&(ask, told, begin_ns, end_ns): &(Ask, Told, u64, u64)| Call {
-        ask,
-        told,
+/// Builds calls from `(op, outcome, begin, end)` tuples.
+fn calls(steps: &[(Op, OpResult, u64, u64)]) -> Vec<Call> {
+    let call = |&(op, outcome, begin_ns, end_ns): &(Op, OpResult, u64, u64)| Call {
+        op,
+        outcome,
         begin_ns,
         end_ns,
     };
     steps.iter().map(call).collect()
 }
 
-const CREATE: Ask = Ask::Create { value: 1 };
-const FIRST: Seen = Seen { birth: 1, value: 1 };
-const SECOND: Seen = Seen { birth: 1, value: 2 };
-const CHANGE: Ask = Ask::Update {
+const CREATE: Op = Op::Create { value: 1 };
+const FIRST: Observed = Observed { birth: 1, value: 1 };
+const SECOND: Observed = Observed { birth: 1, value: 2 };
+const CHANGE: Op = Op::Update {
     seen: FIRST,
     value: 2,
 };
 
 #[test]
-fn the_checker_accepts_what_one_order_explains() {
-    let good: &[&[(Ask, Told, u64, u64)]] = &[
-        // One after the other.
+fn accepts_linearizable_histories() {
+    let good: &[&[(Op, OpResult, u64, u64)]] = &[
+        // Sequential calls.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Done, 2, 3),
-            (Ask::Read, Told::Found(Some(SECOND)), 4, 5),
-            (Ask::Remove { birth: 1 }, Told::Done, 6, 7),
-            (CREATE, Told::Done, 8, 9),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Done, 2, 3),
+            (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
+            (Op::Remove { birth: 1 }, OpResult::Done, 6, 7),
+            (CREATE, OpResult::Done, 8, 9),
         ],
-        // A read beside a write sees either.
+        // A read concurrent with a write sees either value.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Done, 2, 9),
-            (Ask::Read, Told::Found(Some(SECOND)), 3, 4),
-            (Ask::Read, Told::Found(Some(SECOND)), 5, 6),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Done, 2, 9),
+            (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
+            (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
         ],
-        // A write of unknown outcome that is seen much later, and one that is never seen.
+        // One indeterminate write is observed much later, and another never.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Unknown, 2, u64::MAX),
-            (Ask::Read, Told::Found(Some(FIRST)), 3, 4),
-            (Ask::Read, Told::Found(Some(SECOND)), 5, 6),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
+            (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
         ],
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Unknown, 2, u64::MAX),
-            (Ask::Read, Told::Found(Some(FIRST)), 3, 4),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
         ],
     ];
     for steps in good {
@@ -61,27 +61,26 @@ fn the_checker_accepts_what_one_order_explains() {
     }
 }
 
-// A verdict comes soon however many outcomes are unknown: with twelve callers that lose their leader again and again
-// there are many.
+// Twelve callers that repeatedly lose their leader produce many unknown outcomes.
 #[test]
-fn unknown_outcomes_do_not_delay_the_verdict() {
-    let mut steps = vec![(CREATE, Told::Done, 0, 1)];
+fn unknown_outcomes_do_not_slow_the_check() {
+    let mut steps = vec![(CREATE, OpResult::Done, 0, 1)];
     let mut seen = FIRST;
     for round in 0..20 {
         let at = round * 10 + 2;
         for caller in 0..6 {
             let value = 1_000 + round * 10 + caller;
-            let update = Ask::Update { seen, value };
-            steps.push((update, Told::Unknown, at + caller, u64::MAX));
+            let update = Op::Update { seen, value };
+            steps.push((update, OpResult::Unknown, at + caller, u64::MAX));
         }
-        // One of them has happened.
+        // One of the writes took effect.
         seen.value = 1_000 + round * 10 + round % 6;
-        steps.push((Ask::Read, Told::Found(Some(seen)), at + 8, at + 9));
+        steps.push((Op::Read, OpResult::Found(Some(seen)), at + 8, at + 9));
     }
     let begin = Instant::now();
     assert!(is_linearizable(&calls(&steps)));
     seen.value = 1_000;
-    steps.push((Ask::Read, Told::Found(Some(seen)), 1_000, 1_001));
+    steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
     assert!(!is_linearizable(&calls(&steps)), "a value came back");
     assert!(
         begin.elapsed() < Duration::from_secs(5),
@@ -91,57 +90,57 @@ fn unknown_outcomes_do_not_delay_the_verdict() {
 }
 
 #[test]
-fn the_checker_finds_lies() {
-    let gone = Told::Found(None);
-    let bad: &[&[(Ask, Told, u64, u64)]] = &[
+fn rejects_non_linearizable_histories() {
+    let gone = OpResult::Found(None);
+    let bad: &[&[(Op, OpResult, u64, u64)]] = &[
         // A lost acknowledged write.
-        &[(CREATE, Told::Done, 0, 1), (Ask::Read, gone, 2, 3)],
+        &[(CREATE, OpResult::Done, 0, 1), (Op::Read, gone, 2, 3)],
         // A stale read.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Done, 2, 3),
-            (Ask::Read, Told::Found(Some(FIRST)), 4, 5),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Done, 2, 3),
+            (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
         ],
-        // Seen, then unseen.
+        // A value is observed and then disappears.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Unknown, 2, u64::MAX),
-            (Ask::Read, Told::Found(Some(SECOND)), 3, 4),
-            (Ask::Read, Told::Found(Some(FIRST)), 5, 6),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
+            (Op::Read, OpResult::Found(Some(FIRST)), 5, 6),
         ],
-        // Seen before it was asked for.
+        // A value is observed before its write began.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (Ask::Read, Told::Found(Some(SECOND)), 2, 3),
-            (CHANGE, Told::Done, 4, 5),
+            (CREATE, OpResult::Done, 0, 1),
+            (Op::Read, OpResult::Found(Some(SECOND)), 2, 3),
+            (CHANGE, OpResult::Done, 4, 5),
         ],
-        // Two changes of the same version.
+        // Two updates of the same version succeed.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Done, 2, 5),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Done, 2, 5),
             (
-                Ask::Update {
+                Op::Update {
                     seen: FIRST,
                     value: 3,
                 },
-                Told::Done,
+                OpResult::Done,
                 3,
                 6,
             ),
         ],
-        // Refused although nothing stood against it.
-        &[(CREATE, Told::Refused, 0, 1)],
-        // Done, and yet refused as if it had been done before.
+        // A rejection without a conflict.
+        &[(CREATE, OpResult::Rejected, 0, 1)],
+        // A write takes effect but is rejected as a duplicate.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (CHANGE, Told::Refused, 2, 3),
-            (Ask::Read, Told::Found(Some(SECOND)), 4, 5),
+            (CREATE, OpResult::Done, 0, 1),
+            (CHANGE, OpResult::Rejected, 2, 3),
+            (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
         ],
-        // Removed, and there again.
+        // A removed object reappears.
         &[
-            (CREATE, Told::Done, 0, 1),
-            (Ask::Remove { birth: 1 }, Told::Done, 2, 3),
-            (Ask::Read, Told::Found(Some(FIRST)), 4, 5),
+            (CREATE, OpResult::Done, 0, 1),
+            (Op::Remove { birth: 1 }, OpResult::Done, 2, 3),
+            (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
         ],
     ];
     for steps in bad {
@@ -149,9 +148,11 @@ fn the_checker_finds_lies() {
     }
 }
 
-/// Tries every order of these calls: right by its plainness, and slow.
-fn some_order_explains(calls: &[Call], object: Option<Seen>) -> bool {
-    let known = calls.iter().filter(|call| call.told != Told::Unknown);
+/// The brute-force reference: tries every order of the calls.
+fn some_order_explains(calls: &[Call], object: Option<Observed>) -> bool {
+    let known = calls
+        .iter()
+        .filter(|call| call.outcome != OpResult::Unknown);
     let Some(horizon) = known.map(|call| call.end_ns).min() else {
         return true;
     };
@@ -166,57 +167,57 @@ fn some_order_explains(calls: &[Call], object: Option<Seen>) -> bool {
     })
 }
 
-/// A few calls that overlap, made by an object that keeps to one order; then some of the answers are lost or wrong.
+/// Generates overlapping calls on a linearizable object, then drops or corrupts some results.
 fn some_calls(rng: &mut StdRng) -> Vec<Call> {
     let (mut object, mut calls) = (None, Vec::new());
-    let mut states: Vec<Seen> = vec![Seen { birth: 0, value: 0 }];
+    let mut states: Vec<Observed> = vec![Observed { birth: 0, value: 0 }];
     for at in 1..=rng.random_range(2..8_u64) {
         let seen = match object {
             Some(seen) if rng.random_bool(0.6) => seen,
             _ => states[rng.random_range(0..states.len())],
         };
-        let ask = match rng.random_range(0..5) {
-            0 => Ask::Create { value: at },
-            1 | 2 => Ask::Update { seen, value: at },
-            3 => Ask::Remove { birth: seen.birth },
-            _ => Ask::Read,
+        let op = match rng.random_range(0..5) {
+            0 => Op::Create { value: at },
+            1 | 2 => Op::Update { seen, value: at },
+            3 => Op::Remove { birth: seen.birth },
+            _ => Op::Read,
         };
         let mut call = Call {
-            ask,
-            told: Told::Done,
+            op,
+            outcome: OpResult::Done,
             begin_ns: (at * 10).saturating_sub(rng.random_range(0..25)),
             end_ns: at * 10 + rng.random_range(0..25),
         };
-        if ask == Ask::Read {
-            call.told = Told::Found(object);
+        if op == Op::Read {
+            call.outcome = OpResult::Found(object);
         } else if let Effect::Change(next) = effect(&call, object) {
-            // One that is not answered has happened or not.
+            // An unanswered call may or may not have taken effect.
             if rng.random_bool(0.4) {
-                (call.told, call.end_ns) = (Told::Unknown, u64::MAX);
+                (call.outcome, call.end_ns) = (OpResult::Unknown, u64::MAX);
             }
-            if call.told == Told::Done || rng.random_bool(0.5) {
+            if call.outcome == OpResult::Done || rng.random_bool(0.5) {
                 object = next;
                 states.extend(next);
             }
         } else {
-            call.told = Told::Refused;
+            call.outcome = OpResult::Rejected;
         }
         calls.push(call);
     }
     if rng.random_bool(0.3) {
         let at = rng.random_range(0..calls.len());
-        calls[at].told = match calls[at].told {
-            Told::Found(_) => Told::Found(states.last().copied()),
-            Told::Done => Told::Refused,
-            Told::Refused => Told::Done,
-            Told::Unknown => Told::Unknown,
+        calls[at].outcome = match calls[at].outcome {
+            OpResult::Found(_) => OpResult::Found(states.last().copied()),
+            OpResult::Done => OpResult::Rejected,
+            OpResult::Rejected => OpResult::Done,
+            OpResult::Unknown => OpResult::Unknown,
         };
     }
     calls
 }
 
 #[test]
-fn the_checker_agrees_with_a_search_of_all_orders() {
+fn agrees_with_brute_force_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..10_000 {
         let calls = some_calls(&mut StdRng::seed_from_u64(seed));
@@ -231,16 +232,16 @@ fn the_checker_agrees_with_a_search_of_all_orders() {
     assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad");
 }
 
-// Many callers at one object for a long time, a fifth of their answers lost: a verdict comes all the same.
+// Many callers share one object, and a fifth of the responses are lost.
 #[test]
-fn a_long_history_of_one_object_is_judged_soon() {
+fn long_history_is_checked_quickly() {
     const CALLERS: u64 = 16;
     let mut rng = StdRng::seed_from_u64(1);
-    let (mut object, mut calls) = (FIRST, calls(&[(CREATE, Told::Done, 0, 1)]));
+    let (mut object, mut calls) = (FIRST, calls(&[(CREATE, OpResult::Done, 0, 1)]));
     for at in 1..20_000 {
         let mut call = Call {
-            ask: Ask::Read,
-            told: Told::Found(Some(object)),
+            op: Op::Read,
+            outcome: OpResult::Found(Some(object)),
             begin_ns: (at * 10_u64)
                 .saturating_sub(rng.random_range(0..10 * CALLERS))
                 .max(2),
@@ -248,14 +249,14 @@ fn a_long_history_of_one_object_is_judged_soon() {
         };
         if rng.random_bool(0.5) {
             let value = at + 10;
-            call.ask = Ask::Update {
+            call.op = Op::Update {
                 seen: object,
                 value,
             };
-            call.told = Told::Done;
+            call.outcome = OpResult::Done;
             let lost = rng.random_bool(0.4);
             if lost {
-                (call.told, call.end_ns) = (Told::Unknown, u64::MAX);
+                (call.outcome, call.end_ns) = (OpResult::Unknown, u64::MAX);
             }
             if !lost || rng.random_bool(0.5) {
                 object.value = value;
@@ -266,10 +267,10 @@ fn a_long_history_of_one_object_is_judged_soon() {
     let begin = Instant::now();
     assert!(is_linearizable(&calls));
     let last = calls.last().expect("a call").begin_ns + 1_000;
-    let stale = Told::Found(Some(FIRST));
+    let stale = OpResult::Found(Some(FIRST));
     calls.push(Call {
-        ask: Ask::Read,
-        told: stale,
+        op: Op::Read,
+        outcome: stale,
         begin_ns: last,
         end_ns: last + 1,
     });

@@ -1,4 +1,4 @@
-//! Members of a group are killed at random moments of a load, and all are restarted in turn.
+//! Random kills, cold starts, overload and rolling restarts.
 
 use super::failover::{Writer, create, names, next_write};
 use super::linearizability::check;
@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::ids::new_id;
 use tonic::Code;
 
-/// Callers at each manager, and the pause between two calls of one.
+/// Callers per manager, and the delay between a caller's requests.
 const CALLERS: usize = 2;
 const PACE: Duration = Duration::from_millis(20);
 
-// Nothing acknowledged is lost, and everything told is explained by one order of the calls.
+// No acknowledged write is lost, and the history is linearizable.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
@@ -40,10 +40,9 @@ async fn random_kills_under_load() {
     check(load.finish().await);
 }
 
-// All managers lose their power at once and come back in any order, with pauses. The second one is enough for a
-// leader, and every acknowledged write is there.
+// All managers crash at once. Any two elect a leader, and every acknowledged write survives.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cold_start_in_any_order() {
+async fn cold_start_in_any_order() {
     const ORDERS: [[usize; 3]; 6] = [
         [2, 0, 1],
         [0, 1, 2],
@@ -67,7 +66,7 @@ async fn a_cold_start_in_any_order() {
         let started = Instant::now();
         group.wait_leader_among(&[first, second]).await;
         println!("a leader after {:?}", started.elapsed());
-        // 25 s with the ticks that the promise was made for, which are ten times as long.
+        // The target is 25 s with ticks that are ten times longer.
         assert!(started.elapsed() < Duration::from_secs(10));
         group.nodes[third].spawn();
         group.wait_whole().await;
@@ -76,10 +75,10 @@ async fn a_cold_start_in_any_order() {
     }
 }
 
-// Far more callers than can be served: what is refused is refused by name, nobody is elected, and the group is
-// itself again at once. A follower that was away meanwhile, 100,000 entries at full counts, catches up.
+// Excess requests get an explicit error, and the cluster recovers immediately. A follower that was
+// down (for 100,000 entries at full scale) catches up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_writes_moves_no_leader() {
+async fn write_overload_causes_no_election() {
     const FLOOD: usize = 400;
     let mut group = Group::start(3).await;
     let leader = group.wait_leader().await;
@@ -88,7 +87,7 @@ async fn a_flood_of_writes_moves_no_leader() {
     group.nodes[away].kill();
     let control = group.nodes[leader].control().await;
     let (done, refused) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    // A tenth of it would take half a minute.
+    // Even a tenth of the full count would take 30 seconds.
     let entries = if scale() < 1.0 { 3_000 } else { 100_000 };
     let begin = Instant::now();
     let callers = (0..FLOOD).map(|_| {
@@ -138,9 +137,9 @@ async fn a_flood_of_writes_moves_no_leader() {
     assert_eq!((status.is_leader, status.term), (true, term));
 }
 
-// An upgrade of all managers, one after the other: callers at the others do not notice.
+// Clients of the other managers see no errors.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_fails_no_write() {
+async fn rolling_restart_fails_no_write() {
     let mut group = Group::start(3).await;
     for at in 0..group.nodes.len() {
         let begin = Instant::now();

@@ -1,4 +1,4 @@
-//! Nodes that leave for good.
+//! Leaving a cluster.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for, written};
@@ -20,7 +20,7 @@ pub fn error_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// What is left in a state directory, the lock file aside.
+/// Lists the state directory, excluding the lock file.
 fn left_in(node: &Swarmd) -> Vec<String> {
     let entries = std::fs::read_dir(node.state_dir()).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
@@ -46,19 +46,22 @@ fn a_worker_leaves_with_its_tasks() {
     let output = leave(&worker, &[]);
     assert!(output.status.success(), "{}", error_of(&output));
     assert!(String::from_utf8_lossy(&output.stdout).contains("swarmctl node rm"));
-    wait_for("the node has ended", SOON, || match worker.is_running() {
-        true => Err("still running".into()),
-        false => Ok(()),
+    wait_for("the node has ended", SOON, || {
+        if worker.is_running() {
+            Err("still running".into())
+        } else {
+            Ok(())
+        }
     });
     assert!(
         !Path::new("/proc").join(pid.trim()).exists(),
         "its task is gone"
     );
     assert!(left_in(&worker).is_empty(), "{:?}", left_in(&worker));
-    // Nobody is there who could leave.
+    // The node has already left.
     let text = error_of(&leave(&worker, &[]));
     assert!(text.contains("start it first"), "{text}");
-    // The directory can be used anew.
+    // The directory is reusable.
     worker.restart();
 }
 
@@ -71,9 +74,12 @@ fn the_last_manager_leaves_only_by_force() {
     assert_eq!(manager.ctl_json(&["node", "ls"])[0]["status"], "READY");
     let output = leave(&manager, &["--force"]);
     assert!(output.status.success(), "{}", error_of(&output));
-    wait_for("the node has ended", SOON, || match manager.is_running() {
-        true => Err("still running".into()),
-        false => Ok(()),
+    wait_for("the node has ended", SOON, || {
+        if manager.is_running() {
+            Err("still running".into())
+        } else {
+            Ok(())
+        }
     });
     assert!(left_in(&manager).is_empty(), "{:?}", left_in(&manager));
 }

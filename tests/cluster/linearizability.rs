@@ -1,8 +1,7 @@
-//! What many callers were told by a group whose members are killed, frozen and cut off must be explicable
-//! by one order of all calls: histories of whole processes, judged by a checker of linearizability.
+//! Client histories stay linearizable while managers are killed, frozen and partitioned.
 
 use crate::harness::group::Group;
-use crate::harness::history::{History, Load, Told};
+use crate::harness::history::{History, Load, OpResult};
 use crate::harness::network::Link;
 use crate::harness::order::is_linearizable;
 use crate::harness::scaled;
@@ -10,26 +9,26 @@ use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
 
-/// Callers at each manager.
+/// Callers per manager.
 const CALLERS: usize = 8;
-/// Between two calls of one caller.
+/// The delay between a caller's requests.
 const PACE: Duration = Duration::from_millis(1);
-/// Between two disturbances.
-const CALM: Duration = Duration::from_millis(1_500);
+/// The delay between faults.
+const FAULT_INTERVAL: Duration = Duration::from_millis(1_500);
 
-/// Judges every name by itself: linearizability is a matter of single objects.
+/// Checks each object separately, since linearizability is compositional.
 pub fn check(history: History) {
     let calls: usize = history.values().map(Vec::len).sum();
-    let count = |told: fn(&Told) -> bool| {
+    let count = |outcome: fn(&OpResult) -> bool| {
         let all = history.values().flatten();
-        all.filter(|call| told(&call.told)).count()
+        all.filter(|call| outcome(&call.outcome)).count()
     };
     println!(
         "{calls} calls on {} names: {} done, {} refused, {} of unknown outcome",
         history.len(),
-        count(|told| *told == Told::Done),
-        count(|told| *told == Told::Refused),
-        count(|told| *told == Told::Unknown),
+        count(|outcome| *outcome == OpResult::Done),
+        count(|outcome| *outcome == OpResult::Rejected),
+        count(|outcome| *outcome == OpResult::Unknown),
     );
     let begin = Instant::now();
     for (name, mut calls) in history {
@@ -42,8 +41,8 @@ pub fn check(history: History) {
     println!("judged in {:?}", begin.elapsed());
 }
 
-/// What may happen to one member at a time; it is over before the next one begins.
-async fn disturb(group: &mut Group) {
+/// Injects one fault into one member, and heals it before returning.
+async fn inject_fault(group: &mut Group) {
     let members = group.nodes.len();
     let (victim, kind, long) = {
         let mut rng = rand::rng();
@@ -79,15 +78,15 @@ async fn disturb(group: &mut Group) {
         }
     }
     group.network().heal();
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(FAULT_INTERVAL).await;
 }
 
-async fn disturbed_group_is_linearizable(members: usize, calls: usize) {
+async fn assert_linearizable_under_faults(members: usize, calls: usize) {
     let mut group = Group::start_apart(members).await;
     let load = Load::start(&group.nodes, CALLERS, calls, PACE);
     let mut disturbances = 0;
     while load.is_running() {
-        disturb(&mut group).await;
+        inject_fault(&mut group).await;
         disturbances += 1;
     }
     group.wait_whole().await;
@@ -98,10 +97,10 @@ async fn disturbed_group_is_linearizable(members: usize, calls: usize) {
 // No acknowledged write is lost, no stale read is served as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_managers_are_linearizable() {
-    disturbed_group_is_linearizable(3, scaled(30_000)).await;
+    assert_linearizable_under_faults(3, scaled(30_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_managers_are_linearizable() {
-    disturbed_group_is_linearizable(5, scaled(20_000)).await;
+    assert_linearizable_under_faults(5, scaled(20_000)).await;
 }

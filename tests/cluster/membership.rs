@@ -1,5 +1,5 @@
-//! Members that come and go: promoted together, wiped and joined again, put back to an old state of their disk;
-//! and the one truth about who is a member.
+//! Membership changes: concurrent promotions, wiped and rolled-back disks, and agreement between
+//! Raft and node objects.
 
 use super::failover::Writer;
 use crate::harness::members::{
@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 
-/// Longest time for one member to get in, and for four.
+/// Join deadlines for one member and for four.
 const JOIN_WITHIN: Duration = Duration::from_secs(30);
 const FOUR_WITHIN: Duration = Duration::from_secs(60);
 
@@ -23,27 +23,27 @@ fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(IDLE);
     let mut node = Swarmd::start(&flags);
-    // From now on it has to find its group by itself.
+    // Later starts must find the cluster without join flags.
     node.extra.drain(..4);
     node
 }
 
-/// What a manager says, or why it says nothing: the leader may have to be found first.
-fn asked(by: &Swarmd, args: &[&str]) -> Result<Value, String> {
+/// Runs a `swarmctl` query, which may fail while there is no leader.
+fn query(by: &Swarmd, args: &[&str]) -> Result<Value, String> {
     let output = by.ctl_output(&[&["--format", "json"], args].concat());
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     serde_json::from_slice(&output.stdout).map_err(|_| error)
 }
 
-/// Waits until raft's members are exactly these nodes, and their records say the same of them and of nobody else; and
-/// until the leader reaches them all, without which it lets nobody go.
+/// Waits until both Raft and the node objects list exactly these members, and the leader reaches
+/// all of them, which a removal requires.
 fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
     wait_for("one truth about members", SOON, || {
         let members: BTreeSet<String> = raft_ids(by).into_keys().collect();
         let mut managers = BTreeSet::new();
-        for node in asked(by, &["node", "ls"])?.as_array().into_iter().flatten() {
+        for node in query(by, &["node", "ls"])?.as_array().into_iter().flatten() {
             let id = node["id"].as_str().unwrap_or_default();
-            let record = asked(by, &["node", "inspect", id])?;
+            let record = query(by, &["node", "inspect", id])?;
             let is_manager = record["role"] == "MANAGER";
             let status = if is_manager { "REACHABLE" } else { "" };
             let is_wanted = record["spec"]["desiredRole"] == "MANAGER";
@@ -54,24 +54,25 @@ fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
                 managers.insert(id.to_owned());
             }
         }
-        match members == *expected && managers == *expected {
-            true => Ok(()),
-            false => Err(format!(
+        if members == *expected && managers == *expected {
+            Ok(())
+        } else {
+            Err(format!(
                 "members {members:?}, managers {managers:?}, expected {expected:?}"
-            )),
+            ))
         }
     });
 }
 
-// What keeps a node from running tasks is found out before the group counts on its manager.
+// Executor failures are detected before the manager counts toward quorum.
 #[test]
-fn a_manager_that_cannot_run_tasks_does_not_get_into_the_group() {
+fn manager_with_broken_executor_does_not_join() {
     let first = Swarmd::start(IDLE);
     let (address, token) = (first.remote(), first.token("manager"));
     let mut node = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     let worker = node.state_dir().join("worker");
     std::fs::create_dir_all(&worker).expect("a directory");
-    // In the place of the directory for what runs.
+    // A file blocks the run directory.
     std::fs::write(worker.join("run"), "").expect("a file");
     node.spawn();
     assert!(!node.ready_or_ended());
@@ -81,9 +82,8 @@ fn a_manager_that_cannot_run_tasks_does_not_get_into_the_group() {
     assert_eq!(raft_ids(&first).len(), 1);
 }
 
-// Whatever is done to the group, raft's members and the records of the nodes end up the same.
 #[test]
-fn records_and_raft_agree_about_members() {
+fn node_objects_converge_with_raft_membership() {
     let mut nodes = group(3);
     for _ in 0..2 {
         let worker = join(&nodes[0], "worker");
@@ -96,7 +96,7 @@ fn records_and_raft_agree_about_members() {
             let mut rng = rand::rng();
             (rng.random_range(0..nodes.len()), rng.random_range(0..4))
         };
-        // Somebody else gives the orders, because a demoted manager cannot answer.
+        // Use another manager, because a demoted one cannot respond.
         let mut others = ids.iter().enumerate();
         let (by, _) = others
             .rfind(|(other, id)| *other != at && members.contains(*id))
@@ -108,7 +108,7 @@ fn records_and_raft_agree_about_members() {
                 nodes[at].restart();
                 "killed"
             }
-            // Two cannot give one of them a copy: the other one has no quorum.
+            // With two members, wiping one would lose quorum.
             (1, true) if members.len() > 2 => {
                 nodes[at].stop();
                 nodes[at].extra.push("--rejoin".to_owned());
@@ -135,7 +135,7 @@ fn records_and_raft_agree_about_members() {
     }
 }
 
-/// Objects of some size, so that a newcomer has something to catch up with.
+/// Creates enough data that a new member has to catch up.
 async fn fill(node: &Swarmd, objects: usize) {
     let mut control = node.control().await;
     for at in 0..objects {
@@ -152,9 +152,8 @@ async fn fill(node: &Swarmd, objects: usize) {
     }
 }
 
-// Four workers promoted with one command, on a state of some size: all are members soon.
 #[tokio::test(flavor = "multi_thread")]
-async fn four_are_promoted_at_once() {
+async fn four_workers_are_promoted_at_once() {
     let first = Swarmd::start(IDLE);
     fill(&first, scaled(100)).await;
     let mut nodes = vec![first];
@@ -179,9 +178,8 @@ async fn four_are_promoted_at_once() {
     }
 }
 
-// A manager is taken out, wiped, and a new one joins in its place, again and again under load.
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_managers_join_again_under_load() {
+async fn wiped_managers_rejoin_under_load() {
     let mut nodes = group(3);
     let begin = Instant::now();
     let writer = Writer::start(&nodes[0], "w", begin);
@@ -206,10 +204,10 @@ async fn wiped_managers_join_again_under_load() {
     assert_eq!(config_count(&nodes[2]).await, done.len());
 }
 
-// The disk of a manager is put back to a time before it was taken out and promoted again. It is told that its
-// raft ID is no member's any more and gets a copy; the others neither elect nor wait.
+// The disk is rolled back to before a demotion and promotion. The manager learns that its Raft ID
+// was removed and rejoins, without causing an election or a stall.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_is_put_back_disturbs_nobody() {
+async fn rolled_back_disk_causes_no_disruption() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     let id = id_of(&nodes[2]);
@@ -237,7 +235,7 @@ async fn a_disk_that_is_put_back_disturbs_nobody() {
     let begin = Instant::now();
     let writer = Writer::start(&nodes[0], "w", begin);
     nodes[2].spawn();
-    // As long as it does not know better it takes itself for a member.
+    // Until then, it considers itself a member.
     nodes[2].wait_line("state quarantined");
     wait_for("it is another member", SOON, || {
         match raft_ids(&nodes[0]).get(&id) {
@@ -255,9 +253,8 @@ async fn a_disk_that_is_put_back_disturbs_nobody() {
     assert_eq!(config_count(&nodes[2]).await, done.len() + 2);
 }
 
-// Who was told to join never founds a cluster of its own, and nobody recovers an empty disk.
 #[test]
-fn joining_and_recovering_never_found_a_cluster() {
+fn join_and_recovery_never_bootstrap_a_cluster() {
     let nobody = format!("127.0.0.1:{}", crate::harness::free_port());
     let first = Swarmd::start(IDLE);
     let token = first.token("manager");

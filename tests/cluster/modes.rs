@@ -1,4 +1,4 @@
-//! Services that do not run a fixed number of replicas for ever, from the command line.
+//! Global services, jobs and rebalancing through the CLI.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -48,7 +48,7 @@ fn global_services_and_jobs_from_the_command_line() {
     let tasks = node.ctl_json(&["service", "ps", "import"]);
     assert_eq!(tasks.as_array().map(Vec::len), Some(4), "{tasks}");
 
-    // A job that can never be complete is not waited for.
+    // The CLI does not wait for a job that can never complete.
     let args = ["--mode", "global-job", "--restart-condition", "none"];
     let check = create("check", &[&args[..], &["--command", "false"]].concat());
     let told = String::from_utf8_lossy(&check.stderr);
@@ -57,17 +57,16 @@ fn global_services_and_jobs_from_the_command_line() {
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/2 (4/4 completed)"), "{table}");
 
-    // Flags of another mode are refused, and nothing is created.
+    // Flags for another mode are rejected, and nothing is created.
     let args = ["--replicas", "2", "--max-concurrent", "1"];
     let refused = create("web", &[&args[..], &["--command", "true"]].concat());
     assert!(!refused.status.success());
     assert!(!node.ctl(&["service", "ls"]).contains("web"));
 }
 
-/// A node that comes later is empty until somebody asks for an even use of nodes. Takes about ten seconds.
-// P098, from the command line.
+/// A new node stays empty until a rebalance. Takes about ten seconds.
 #[test]
-fn a_new_node_gets_its_share_when_asked() {
+fn rebalance_moves_tasks_to_new_node() {
     let manager = Swarmd::start(&[]);
     sleepers(&manager, "4");
     let _worker = join(&manager, &[]);
@@ -89,7 +88,7 @@ fn a_new_node_gets_its_share_when_asked() {
     let left = manager.ctl(&["service", "rebalance", "--dry-run"]);
     assert!(left.contains("nothing would move"), "{left}");
 
-    // What an update has come to is remembered.
+    // The outcome of an update is recorded.
     manager.ctl(&[
         "service",
         "update",

@@ -1,4 +1,4 @@
-//! What the cluster says of its nodes when leaders change, links falter and machines go and come.
+//! Node status across leader changes, network faults and node failures.
 
 use crate::harness::members::{IDLE, group, id_of, status, wait_whole};
 use crate::harness::network::{Link, Network};
@@ -11,7 +11,7 @@ use swarm_manager::agent::exec::none::NoneExecutor;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::node::{Node, NodeConfig};
 
-/// A worker has registered with the new leader by then.
+/// The deadline for a worker to register with a new leader.
 const READY_AGAIN_WITHIN: Duration = Duration::from_secs(10);
 
 fn nodes(manager: &Swarmd) -> Result<Vec<Value>, String> {
@@ -36,13 +36,14 @@ pub fn wait_state(manager: &Swarmd, id: &str, wanted: &str) {
     });
 }
 
-/// Waits until the cluster has so many nodes, and all of them are ready.
+/// Waits until there are `count` nodes, all ready.
 pub fn wait_all_ready(manager: &Swarmd, count: usize) {
     wait_for("all nodes are ready", SOON, || {
         let seen = nodes(manager)?;
-        match seen.len() == count && seen.iter().all(|node| node["status"] == "READY") {
-            true => Ok(()),
-            false => Err(format!("{seen:?}")),
+        if seen.len() == count && seen.iter().all(|node| node["status"] == "READY") {
+            Ok(())
+        } else {
+            Err(format!("{seen:?}"))
         }
     });
 }
@@ -61,20 +62,20 @@ pub fn join(manager: &Swarmd, extra: &[&str]) -> Swarmd {
     Swarmd::start(&flags)
 }
 
-/// A service of processes that sleep.
+/// Creates a service of sleeping processes.
 pub fn sleepers(manager: &Swarmd, replicas: &str) {
     let create = ["service", "create", "--name", "web", "--image", "host"];
     let command = ["--command", "sleep", "--args", "100000", "--wait"];
     manager.ctl(&[&create[..], &["--replicas", replicas], &command].concat());
 }
 
-/// Tasks of the service as the command line lists them.
+/// Lists the service's tasks through the CLI.
 fn tasks(manager: &Swarmd) -> Vec<Value> {
     let tasks = manager.ctl_json(&["service", "ps", "web", "--all"]);
     tasks.as_array().expect("a list").clone()
 }
 
-/// Workers within this process.
+/// Starts in-process workers.
 async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<Node> {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let starting = (0..count).map(|number| {
@@ -113,8 +114,8 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
     started
 }
 
-// After the death of a leader nobody is down, the state says why it is not known, and all are ready again
-// within ten seconds of the new leader's beginning.
+// No node is marked down, the unknown state carries a reason, and all nodes are ready within ten
+// seconds of the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
     let mut managers = group(3);
@@ -150,12 +151,14 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
             match waiting {
                 0 if explained => Ok(()),
                 0 => {
-                    // Nobody was seen unknown yet: they were quick, or the new term has not begun.
+                    // No node was seen as unknown: either all re-registered quickly or the new term
+                    // has not begun.
                     let term = status(&managers[other])["term"].clone();
                     let quick = led.is_some_and(|led| led.elapsed() > Duration::from_secs(5));
-                    match quick {
-                        true => Ok(()),
-                        false => Err(format!("nothing seen in term {term}")),
+                    if quick {
+                        Ok(())
+                    } else {
+                        Err(format!("nothing seen in term {term}"))
                     }
                 }
                 count => Err(format!("{count} are not ready")),
@@ -170,7 +173,7 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
     }
 }
 
-// Its flags stay in a unit file for years; the manager that they name does not.
+// Join flags in a unit file often outlive the manager that they name.
 #[test]
 fn a_worker_outlives_the_manager_it_joined_through() {
     let mut managers = group(3);
@@ -188,10 +191,10 @@ fn a_worker_outlives_the_manager_it_joined_through() {
     worker.restart();
 }
 
-// A leader that was frozen longer than any heartbeat lasts, and leads again
-// later, calls nobody down for what it did not hear meanwhile, and no task is replaced.
+// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
+// heartbeats it missed, so no task is replaced.
 #[test]
-fn a_leader_that_was_frozen_calls_nobody_down() {
+fn frozen_leader_marks_no_node_down() {
     let mut managers = group(3);
     let cluster = ["cluster", "update", "--heartbeatperiod", "1s"];
     managers[0].ctl(&cluster);
@@ -212,20 +215,20 @@ fn a_leader_that_was_frozen_calls_nobody_down() {
         managers[old].freeze();
         let frozen = Instant::now();
         let others = [(old + 1) % 3, (old + 2) % 3];
-        // Three periods of silence and what is added to them at random are over by then.
+        // Outlast three heartbeat periods plus jitter.
         while frozen.elapsed() < Duration::from_secs(6) {
             assert_up(&managers[others[0]]);
             std::thread::sleep(Duration::from_millis(100));
         }
         managers[old].thaw();
         wait_whole(&managers);
-        // Whoever else leads makes way, until the old one leads again.
+        // Stop other leaders until the old one is re-elected.
         for _ in 0..20 {
             let leader = leader_of(&managers);
             if leader == old {
                 break;
             }
-            // The third one is away, so that only the old one can take over.
+            // With the third manager down, only the old leader can take over.
             let third = 3 - old - leader;
             managers[third].stop();
             managers[leader].stop();
@@ -246,10 +249,10 @@ fn a_leader_that_was_frozen_calls_nobody_down() {
     }
 }
 
-// Tasks of a node that is down are marked, replaced and not counted; its record can be found
-// by the beginning of its ID, is told to be a former life of its host, and goes when it is wished.
+// A down node's tasks are flagged, replaced and not counted. The node is found by ID prefix, shown
+// as superseded by its host's new node, and can be pruned.
 #[test]
-fn a_dead_node_is_told_from_the_living() {
+fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(IDLE);
     manager.ctl(&["cluster", "update", "--heartbeatperiod", "1s"]);
     let host = ["--hostname", "twin"];
@@ -289,7 +292,7 @@ fn a_dead_node_is_told_from_the_living() {
         (&3.into(), &3.into())
     );
 
-    // Nobody waits for what cannot be heard of.
+    // The CLI does not wait for tasks on a down node.
     manager.ctl(&["service", "scale", "web=4", "--wait"]);
 
     let listed = manager.ctl_output(&["node", "ls"]);
@@ -304,7 +307,7 @@ fn a_dead_node_is_told_from_the_living() {
     }
     assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
 
-    // Both are called alike, until one gets a name of its own.
+    // The name is ambiguous until one node gets an alias.
     let label = ["--label", "alias=alpha"];
     manager.ctl(
         &[
@@ -323,7 +326,7 @@ fn a_dead_node_is_told_from_the_living() {
     let constraint = ["--constraint", "node.labels.alias==alpha"];
     manager.ctl(&[&create[..], &constraint, &command].concat());
 
-    // Down for a moment only: it stays.
+    // A node that went down recently is not pruned.
     let pruned = manager.ctl_json(&["node", "prune"]);
     assert_eq!(pruned.as_array().map(Vec::len), Some(0), "{pruned}");
     for dry_run in [true, false] {
@@ -339,10 +342,10 @@ fn a_dead_node_is_told_from_the_living() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-// A link that falters for less than three heartbeats costs nobody a task. With the default period of 5 s that
-// is 8 s; here all is two and a half times as fast, which leaves a busy machine most of a second.
+// An outage shorter than three heartbeats replaces no task. This models 8 s at the default 5 s
+// period, sped up 2.5 times, which leaves almost a second of slack.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_short_cut_replaces_no_task() {
+async fn short_outage_replaces_no_task() {
     let network = Network::new();
     let mut manager = Swarmd::prepare(IDLE);
     let target = manager.remote().parse().expect("an address");
@@ -364,8 +367,7 @@ async fn a_short_cut_replaces_no_task() {
         network.between(0, 1, Link::Lost);
         tokio::time::sleep(Duration::from_millis(3_200)).await;
         network.heal();
-        // A pause between two of them, in which nobody is called down for the one before: three periods after its
-        // beginning are over by then.
+        // Wait until three periods have passed since the outage began. The node must stay up.
         let healed = Instant::now();
         while healed.elapsed() < Duration::from_secs(4) {
             assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));

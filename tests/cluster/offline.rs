@@ -1,5 +1,4 @@
-//! The tools that look at a stopped node change nothing: not on a directory that a kill has left in the
-//! middle of a load, and not where they could not write if they tried.
+//! Offline tools never modify a state directory, even after a crash, and work on a read-only one.
 
 use crate::harness::mounts::with_read_only;
 use crate::harness::swarmd::Swarmd;
@@ -15,7 +14,7 @@ use swarm_manager::api::types::*;
 const CREATES: u64 = 200;
 const CALLERS: u64 = 16;
 
-/// Content, mode and time of the last change of every file; names of the directories.
+/// The content, mode and mtime of each file, and the name of each directory.
 type Tree = BTreeMap<PathBuf, (Vec<u8>, u32, i64, i64)>;
 
 fn tree(dir: &Path) -> Tree {
@@ -25,9 +24,10 @@ fn tree(dir: &Path) -> Tree {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
             let metadata = std::fs::symlink_metadata(&path).expect("metadata");
-            let content = match metadata.is_file() {
-                true => std::fs::read(&path).expect("a file"),
-                false => Vec::new(),
+            let content = if metadata.is_file() {
+                std::fs::read(&path).expect("a file")
+            } else {
+                Vec::new()
             };
             if metadata.is_dir() {
                 open.push(path.clone());
@@ -44,7 +44,7 @@ fn tree(dir: &Path) -> Tree {
     found
 }
 
-/// Writes until the node is gone.
+/// Kills the node under write load.
 async fn killed_under_load(node: &mut Swarmd) {
     let client = node.control().await;
     let acknowledged = Arc::new(AtomicU64::new(0));
@@ -79,8 +79,8 @@ async fn killed_under_load(node: &mut Swarmd) {
     }
 }
 
-/// Every verb that reads, with the arguments behind the directory; `out` is a place to write to.
-fn verbs(dir: &str, out: &Path) -> Vec<Vec<String>> {
+/// Returns the arguments for every read-only subcommand. Output files go to `out`.
+fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     let place = |name: &str| out.join(name).display().to_string();
     let plain = [
         &["inspect"][..],
@@ -93,7 +93,7 @@ fn verbs(dir: &str, out: &Path) -> Vec<Vec<String>> {
         &["log", "--objects", "--format", "json"],
         &["stats"],
     ];
-    let mut verbs: Vec<Vec<String>> = plain
+    let mut subcommands: Vec<Vec<String>> = plain
         .iter()
         .map(|verb| {
             let mut words = vec![verb[0].to_owned(), dir.to_owned()];
@@ -102,11 +102,11 @@ fn verbs(dir: &str, out: &Path) -> Vec<Vec<String>> {
         })
         .collect();
     let words = |words: &[&str]| words.iter().map(|word| word.to_string()).collect();
-    verbs.push(words(&["diff", dir, dir]));
-    verbs.push(words(&["export", dir, &place("state.pb")]));
-    verbs.push(words(&["decrypt", dir, &place("plain")]));
-    verbs.push(words(&["backup", dir, &place("backups")]));
-    verbs
+    subcommands.push(words(&["diff", dir, dir]));
+    subcommands.push(words(&["export", dir, &place("state.pb")]));
+    subcommands.push(words(&["decrypt", dir, &place("plain")]));
+    subcommands.push(words(&["backup", dir, &place("backups")]));
+    subcommands
 }
 
 fn swarm_db(words: &[String]) -> Output {
@@ -115,9 +115,8 @@ fn swarm_db(words: &[String]) -> Output {
     command.output().expect("swarm-db runs")
 }
 
-// 03 section 17.3, settled S16, P187, P196
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_verb_changes_a_byte_of_what_a_kill_has_left() {
+async fn subcommands_do_not_modify_crashed_state() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     killed_under_load(&mut node).await;
     let state = node.state_dir();
@@ -130,11 +129,11 @@ async fn no_verb_changes_a_byte_of_what_a_kill_has_left() {
         assert!(tree(&state) == before, "{words:?} has changed something");
     };
     let out = tempfile::tempdir().expect("a directory");
-    for words in verbs(dir, out.path()) {
+    for words in subcommands(dir, out.path()) {
         check(&swarm_db(&words), &words);
     }
     let out = tempfile::tempdir().expect("a directory");
-    for words in verbs(dir, out.path()) {
+    for words in subcommands(dir, out.path()) {
         let mut command = vec![env!("CARGO_BIN_EXE_swarm-db")];
         command.extend(words.iter().map(String::as_str));
         let Some(output) = with_read_only(&state, &command) else {
@@ -142,18 +141,18 @@ async fn no_verb_changes_a_byte_of_what_a_kill_has_left() {
         };
         check(&output, &words);
     }
-    // And a manager still starts there.
+    // The manager still starts.
     node.spawn();
     node.wait_ready();
 }
 
 #[test]
-fn a_running_node_is_left_alone() {
+fn running_node_is_not_touched() {
     let node = Swarmd::start(&["--executor", "none"]);
     let state = node.state_dir();
     let dir = state.to_str().expect("a printable path");
     let out = tempfile::tempdir().expect("a directory");
-    for words in verbs(dir, out.path()) {
+    for words in subcommands(dir, out.path()) {
         let output = swarm_db(&words);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(1), "{words:?}: {said}");

@@ -1,4 +1,4 @@
-//! Simulated nodes and the measurements that are taken with them.
+//! Simulated nodes and the orchestration benchmarks.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scale, wait_for};
@@ -10,7 +10,7 @@ fn bench() -> Command {
     Command::new(env!("CARGO_BIN_EXE_swarm-bench"))
 }
 
-/// The rows of a measurement in a directory of its own, of which nothing is left.
+/// Runs a benchmark in a temporary directory, checks that it cleans up, and returns its rows.
 fn rows(flags: &[&str]) -> Vec<serde_json::Value> {
     let dir = tempfile::tempdir().unwrap();
     let mut command = bench();
@@ -25,7 +25,7 @@ fn rows(flags: &[&str]) -> Vec<serde_json::Value> {
     told["rows"].as_array().unwrap().clone()
 }
 
-/// Every kind of work comes to its end on nodes that each have a certificate and a session of their own.
+/// Every workload completes. Each node has its own certificate and session.
 #[test]
 fn services_converge_on_simulated_nodes() {
     let mut flags = vec!["--scale", "0.01"];
@@ -41,9 +41,9 @@ fn services_converge_on_simulated_nodes() {
     assert_eq!(seen, [(100, 3), (100, 3), (100, 3), (5, 3), (100, 3)]);
 }
 
-// 08-A39, a tenth of the nodes in `make soak`
+// `make soak` uses ten times as many nodes.
 #[test]
-fn idle_nodes_stay_and_are_back_soon_after_their_manager() {
+fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
     let full = scale() >= 1.0;
     let (part, rest) = if full {
         ("0.1", "10m")
@@ -57,7 +57,7 @@ fn idle_nodes_stay_and_are_back_soon_after_their_manager() {
 }
 
 #[test]
-fn a_measurement_that_is_ended_leaves_nothing_behind() {
+fn interrupted_benchmark_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let measuring = bench()
         .args(["elections", "--managers", "1", "--busy", "0", "--dir"])
@@ -87,20 +87,19 @@ fn a_measurement_that_is_ended_leaves_nothing_behind() {
     assert_eq!(content(), None);
 }
 
-/// Nodes that end with the test, however it ends.
+/// Kills the simulated nodes on drop.
 struct Agents(Child);
 
 impl Drop for Agents {
     fn drop(&mut self) {
-        // They have ended already if all went well.
+        // The process has already exited if the test passed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// An operator adds nodes to a manager and takes them away again.
 #[test]
-fn simulated_nodes_come_and_go() {
+fn simulated_nodes_join_and_leave() {
     let manager = Swarmd::start(&["--executor", "sim", "--sim", "exit=3", "--sim", "run=1ms"]);
     let agents = bench()
         .args(["agents", "5", "--name", "extra", "--socket"])
@@ -122,7 +121,7 @@ fn simulated_nodes_come_and_go() {
     };
     assert_eq!(count(), 6);
 
-    // The manager's own tasks end at once, as its flags say; the others run.
+    // The manager's flags make its own tasks exit immediately. Other tasks keep running.
     let service = [
         "service",
         "create",

@@ -1,4 +1,4 @@
-//! Links between managers that are cut, one-way, slow, or come and go.
+//! Cut, one-way, slow and flapping links between managers.
 
 use super::failover::{create, names};
 use crate::harness::group::Group;
@@ -7,11 +7,10 @@ use crate::harness::{SOON, scaled};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListConfigsRequest;
 
-/// Longest time without a leader that knows it: detection and election take about two seconds, a loaded
-/// machine some more.
+/// Failure detection and election take about two seconds. The rest is slack for a loaded machine.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a manager lists as current. An error is as good as silence.
+/// Performs a linearizable list. Errors and timeouts are equivalent.
 async fn listed(group: &Group, at: usize) -> Result<Vec<String>, String> {
     let ask = async {
         let mut control = group.nodes[at].control().await;
@@ -49,7 +48,7 @@ async fn term(group: &Group, at: usize) -> u64 {
     group.status(at).await.expect("a status").term
 }
 
-/// Waits until a manager knows that it does not lead.
+/// Waits until a manager steps down.
 async fn wait_deposed(group: &Group, at: usize) -> Duration {
     let begin = Instant::now();
     loop {
@@ -68,9 +67,8 @@ fn others(at: usize) -> [usize; 2] {
     [(at + 1) % 3, (at + 2) % 3]
 }
 
-// The one that is cut off gives up leadership and answers nothing old as current.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_cut_off_serves_nothing_stale() {
+async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     let group = Group::start_apart(3).await;
     let old = group.wait_leader().await;
     write(&group, old, "before").await;
@@ -85,7 +83,7 @@ async fn a_leader_that_is_cut_off_serves_nothing_stale() {
         }
     }
     wait_deposed(&group, old).await;
-    // Nor can it write; what it began alone never comes to be.
+    // Writes fail too, and its uncommitted entries never take effect.
     let mut control = group.nodes[old].control().await;
     let refused = tokio::time::timeout(FAILOVER_WITHIN, create(&mut control, "alone")).await;
     assert!(!matches!(refused, Ok(Ok(()))), "a write without a quorum");
@@ -100,7 +98,7 @@ async fn a_leader_that_is_cut_off_serves_nothing_stale() {
     }
 }
 
-/// Waits until a manager that is mute is told which way is dead: it hears the others and reaches none.
+/// Waits until a manager reports that it hears its peers but cannot reach them.
 async fn wait_reaches_nobody(group: &Group, at: usize) {
     let begin = Instant::now();
     loop {
@@ -114,17 +112,17 @@ async fn wait_reaches_nobody(group: &Group, at: usize) {
     }
 }
 
-// The leader speaks and does not hear, or hears and does not speak. The others elect one whom they hear, and the old
-// one sees that nobody follows it.
+// The leader can only send or only receive. The others elect a new leader, and it steps down.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_deaf_or_mute_makes_way() {
+async fn leader_with_one_way_links_steps_down() {
     let group = Group::start_apart(3).await;
     for is_deaf in [true, false] {
         let old = group.wait_leader().await;
         for other in others(old) {
-            match is_deaf {
-                true => group.network().set(other, old, Link::Lost),
-                false => group.network().set(old, other, Link::Lost),
+            if is_deaf {
+                group.network().set(other, old, Link::Lost)
+            } else {
+                group.network().set(old, other, Link::Lost)
             }
         }
         let cut = Instant::now();
@@ -141,9 +139,9 @@ async fn a_leader_that_is_deaf_or_mute_makes_way() {
     }
 }
 
-// With the ticks of a Docker Engine a network may freeze for two seconds, again and again.
+// Docker Engine's tick settings tolerate repeated two-second network stalls.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_network_is_no_reason_for_an_election() {
+async fn network_stalls_cause_no_election() {
     let group = Group::start_slow(3).await;
     let leader = group.wait_leader().await;
     let before = term(&group, leader).await;
@@ -160,9 +158,9 @@ async fn a_frozen_network_is_no_reason_for_an_election() {
     assert_eq!(term(&group, leader).await, before);
 }
 
-/// Neither a follower that does not hear the leader, or whom the leader does not hear, nor slow links.
+/// Covers a follower's one-way link in each direction, and slow links.
 #[tokio::test(flavor = "multi_thread")]
-async fn poor_links_are_no_reason_for_an_election() {
+async fn degraded_links_cause_no_election() {
     let group = Group::start_apart(3).await;
     let leader = group.wait_leader().await;
     a_follower_has_a_one_way_link(&group, leader).await;
@@ -199,11 +197,11 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
     for number in 0..10 {
         let begin = Instant::now();
         write(group, follower, &format!("slow-{number}")).await;
-        // To the leader and back, and between the leader and a quorum.
+        // One round trip to the leader, and one from the leader to a quorum.
         assert!(begin.elapsed() >= Duration::from_millis(400));
         assert!(begin.elapsed() < FAILOVER_WITHIN, "{:?}", begin.elapsed());
     }
-    // All may ask at once: a round of the quorum is shared.
+    // Concurrent reads share a quorum round.
     let begin = Instant::now();
     let lists = (0..40).map(|_| listed(group, follower));
     for list in futures::future::join_all(lists).await {
@@ -219,7 +217,7 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
     group.wait_whole().await;
 }
 
-// A link that comes and goes: no write is lost, and a flapping follower causes no elections.
+// No write is lost either.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_follower_causes_no_election() {
     let group = Group::start_apart(3).await;

@@ -1,4 +1,4 @@
-//! The process itself: orderly stop, a second process on the same directory, idle size, restart.
+//! The `swarmd` process: shutdown, directory locking, file permissions and flags.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 #[test]
-fn an_orderly_stop_takes_less_than_ten_seconds_and_leaves_tasks_running() {
+fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
     let mut node = Swarmd::start(&[]);
     node.ctl(&[
         "service",
@@ -42,7 +42,7 @@ fn an_orderly_stop_takes_less_than_ten_seconds_and_leaves_tasks_running() {
 }
 
 #[test]
-fn a_node_offers_the_generic_resources_that_it_is_given() {
+fn node_advertises_generic_resources() {
     let flag = "--generic-node-resources";
     let node = Swarmd::start(&[flag, "fpga=2,gpu=one,gpu=two"]);
     let shown = node.ctl_json(&["node", "inspect", "self"]);
@@ -73,14 +73,14 @@ fn a_second_process_on_the_same_directory_is_refused() {
         assert!(text.contains("in use"), "{text}");
         took
     };
-    // The machine has other things to do, and may have to read the program first.
+    // Take the fastest run, to exclude machine load and a cold page cache.
     let quickest = (0..5).map(refuse).min().expect("a refusal");
     assert!(quickest < Duration::from_secs(2), "{quickest:?}");
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }
 
 #[test]
-fn nobody_else_may_read_the_state() {
+fn state_is_readable_only_by_owner() {
     let node = Swarmd::start(&["--executor", "none"]);
     let mode = |path: &std::path::Path| {
         std::fs::metadata(path)
@@ -99,7 +99,7 @@ fn nobody_else_may_read_the_state() {
 }
 
 #[test]
-fn a_task_that_ends_is_replaced_after_its_delay() {
+fn exited_task_is_replaced_after_restart_delay() {
     let node = Swarmd::start(&[]);
     node.ctl(&[
         "service",
@@ -163,7 +163,7 @@ fn a_container_image_is_not_run_by_the_process_executor() {
 }
 
 #[test]
-fn flags_of_missing_parts_are_refused_by_name() {
+fn unsupported_flags_are_rejected_by_name() {
     let node = Swarmd::prepare(&[]);
     let flag = "--listen-debug=127.0.0.1:0";
     let output = node.command().arg(flag).output().expect("it runs");

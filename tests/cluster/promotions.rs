@@ -1,4 +1,4 @@
-//! Promotions of several nodes at once, some of which nobody can reach.
+//! Concurrent promotions, including unreachable nodes.
 
 use crate::failover::{Writer, next_write};
 use crate::harness::members::{IDLE, create, group, id_of, status, wait_whole};
@@ -14,10 +14,10 @@ fn worker(manager: &Swarmd, more: &[&str]) -> Swarmd {
     Swarmd::start(&flags)
 }
 
-// Whoever can be reached becomes a manager, one after the other; the others stay out, which is told, and
-// cost nobody the quorum. Writes never stop.
+// Reachable nodes join one at a time. Unreachable ones are reported and never count toward quorum,
+// so writes continue.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_cannot_be_reached_stay_out() {
+async fn unreachable_nodes_do_not_become_voters() {
     let first = Swarmd::start(IDLE);
     let reachable: Vec<Swarmd> = (0..2).map(|_| worker(&first, &[])).collect();
     let mut blocked: Vec<Swarmd> = (0..2)
@@ -28,7 +28,7 @@ async fn nodes_that_cannot_be_reached_stay_out() {
         .collect();
     let begin = Instant::now();
     let writer = Writer::start(&first, "w", begin);
-    // Those that cannot be reached first.
+    // Promote the unreachable nodes first.
     let ids: Vec<String> = blocked.iter().chain(&reachable).map(id_of).collect();
     let mut promote = vec!["node", "promote"];
     promote.extend(ids.iter().map(String::as_str));
@@ -44,10 +44,10 @@ async fn nodes_that_cannot_be_reached_stay_out() {
     println!("{} writes in {:?}", done.len(), begin.elapsed());
     let members = status(&voters[0])["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
-    // The leader's operator can see who is waited for.
+    // The node list shows pending promotions.
     let listed = voters[0].ctl(&["node", "ls"]);
     assert_eq!(listed.matches("UNKNOWN").count(), 2, "{listed}");
-    // Alone again, with one that cannot be reached: still writable.
+    // A single manager with a pending unreachable node still accepts writes.
     for node in &voters[1..] {
         let id = id_of(node);
         voters[0].ctl(&["node", "demote", "--wait", &id]);
@@ -67,9 +67,9 @@ async fn nodes_that_cannot_be_reached_stay_out() {
     assert!(!done.is_empty() && failures.is_empty(), "{failures:?}");
 }
 
-// A worker has no metrics page, so only its promotion finds out that somebody else has the port.
+// Workers do not serve metrics, so the port conflict appears only on promotion.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_taken_metrics_port_costs_nobody_the_quorum() {
+async fn metrics_port_conflict_does_not_lose_quorum() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let page = taken.local_addr().unwrap().to_string();
     let first = Swarmd::start(IDLE);
@@ -86,9 +86,9 @@ async fn a_taken_metrics_port_costs_nobody_the_quorum() {
     wait_whole(&[first, second]);
 }
 
-// A member that was away hears from a leader that came meanwhile, whom it has not read of.
+// The leader is not yet in the returning member's log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_came_while_a_member_was_away_is_found() {
+async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = group(3);
     let mut away = nodes.pop().expect("a member");
     away.kill();
@@ -99,7 +99,7 @@ async fn a_leader_that_came_while_a_member_was_away_is_found() {
         Swarmd::start(&flags)
     };
     nodes.push(newcomer);
-    // Whoever leads stops in order, until the newcomer does.
+    // Stop each leader gracefully until the new member leads.
     for _ in 0..20 {
         if status(&nodes[2])["isLeader"] == true {
             break;
@@ -133,9 +133,10 @@ async fn a_leader_that_came_while_a_member_was_away_is_found() {
     wait_whole(&nodes);
     wait_for("it has everything", SOON, || {
         let applied = |node: &Swarmd| status(node)["appliedIndex"].as_u64();
-        match applied(&nodes[3]) == applied(&nodes[2]) {
-            true => Ok(()),
-            false => Err(status(&nodes[3]).to_string()),
+        if applied(&nodes[3]) == applied(&nodes[2]) {
+            Ok(())
+        } else {
+            Err(status(&nodes[3]).to_string())
         }
     });
     let found = nodes[3].drain();

@@ -1,4 +1,4 @@
-//! Hostile or mistaken callers of the remote port get the specified error, and the manager goes on.
+//! Invalid requests on the remote port get the specified error and do not disrupt the manager.
 
 use crate::harness::swarmd::Swarmd;
 use std::io::{Read, Write};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_manager::api::types::*;
 
 #[test]
-fn garbage_on_the_port_disturbs_nobody() {
+fn garbage_on_the_port_is_harmless() {
     let node = Swarmd::start(&["--executor", "none"]);
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -96,7 +96,7 @@ fn a_worker_joins_runs_tasks_and_is_seen() {
     ]);
     let nodes = manager.ctl_json(&["node", "ls"]);
     assert_eq!(nodes.as_array().map(Vec::len), Some(2));
-    // A killed worker comes back with its tasks still running and known.
+    // A killed worker restarts and reattaches to its running tasks.
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     worker.kill();
     worker.restart();

@@ -1,4 +1,4 @@
-//! The data key of a running manager is exchanged on request, through kills, and nothing is lost.
+//! Online data key rotation, including crashes.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -23,8 +23,8 @@ async fn rotation(node: &Swarmd) -> DataKeyRotation {
     status.data_key_rotation.expect("always told")
 }
 
-/// Waits until the key file names one key, another than in `before`.
-async fn exchanged(node: &Swarmd, before: &[String]) {
+/// Waits until the key file holds a single key that differs from `before`.
+async fn wait_rotated(node: &Swarmd, before: &[String]) {
     let deadline = std::time::Instant::now() + crate::harness::SOON;
     loop {
         let headers = key_headers(node);
@@ -52,9 +52,8 @@ async fn check(node: &Swarmd) {
     }));
 }
 
-// 04-A36 02-A26
 #[tokio::test]
-async fn the_data_key_is_exchanged_on_request() {
+async fn data_key_rotates_on_request() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
     for number in 0..CONFIGS {
@@ -75,7 +74,7 @@ async fn the_data_key_is_exchanged_on_request() {
     let request = || RotateDataKeyRequest {};
     let mut admin = node.admin().await;
     node.ctl(&["cluster", "rotate-data-key"]);
-    exchanged(&node, &first).await;
+    wait_rotated(&node, &first).await;
     check(&node).await;
     let shown = node.ctl(&["cluster", "status"]);
     assert!(shown.contains("Data key:"), "{shown}");
@@ -83,16 +82,16 @@ async fn the_data_key_is_exchanged_on_request() {
     assert!(done.rows_resealed >= CONFIGS as u64, "{done:?}");
     assert_eq!(done.damaged, 0);
 
-    // Killed as soon as the request is durable: the next start does it.
+    // Crash once the request is durable. The next start completes the rotation.
     let second = key_headers(&node);
     admin.rotate_data_key(request()).await.expect("noted");
     node.kill();
     node.restart();
-    exchanged(&node, &second).await;
+    wait_rotated(&node, &second).await;
     check(&node).await;
     let (status, _) = node.stop();
     assert!(status.success());
-    // And the new key alone opens everything.
+    // The new key alone decrypts everything.
     let verdict = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("check")
         .arg(node.state_dir())
@@ -106,10 +105,9 @@ async fn the_data_key_is_exchanged_on_request() {
     );
 }
 
-/// A manager whose key file cannot be written says so and works on; the exchange follows by itself.
-// 03-A20, a key file that cannot be written
+/// The manager reports the error and keeps serving.
 #[tokio::test]
-async fn an_exchange_that_the_key_file_delays_is_tried_again() {
+async fn rotation_retries_when_key_file_is_unwritable() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let first = key_headers(&node);
     let (status, _) = node.stop();
@@ -120,16 +118,17 @@ async fn an_exchange_that_the_key_file_delays_is_tried_again() {
         keys.read().expect("the node's key");
         keys.request_rotation().expect("a note");
     }
-    // Where the new content is built nothing can be built.
+    // Block the path of the temporary file.
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
     std::fs::create_dir(&obstacle).expect("a directory");
     node.spawn();
     let wanted = ["will retry", "node is ready"];
     wait_for("a failed exchange of a ready node", SOON, || {
         let log = node.drain().join("\n");
-        match wanted.iter().all(|text| log.contains(text)) {
-            true => Ok(()),
-            false => Err(log),
+        if wanted.iter().all(|text| log.contains(text)) {
+            Ok(())
+        } else {
+            Err(log)
         }
     });
     let spec = ConfigSpec {
@@ -144,6 +143,6 @@ async fn an_exchange_that_the_key_file_delays_is_tried_again() {
     let written = node.control().await.create_config(request).await;
     written.expect("writes go on");
     std::fs::remove_dir(&obstacle).expect("the directory");
-    exchanged(&node, &first).await;
+    wait_rotated(&node, &first).await;
     assert!(node.is_running());
 }

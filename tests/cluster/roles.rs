@@ -1,5 +1,4 @@
-//! Several managers as whole processes: joining, promotion and demotion while tasks run, calls through a
-//! follower, workers that lose their manager.
+//! Joining, promotion, demotion, request forwarding and worker failover with real processes.
 
 use crate::harness::authority::Authority;
 use crate::harness::members::raft_ids;
@@ -13,7 +12,7 @@ use swarm_manager::api::types::{
     Annotations, ConfigSpec, CreateConfigRequest, ListClustersRequest, UpdateClusterRequest,
 };
 
-/// A node that joins the cluster of `manager`.
+/// Starts a node that joins through `manager`.
 fn join(manager: &Swarmd, role: &str, extra: &[&str]) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token(role));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
@@ -23,7 +22,6 @@ fn join(manager: &Swarmd, role: &str, extra: &[&str]) -> Swarmd {
 
 const IDLE: &[&str] = &["--executor", "none"];
 
-/// The first manager of a cluster and two more.
 fn three_managers() -> [Swarmd; 3] {
     let first = Swarmd::start(IDLE);
     let second = join(&first, "manager", IDLE);
@@ -51,9 +49,10 @@ fn wait_managers(node: &Swarmd, count: usize) {
             .filter(|node| node["manager_status"] == "REACHABLE")
             .count();
         let leaders = nodes.iter().filter(|node| node["leader"] == true).count();
-        match up == count && leaders == 1 {
-            true => Ok(()),
-            false => Err(format!("{nodes:?}")),
+        if up == count && leaders == 1 {
+            Ok(())
+        } else {
+            Err(format!("{nodes:?}"))
         }
     });
 }
@@ -96,13 +95,14 @@ fn key_file(node: &Swarmd) -> String {
     std::fs::read_to_string(path).expect("a key file")
 }
 
-/// Waits until a former manager has neither raft data nor the key to them.
+/// Waits until a demoted manager has erased its Raft data and data key.
 fn wait_erased(node: &Swarmd) {
     wait_for("raft data and data key are gone", SOON, || {
         let key_file = key_file(node);
-        match node.state_dir().join("raft").exists() || key_file.contains("raft-dek") {
-            true => Err(key_file),
-            false => Ok(()),
+        if node.state_dir().join("raft").exists() || key_file.contains("raft-dek") {
+            Err(key_file)
+        } else {
+            Ok(())
         }
     });
 }
@@ -112,9 +112,8 @@ fn is_alive(pid_file: &Path) -> bool {
     !pid.trim().is_empty() && Path::new("/proc").join(pid.trim()).exists()
 }
 
-// 03-A2, 05-A5, 05-A39 over processes.
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_join_and_pass_calls_on() {
+async fn managers_join_and_forward_calls() {
     let authority = Authority::new();
     let mut first = Swarmd::prepare(IDLE);
     authority.install(&first.state_dir());
@@ -134,7 +133,7 @@ async fn managers_join_and_pass_calls_on() {
     assert!(stale.status.success());
     assert!(String::from_utf8_lossy(&stale.stderr).contains("may be old"));
 
-    // The same write over the network is not passed on.
+    // The same write on the remote port is not forwarded.
     let manager = authority.issue(Role::Manager);
     let mut remote = ControlClient::new(authority.dial(&third.remote(), Some(&manager)).await);
     let spec = ConfigSpec {
@@ -152,7 +151,7 @@ async fn managers_join_and_pass_calls_on() {
         "{refused}"
     );
 
-    // Every node remembers all managers, a moment after it is told of them.
+    // Every node persists the manager list shortly after receiving it.
     wait_for("all managers are remembered", SOON, || {
         let known = std::fs::read_to_string(third.state_dir().join("state.json"));
         let known = known.map_err(|error| error.to_string())?;
@@ -165,7 +164,7 @@ async fn managers_join_and_pass_calls_on() {
         }
     });
 
-    // A manager that stops turns unreachable, and back.
+    // A stopped manager is unreachable until it restarts.
     let id = id_of(&second);
     second.kill();
     wait_manager_status(&first, &id, "UNREACHABLE");
@@ -175,7 +174,6 @@ async fn managers_join_and_pass_calls_on() {
     assert_eq!(id_of(&second), id);
 }
 
-// A worker with a running task becomes a manager and a worker again, twice; its task stays.
 #[test]
 fn promotion_and_demotion_leave_tasks_alone() {
     let first = Swarmd::start(IDLE);
@@ -194,15 +192,16 @@ fn promotion_and_demotion_leave_tasks_alone() {
         second.ctl(&["node", "promote", "--wait", &id]);
         wait_managers(&worker, 3);
         assert!(worker.state_dir().join("raft").exists());
-        // It takes part: a write through it.
+        // The new manager accepts writes.
         worker.ctl(&["node", "update", &id, "--label", "a=1"]);
         worker.ctl(&["node", "update", &id, "--label", "a=2"]);
 
         first.ctl(&["node", "demote", "--wait", &id]);
         wait_for("the manager is gone", SOON, || {
-            match worker.socket().exists() {
-                true => Err("still there".into()),
-                false => Ok(()),
+            if worker.socket().exists() {
+                Err("still there".into())
+            } else {
+                Ok(())
             }
         });
         wait_erased(&worker);
@@ -214,7 +213,6 @@ fn promotion_and_demotion_leave_tasks_alone() {
     assert!(is_alive(&pid_file));
 }
 
-// The leader, and a manager that is down.
 #[test]
 fn the_leader_and_a_stopped_manager_are_demoted() {
     let mut managers = three_managers();
@@ -230,11 +228,11 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_erased(&first);
     wait_ready(&second, &first_id);
 
-    // Two of two are up: one may go, even when it is down it cannot.
+    // Promote the first manager again, so that a stopped one can be demoted without losing quorum.
     first_promoted(&second, &first, &first_id);
     third.kill();
     wait_manager_status(&second, &third_id, "UNREACHABLE");
-    // The other living one must stay, and the refusal says why.
+    // Demoting the other live manager is rejected with a reason.
     let refused = second.ctl_output(&["node", "demote", &first_id]);
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success());
@@ -259,17 +257,17 @@ fn first_promoted(by: &Swarmd, node: &Swarmd, id: &str) {
 fn wait_address(node: &Swarmd, of: &Swarmd) {
     wait_for("the address is known", SOON, || {
         let members = status(node)["members"].to_string();
-        match members.contains(&of.remote()) {
-            true => Ok(()),
-            false => Err(members),
+        if members.contains(&of.remote()) {
+            Ok(())
+        } else {
+            Err(members)
         }
     });
 }
 
-// A manager that comes back at another address is found there, with the raft ID that it had; whoever starts
-// again still knows it.
+// The manager keeps its Raft ID, and its peers remember the new address across restarts.
 #[test]
-fn a_manager_that_moves_is_found_again() {
+fn manager_is_found_at_new_address() {
     let [first, mut second, mut third] = three_managers();
     let seen = || (status(&first)["term"].clone(), raft_ids(&first));
     let (term, before) = seen();
@@ -280,13 +278,13 @@ fn a_manager_that_moves_is_found_again() {
         wait_managers(node, 3);
         wait_address(node, &second);
     }
-    // A leader that came meanwhile does not know what it has acknowledged, and may let it in as a new member.
+    // A new leader does not know what the manager acknowledged, and may admit it as a new member.
     let (term_now, after) = seen();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
     third.revive();
     wait_address(&third, &second);
-    // Alone it tells itself.
+    // A single manager updates its own address.
     let mut alone = Swarmd::start(IDLE);
     alone.kill();
     alone.port = crate::harness::free_port();
@@ -294,9 +292,8 @@ fn a_manager_that_moves_is_found_again() {
     wait_address(&alone, &alone);
 }
 
-// 08 section 15.1: a worker whose manager dies finds another, which then leads.
 #[test]
-fn a_worker_survives_its_managers() {
+fn worker_fails_over_to_another_manager() {
     let [mut first, second, third] = three_managers();
     let worker = join(&first, "worker", IDLE);
     let id = id_of(&worker);
@@ -304,14 +301,14 @@ fn a_worker_survives_its_managers() {
     first.kill();
     wait_managers(&second, 2);
     wait_ready(&second, &id);
-    // A joiner with a token of any manager, at any manager.
+    // A token from any manager works at any other.
     let late = join(&third, "worker", IDLE);
     wait_ready(&second, &id_of(&late));
     first.revive();
     wait_managers(&third, 3);
 }
 
-/// Waits for configs in a manager's own copy. It may be starting anew meanwhile.
+/// Waits for configs in the manager's local store, tolerating restarts.
 fn wait_configs(node: &Swarmd, count: u64) {
     wait_for("the configs have arrived", SOON, || {
         let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
@@ -327,8 +324,8 @@ fn wait_configs(node: &Swarmd, count: u64) {
     });
 }
 
-/// Creates configs one after the other. A manager that gets the whole state begins anew within its process, and
-/// with a log as short as here that may happen at any time on a busy machine: a caller then asks again.
+/// Creates configs sequentially, with retries. Installing a snapshot restarts a manager in-process,
+/// which can happen at any time with a log this short.
 async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     let deadline = std::time::Instant::now() + SOON;
     let mut control = None;
@@ -370,9 +367,9 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     }
 }
 
-// The log no longer reaches back to where a member stands.
+// The entries they need have been compacted.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_are_far_behind_get_the_whole_state() {
+async fn lagging_members_receive_a_snapshot() {
     let first = Swarmd::start(IDLE);
     let mut control = first.control().await;
     let clusters = control
@@ -405,13 +402,13 @@ async fn members_that_are_far_behind_get_the_whole_state() {
         wait_managers(node, 3);
         wait_configs(node, 60);
     }
-    // One that was away while the log went on.
+    // A member that was down during compaction.
     second.kill();
     create_configs(&third, 60, 140).await;
     second.restart();
     wait_configs(&second, 140);
     wait_managers(&second, 3);
-    // It is a full member: with it the others can lose one.
+    // It is a voter, so the cluster tolerates one failure.
     drop(first);
     wait_managers(&second, 2);
     create_configs(&second, 140, 150).await;

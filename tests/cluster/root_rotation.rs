@@ -1,4 +1,4 @@
-//! The root CA is replaced while managers die and a node is away, and nobody is lost by it.
+//! Root CA rotation with failing managers and an offline node.
 
 use super::nodes::wait_all_ready;
 use crate::harness::members::{IDLE, group, id_of, status, wait_whole};
@@ -12,14 +12,14 @@ fn root_file(node: &Swarmd) -> Vec<u8> {
     std::fs::read(path).expect("a root certificate")
 }
 
-/// A worker with a token of its own, which any manager gives.
+/// Joins a worker with a token fetched from `manager`.
 fn worker(manager: &Swarmd) -> Swarmd {
     let (address, token) = (manager.remote(), manager.ctl(&["token", "create"]));
     let join = ["--join-addr", &address, "--join-token", token.trim()];
     Swarmd::start(&[IDLE, &join].concat())
 }
 
-/// Waits until all nodes but so many have gone over to the next root.
+/// Waits until only `left` nodes have yet to switch to the new root.
 fn wait_left(manager: &Swarmd, left: usize) {
     wait_for("all other nodes rotated", SOON, || {
         let output = manager.ctl_output(&["--format", "json", "ca", "show"]);
@@ -34,17 +34,18 @@ fn wait_left(manager: &Swarmd, left: usize) {
 
 fn wait_root(node: &Swarmd, expected: &[u8]) {
     wait_for("the node trusts the new root", SOON, || {
-        match root_file(node) == expected {
-            true => Ok(()),
-            false => Err("it has another root".to_owned()),
+        if root_file(node) == expected {
+            Ok(())
+        } else {
+            Err("it has another root".to_owned())
         }
     });
 }
 
-// A rotation goes on under the next leader, waits for who is away, and may be given up;
-// a node that was away when it ended still finds its way.
+// A rotation continues under a new leader, waits for offline nodes, and can be aborted. A node that
+// misses its completion still reconnects.
 #[test]
-fn the_root_is_replaced_under_way() {
+fn root_rotation_survives_failures() {
     let mut managers = group(3);
     let leads = |node: &Swarmd| status(node)["isLeader"] == true;
     let leader = managers.iter().position(leads).expect("a leader");
@@ -53,7 +54,7 @@ fn the_root_is_replaced_under_way() {
     let present = worker(&managers[other]);
     let (old, old_token) = (root_file(&present), managers[other].token("worker"));
 
-    // One is away. The leader dies as soon as the rotation has begun.
+    // One node is offline, and the leader dies right after the rotation starts.
     away.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
@@ -71,7 +72,7 @@ fn the_root_is_replaced_under_way() {
     let late = String::from_utf8_lossy(&late.stderr).into_owned();
     assert!(late.contains("4 of 5 nodes rotated"), "{late}");
 
-    // Given up, and begun anew with a root that was brought along: those that have gone over once go again.
+    // Abort, then rotate to a supplied root. Nodes that already switched must switch again.
     managers[leader].ctl(&["ca", "abort"]);
     let shown = managers[other].ctl_json(&["ca", "show"]);
     assert!(shown["rotation"].is_null(), "{shown}");
@@ -101,7 +102,7 @@ fn the_root_is_replaced_under_way() {
     }
     assert_ne!(managers[other].token("worker"), old_token);
 
-    // The new root carries new connections of everybody, and a new node.
+    // All nodes reconnect under the new root, and a new node joins.
     for manager in &mut managers {
         manager.kill();
         manager.restart();

@@ -1,5 +1,5 @@
-//! Tokens, keys, certificates and roots are replaced in any order while nodes are killed: nobody is locked out, and no
-//! node is lost.
+//! Rotating tokens, keys, certificates and roots in random order while killing nodes locks no node
+//! out.
 
 use super::nodes::{join, wait_all_ready};
 use crate::harness::members::{IDLE, group, wait_whole};
@@ -18,7 +18,7 @@ const ROTATIONS: [&[&str]; 7] = [
     &["cluster", "update", "--rotate-join-token", "worker"],
     &["cluster", "rotate-data-key"],
 ];
-/// Unlock keys that a manager may need which was killed while they changed.
+/// The number of recent unlock keys that a manager killed during a rotation may need.
 const KEYS: usize = 4;
 
 fn wait_ready(all: &[Swarmd]) {
@@ -26,14 +26,15 @@ fn wait_ready(all: &[Swarmd]) {
     wait_all_ready(&all[0], all.len());
 }
 
-/// The unlock key that the managers have now, empty without one. A new leader may have to be found first.
+/// Returns the current unlock key, or an empty string. Retries while there is no leader.
 fn unlock_key(manager: &Swarmd) -> String {
     wait_for("somebody knows the unlock key", SOON, || {
         let output = manager.ctl_output(&["unlock-key", "--quiet"]);
         let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        match output.status.success() {
-            true => Ok(text),
-            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        if output.status.success() {
+            Ok(text)
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
         }
     })
 }
@@ -59,7 +60,7 @@ fn rotations_and_kills_in_any_order() {
         );
         let moment = Duration::from_millis(rng.random_range(0..500));
         println!("round {round}: {rotation:?} at {via}, {victim} dies after {moment:?}");
-        // Some change nothing: managers that are not locked have no key to replace.
+        // May be a no-op: without autolock there is no unlock key to rotate.
         all[via].ctl_output(rotation);
         std::thread::sleep(moment);
         all[victim].kill();

@@ -1,4 +1,4 @@
-//! Nothing a person wrote, and no key, is readable in the state directory.
+//! The state directory contains no user data or keys in plaintext.
 
 use crate::harness::swarmd::Swarmd;
 use std::path::Path;
@@ -25,7 +25,7 @@ fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
 }
 
 #[tokio::test]
-async fn a_byte_search_of_the_state_directory_finds_nothing() {
+async fn state_directory_contains_no_plaintext() {
     let mut node = Swarmd::start(&[]);
     let mut secret = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")

@@ -1,4 +1,4 @@
-//! What the program is made of and how its threads share the work.
+//! Dependencies, linking, metrics and the threading model.
 
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
@@ -13,15 +13,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::*;
 
-/// Threads of the network and the services, as `swarmd` names them.
+/// The name of `swarmd`'s async worker threads.
 const WORKERS: &str = "net";
-/// The thread that syncs what is acknowledged.
+/// The thread that syncs the Raft log.
 const DISK_THREAD: &str = "raft";
-/// Callers that create objects at a time, and for how long at full scale.
+/// Concurrent writers, and the load duration at full scale.
 const CALLERS: usize = 16;
 const LOAD_SECONDS: usize = 10;
 
-/// Versions of each package in the lock file, which lists at least what is compiled.
+/// Returns each package's versions in the lock file, a superset of what is compiled.
 fn locked() -> BTreeMap<String, Vec<String>> {
     let text = include_str!("../../Cargo.lock");
     let quoted = |line: &str, key: &str| {
@@ -41,7 +41,7 @@ fn locked() -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn one_of_each_and_no_second_crypto_library() {
+fn no_duplicate_core_crates_or_second_crypto_library() {
     let packages = locked();
     for unwanted in ["aws-lc-sys", "openssl-sys", "native-tls"] {
         assert!(!packages.contains_key(unwanted), "{unwanted}");
@@ -63,7 +63,7 @@ fn one_of_each_and_no_second_crypto_library() {
 }
 
 #[test]
-fn rocksdb_is_the_systems_unless_bundled() {
+fn links_system_rocksdb_unless_bundled() {
     let output = Command::new("ldd")
         .arg(env!("CARGO_BIN_EXE_swarmd"))
         .output()
@@ -74,7 +74,7 @@ fn rocksdb_is_the_systems_unless_bundled() {
 }
 
 #[test]
-fn one_page_shows_all_metrics() {
+fn metrics_endpoint_exports_all_metrics() {
     let address = format!("127.0.0.1:{}", free_port());
     let node = Swarmd::start(&["--executor", "none", "--listen-metrics", &address]);
     let page = wait_for("the page shows the first write", SOON, || {
@@ -106,8 +106,8 @@ fn get(address: &str, path: &str) -> std::io::Result<String> {
     Ok(answer)
 }
 
-/// What one thread of another process is doing in the system: its name, the number of the call and the
-/// call's first argument. Nothing for a thread that is computing or gone.
+/// Returns a thread's name, current syscall number and first argument, or `None` if it is running
+/// or has exited.
 fn sample(task: &Path) -> Option<(String, i64, u64)> {
     let name = std::fs::read_to_string(task.join("comm")).ok()?;
     let call = std::fs::read_to_string(task.join("syscall")).ok()?;
@@ -118,11 +118,10 @@ fn sample(task: &Path) -> Option<(String, i64, u64)> {
     Some((name.trim().to_owned(), number, argument))
 }
 
-/// A sync, or a write of a file under a directory, that was seen going on.
+/// The thread name and path of an observed sync or write.
 type DiskCall = (String, PathBuf);
 
-/// Threads of a process, by name, in syncs or in writes of files under a directory, with how often each
-/// was seen.
+/// Samples a process and counts, per thread, syncs and writes to files under `dir`.
 fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u32> {
     const SYNCS: [i64; 3] = [
         libc::SYS_fsync,

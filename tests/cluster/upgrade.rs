@@ -1,4 +1,4 @@
-//! Managers of two releases in one group, as in a rolling upgrade.
+//! Mixed-version clusters during a rolling upgrade.
 
 use crate::failover::{Writer, names};
 use crate::harness::group::Group;
@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
 use swarm_manager::api::types::node_status::State;
 
-/// Version and feature level that a manager claims for itself.
+/// The version and feature level that a manager advertises.
 const OLD: &str = "0.1.0:1";
 const NEW: &str = "0.2.0:2";
 const VARIABLE: &str = "SWARM_TEST_RELEASE";
-/// All managers see the same so soon after a change; at times a busy machine needs longer.
+/// The expected convergence time. A loaded machine occasionally exceeds it.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Stops a manager and starts it as this release.
+/// Restarts a manager as `release`.
 fn start_as(group: &mut Group, at: usize, release: &str) {
     let node = &mut group.nodes[at];
     node.stop();
@@ -24,7 +24,7 @@ fn start_as(group: &mut Group, at: usize, release: &str) {
     node.revive();
 }
 
-/// What one manager sees: the leader, the release of each member, and the level that is in force.
+/// A manager's view: the leader, each member's release, and the active feature level.
 type View = (u64, Vec<(u64, String, u32)>, u32);
 
 async fn view(group: &Group, at: usize) -> Option<View> {
@@ -38,8 +38,8 @@ async fn view(group: &Group, at: usize) -> Option<View> {
     ))
 }
 
-/// Waits until all managers see the same, with a leader and all members; returns the level in force and how long that
-/// took. `seen` is told of every level that anybody has seen meanwhile.
+/// Waits until all managers agree on a leader and all members. Returns the active level and the
+/// elapsed time, and adds every observed level to `seen`.
 async fn agree(group: &Group, seen: &mut BTreeSet<u32>) -> (u32, Duration) {
     let begin = Instant::now();
     loop {
@@ -62,10 +62,9 @@ async fn agree(group: &Group, seen: &mut BTreeSet<u32>) -> (u32, Duration) {
     }
 }
 
-// Two managers are new and one is old, under load and with one leader after another. Nobody goes beyond what the
-// old one understands until it is new as well.
+// Two new managers and one old one run under load, with changing leaders.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_oldest_release_decides_until_it_is_upgraded() {
+async fn oldest_release_limits_feature_level() {
     let mut group = Group::start(3).await;
     for (at, release) in [OLD, NEW, NEW].into_iter().enumerate() {
         start_as(&mut group, at, release);

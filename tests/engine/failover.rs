@@ -1,5 +1,5 @@
-//! A Docker Engine whose managers die, stop and come back: its node is never called down, its containers go on
-//! untouched, and it may join through any manager with the token that any manager gives.
+//! Manager failover with a Docker Engine worker. The node is never marked down, its containers keep
+//! running, and it can join through any manager.
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{group, status, wait_whole};
@@ -10,12 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// From the loss of the leader until the new one calls the Engine's node ready.
+/// Time allowed from leader loss until the Engine's node is ready again.
 const READY_AGAIN_WITHIN: Duration = Duration::from_secs(10);
-/// Between two looks at the Engine's node.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// IDs of the members of an Engine's swarm as managers list them, with their states: all that are Engines.
+/// Returns the ID and state of each Engine node.
 fn engine_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
     let output = swarmctl(socket, &["--format", "json", "node", "ls"]);
     if !output.status.success() {
@@ -32,16 +31,16 @@ fn engine_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
         .collect())
 }
 
-/// Looks at some nodes through all managers, all the time, until it is dropped.
+/// A background poller of node states through all managers.
 pub struct Watch {
     stop: Arc<AtomicBool>,
-    /// Nodes and their states in the order in which they were seen, without repetitions.
+    /// The observed state transitions, in order.
     seen: Arc<Mutex<Vec<(String, String)>>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Watch {
-    /// With a pause between two looks, or the shortest that is used.
+    /// Starts polling at the given interval, or at the minimum interval if that is longer.
     pub fn start(managers: &[Swarmd], ids: &[String], pause: Duration) -> Watch {
         let sockets: Vec<PathBuf> = managers.iter().map(Swarmd::socket).collect();
         let stop = Arc::new(AtomicBool::new(false));
@@ -50,7 +49,7 @@ impl Watch {
         let thread = std::thread::spawn(move || {
             while !ending.load(Ordering::Relaxed) {
                 for socket in &sockets {
-                    // A manager that is down, or a group without a leader, says nothing.
+                    // The manager may be down or have no leader.
                     let Ok(states) = engine_states(socket) else {
                         continue;
                     };
@@ -64,7 +63,7 @@ impl Watch {
                         }
                     }
                 }
-                std::thread::sleep(pause.max(PAUSE));
+                std::thread::sleep(pause.max(POLL_INTERVAL));
             }
         });
         Watch {
@@ -89,7 +88,7 @@ impl Drop for Watch {
     }
 }
 
-/// IDs, times of start and restart counts of all containers of an Engine, dead ones too.
+/// Returns the ID, start time and restart count of every container, including stopped ones.
 pub fn containers(engine: &Engine) -> Vec<String> {
     let ids = engine.docker(&["ps", "-aq", "--no-trunc"]);
     let mut found: Vec<String> = ids
@@ -124,7 +123,7 @@ pub fn wait_ready(manager: &Swarmd, id: &str) {
     });
 }
 
-/// The version of a node's record: every change of its state makes another one.
+/// Returns a node's version, which changes with its state.
 pub fn version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     let output = manager.ctl_output(&["--format", "json", "node", "inspect", id]);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -136,8 +135,8 @@ pub fn version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     text.parse().map_err(|_| node.to_string())
 }
 
-/// Waits until a new leader has called the node unknown, and then ready.
-pub fn wait_ready_anew(manager: &Swarmd, id: &str, before: u64) {
+/// Waits until a new leader has marked the node unknown and then ready.
+pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
     wait_for("the Engine has registered again", SOON, || {
         match version(manager, id)? {
             now if now > before => Ok(()),
@@ -158,37 +157,37 @@ pub fn scale(manager: &Swarmd, replicas: usize) {
     manager.ctl(&["service", "scale", &format!("web={replicas}"), "--wait"]);
 }
 
-// Issue of the group, V8: READY again within 10 s of each failover, never DOWN, containers untouched.
 #[test]
-fn an_engine_outlives_its_managers() {
-    if !engine_available("an_engine_outlives_its_managers") {
+fn engine_survives_manager_failover() {
+    if !engine_available("engine_survives_manager_failover") {
         return;
     }
     let mut managers = group(3);
     let engine = Engine::start();
-    // A token that one follower gives, used at the other.
+    // Use one follower's token to join through the other.
     let leader = leader_of(&managers);
-    let (giver, gate) = ((leader + 1) % 3, (leader + 2) % 3);
-    let token = managers[giver].token("worker");
-    let id = join(&engine, &token, &managers[gate]);
+    let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
+    let token = managers[token_source].token("worker");
+    let id = join(&engine, &token, &managers[join_target]);
     let create = ["service", "create", "--name", "web", "--image", IMAGE];
     let command = ["--command", "sleep", "--args", "100000", "--wait"];
-    managers[giver].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
+    managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
     engine.wait_running(3, SOON);
     let before = containers(&engine);
 
-    let watch = Watch::start(&managers, std::slice::from_ref(&id), PAUSE);
+    let watch = Watch::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
     let mut times = Vec::new();
     for (round, is_kill) in [true, false, true, false].into_iter().enumerate() {
         let leader = leader_of(&managers);
         let other = (leader + 1) % 3;
         let known = version(&managers[other], &id).expect("a version");
         let lost = Instant::now();
-        match is_kill {
-            true => managers[leader].kill(),
-            false => drop(managers[leader].stop()),
+        if is_kill {
+            managers[leader].kill()
+        } else {
+            managers[leader].stop();
         }
-        wait_ready_anew(&managers[other], &id, known);
+        wait_reregistered(&managers[other], &id, known);
         times.push(lost.elapsed());
         assert_eq!(containers(&engine), before, "round {round}");
         managers[leader].restart();
@@ -202,7 +201,7 @@ fn an_engine_outlives_its_managers() {
     for time in &times {
         assert!(*time <= READY_AGAIN_WITHIN, "{times:?}");
     }
-    // The Engine hears from the leader it has now.
+    // The Engine receives assignments from the new leader.
     let old = engine.running();
     scale(&managers[0], 4);
     let now = engine.wait_running(4, SOON);
@@ -212,7 +211,7 @@ fn an_engine_outlives_its_managers() {
     assert!(states.iter().all(good), "{states:?}");
     drop(watch);
 
-    // Tokens are the same everywhere, and good everywhere.
+    // Every manager returns and accepts the same tokens.
     for manager in &managers {
         assert_eq!(manager.token("worker"), token);
     }

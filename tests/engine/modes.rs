@@ -1,4 +1,4 @@
-//! Services with a task on every node, and jobs, on two real Docker Engines.
+//! Global services and jobs on two Docker Engines.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// Takes about half a minute, most of it for starting and stopping containers.
 #[test]
-fn every_engine_does_its_part() {
-    if !engine_available("every_engine_does_its_part") {
+fn global_services_and_jobs_run_on_every_engine() {
+    if !engine_available("global_services_and_jobs_run_on_every_engine") {
         return;
     }
-    // The manager's own node takes no containers, so no task is made for it.
+    // The manager's node cannot run containers, so it gets no task.
     let manager = Swarmd::start(&["--executor", "none"]);
     let engines = [Engine::start(), Engine::start()];
     let token = manager.token("worker");
@@ -24,9 +24,10 @@ fn every_engine_does_its_part() {
     wait_for("both Engines are ready", SOON, || {
         let nodes = manager.ctl_json(&["node", "ls"]);
         let mut ready = nodes.as_array().into_iter().flatten();
-        match ready.all(|node| node["status"] == "READY") {
-            true => Ok(()),
-            false => Err(nodes.to_string()),
+        if ready.all(|node| node["status"] == "READY") {
+            Ok(())
+        } else {
+            Err(nodes.to_string())
         }
     });
     let create = |name: &str, more: &[&str]| {
@@ -49,7 +50,7 @@ fn every_engine_does_its_part() {
     let import = services.find(|service| service["name"] == "import");
     assert_eq!(import.expect("the job")["completed"], 4);
 
-    // A drained Engine stops its task, the other one does not notice; back again, it gets a new one.
+    // Draining stops only that Engine's task, and reactivating creates a new one.
     let id = engines[0].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
     manager.ctl(&["node", "drain", &id]);
     engines[0].wait_running(0, SOON);

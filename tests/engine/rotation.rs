@@ -1,7 +1,6 @@
-//! Docker Engines whose cluster gets other tokens, keys, certificates and roots: they follow, and are never called
-//! down.
+//! Docker Engines stay up through token, key, certificate and root CA rotations.
 
-use super::failover::{Watch, containers, leader_of, version, wait_ready, wait_ready_anew};
+use super::failover::{Watch, containers, leader_of, version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{IDLE, group, wait_whole};
 use crate::harness::swarmd::Swarmd;
@@ -11,10 +10,9 @@ use swarm_manager::identity::UnlockKey;
 
 /// With a certificate for one hour the first renewal comes within 36 minutes.
 const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(40 * 60);
-/// Between two looks at the Engines during these minutes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the cluster knows of a node's certificate, and of who issued it.
+/// Returns a node's certificate and issuer.
 fn certificate(manager: &Swarmd, id: &str) -> (String, String) {
     let node = manager.ctl_json(&["node", "inspect", id]);
     let issuer = &node["description"]["tlsInfo"]["certIssuerPublicKey"];
@@ -22,16 +20,17 @@ fn certificate(manager: &Swarmd, id: &str) -> (String, String) {
     (certificate.to_string(), issuer.to_string())
 }
 
-/// Waits until every one of these nodes has another certificate than before.
+/// Waits until all these nodes have renewed their certificates.
 fn wait_renewed(manager: &Swarmd, ids: &[String], before: &[(String, String)], limit: Duration) {
     wait_for("the Engines renew their certificates", limit, || {
         let is_new = |(id, (old, _)): (&String, &(String, String))| {
             let (now, _) = certificate(manager, id);
             now != *old && now != "\"\"" && now != "null"
         };
-        match ids.iter().zip(before).all(is_new) {
-            true => Ok(()),
-            false => Err("one has its first certificate".to_owned()),
+        if ids.iter().zip(before).all(is_new) {
+            Ok(())
+        } else {
+            Err("one has its first certificate".to_owned())
         }
     });
 }
@@ -53,21 +52,21 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     (engines, ids)
 }
 
-/// What is changed while Engines look on.
-struct Stage {
+/// Three managers and two monitored Engines.
+struct Fixture {
     managers: Vec<Swarmd>,
     engines: [Engine; 2],
     ids: Vec<String>,
-    /// Their containers at the beginning.
+    /// The Engines' initial containers.
     containers: [Vec<String>; 2],
     watch: Watch,
 }
 
-impl Stage {
-    fn new() -> Stage {
+impl Fixture {
+    fn new() -> Fixture {
         let managers = group(3);
         let (engines, ids) = two_engines(&managers[0]);
-        Stage {
+        Fixture {
             watch: Watch::start(&managers, &ids, Duration::ZERO),
             containers: engines.each_ref().map(containers),
             managers,
@@ -76,9 +75,9 @@ impl Stage {
         }
     }
 
-    /// A manager that does not lead begins something, and the leader dies at that moment; `prepare` is what its next
-    /// start needs. Ends when both Engines have registered with the next leader.
-    fn disturb<R>(
+    /// Starts an operation on a follower and kills the leader. `prepare` sets up its restart.
+    /// Returns once both Engines have registered with the new leader.
+    fn with_leader_crash<R>(
         &mut self,
         what: &str,
         begin: impl FnOnce(&Swarmd) -> R,
@@ -93,7 +92,7 @@ impl Stage {
         self.managers[leader].kill();
         prepare(&mut self.managers, &begun);
         for (id, known) in self.ids.iter().zip(known) {
-            wait_ready_anew(&self.managers[other], id, known);
+            wait_reregistered(&self.managers[other], id, known);
         }
         self.managers[leader].restart();
         wait_whole(&self.managers);
@@ -123,7 +122,7 @@ fn assert_never_down(watch: &Watch, what: &str) {
     assert!(states.iter().all(good), "{what}: {states:?}");
 }
 
-/// All unlock keys that a manager may need, in a file that its next start reads.
+/// Writes the unlock keys to a file that each manager reads at startup.
 fn give_keys(managers: &mut [Swarmd], keys: &[&str]) {
     for manager in managers {
         let path = manager.dir.path().join("unlock.key");
@@ -142,61 +141,60 @@ fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
     key
 }
 
-// Tokens, the unlock key, certificates and the root, each with the death of the leader in the
-// middle.
+// The leader is killed during each rotation.
 #[test]
 fn engines_go_through_every_rotation() {
     if !engine_available("engines_go_through_every_rotation") {
         return;
     }
-    let mut stage = Stage::new();
+    let mut fixture = Fixture::new();
 
-    let old = stage.managers[0].token("worker");
+    let old = fixture.managers[0].token("worker");
     let rotate = ["cluster", "update", "--rotate-join-token", "worker"];
-    stage.disturb("join token", |other| other.ctl(&rotate), |_, _| {});
-    assert_ne!(stage.managers[0].token("worker"), old);
+    fixture.with_leader_crash("join token", |other| other.ctl(&rotate), |_, _| {});
+    assert_ne!(fixture.managers[0].token("worker"), old);
 
-    let before = stage.certificates();
-    let ids = stage.ids.clone();
+    let before = fixture.certificates();
+    let ids = fixture.ids.clone();
     let renew = ["node", "renew", &ids[0], &ids[1]];
-    stage.disturb("certificates", |other| other.ctl(&renew), |_, _| {});
-    wait_renewed(&stage.managers[0], &stage.ids, &before, SOON);
-    assert_eq!(stage.certificates()[0].1, before[0].1, "the same issuer");
+    fixture.with_leader_crash("certificates", |other| other.ctl(&renew), |_, _| {});
+    wait_renewed(&fixture.managers[0], &fixture.ids, &before, SOON);
+    assert_eq!(fixture.certificates()[0].1, before[0].1, "the same issuer");
 
-    stage.managers[0].ctl(&["cluster", "update", "--autolock"]);
-    let first = unlock_key(&stage.managers[0], &[]);
-    give_keys(&mut stage.managers, &[&first]);
+    fixture.managers[0].ctl(&["cluster", "update", "--autolock"]);
+    let first = unlock_key(&fixture.managers[0], &[]);
+    give_keys(&mut fixture.managers, &[&first]);
     let rotate = |other: &Swarmd| unlock_key(other, &["--rotate"]);
-    let second = stage.disturb("unlock key", rotate, |managers, second| {
+    let second = fixture.with_leader_crash("unlock key", rotate, |managers, second| {
         give_keys(managers, &[&first, second]);
     });
     assert_ne!(first, second);
 
-    let before = stage.certificates();
+    let before = fixture.certificates();
     let rotate = ["ca", "rotate", "--detach"];
-    stage.disturb("root CA", |other| other.ctl(&rotate), |_, _| {});
-    stage.managers[0].ctl(&["ca", "wait", "--timeout", "120s"]);
-    for (old, new) in before.iter().zip(stage.certificates()) {
+    fixture.with_leader_crash("root CA", |other| other.ctl(&rotate), |_, _| {});
+    fixture.managers[0].ctl(&["ca", "wait", "--timeout", "120s"]);
+    for (old, new) in before.iter().zip(fixture.certificates()) {
         assert!(old.0 != new.0 && old.1 != new.1, "{old:?} {new:?}");
     }
 
-    // New connections, on both sides, under the new root alone.
-    for manager in &mut stage.managers {
+    // Force new connections that trust only the new root.
+    for manager in &mut fixture.managers {
         manager.kill();
         manager.restart();
     }
-    for id in &stage.ids {
-        wait_ready(&stage.managers[0], id);
+    for id in &fixture.ids {
+        wait_ready(&fixture.managers[0], id);
     }
-    stage.check("new connections");
-    // The Engines hear from the managers that they have now.
-    stage.managers[0].ctl(&["service", "rm", "web"]);
-    for engine in &stage.engines {
+    fixture.check("new connections");
+    // The Engines still receive assignments.
+    fixture.managers[0].ctl(&["service", "rm", "web"]);
+    for engine in &fixture.engines {
         engine.wait_running(0, SOON);
     }
 }
 
-// I7, 02-A33, 02-A37: the Engines' own timers. Too long for every day.
+// Waits for the Engines' own renewal timers, so it runs only in the soak suite.
 #[test]
 fn an_engine_renews_by_itself() {
     if counts() < 1.0 || !engine_available("an_engine_renews_by_itself") {
@@ -206,12 +204,12 @@ fn an_engine_renews_by_itself() {
     managers[0].ctl(&["ca", "set", "--cert-expiry", "1h"]);
     let (engines, ids) = two_engines(&managers[0]);
     let before = engines.each_ref().map(containers);
-    let watch = Watch::start(&managers, &ids, LOOK_EVERY);
+    let watch = Watch::start(&managers, &ids, POLL_INTERVAL);
     let first: Vec<_> = ids.iter().map(|id| certificate(&managers[0], id)).collect();
     let begin = Instant::now();
     wait_renewed(&managers[0], &ids, &first, FIRST_RENEWAL_WITHIN);
     println!("both have renewed after {:?}", begin.elapsed());
-    // Nor does anything happen in the rest of the time.
+    // The nodes must stay up for the rest of the period.
     std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(begin.elapsed()));
     for id in &ids {
         wait_ready(&managers[0], id);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const NEXT_IMAGE: &str = "busybox-test:2";
 
-/// What the running containers of the Engine were made of, sorted.
+/// Returns the sorted images of the running containers.
 fn images(engine: &Engine) -> Vec<String> {
     let text = engine.docker(&["ps", "--format", "{{.Image}}"]);
     let mut images: Vec<String> = text.lines().map(str::to_string).collect();
@@ -15,7 +15,7 @@ fn images(engine: &Engine) -> Vec<String> {
     images
 }
 
-/// Fewest and most containers that ran at the same time while `f` ran.
+/// Returns the minimum and maximum number of running containers during `f`.
 fn watched(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -33,7 +33,7 @@ fn watched(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
     })
 }
 
-/// Waits until what is not wanted any more has stopped.
+/// Waits until the replaced containers have stopped.
 fn only_two_run(engine: &Engine) {
     wait_for("the old containers stop", SOON, || {
         let images = images(engine);
@@ -45,7 +45,7 @@ fn only_two_run(engine: &Engine) {
     });
 }
 
-/// An update that has to fail; returns what it says.
+/// Runs an update that must fail and returns its output.
 fn refused(manager: &Swarmd, flags: &[&str]) -> String {
     let mut args = vec!["service", "update", "web", "--wait"];
     args.extend_from_slice(flags);
@@ -99,7 +99,7 @@ fn containers_are_updated_and_rolled_back() {
     assert!(fewest == 2 && most >= 3, "{fewest} to {most} ran");
     only_two_run(&engine);
 
-    // An image that cannot be had brings the old one back. P108: the reason is told.
+    // An image that cannot be pulled triggers a rollback, and the reason is reported.
     let before = engine.running();
     let missing = "127.0.0.1:1/missing:1";
     let flags = ["--image", missing, "--update-on-failure=rollback"];
@@ -119,14 +119,14 @@ fn containers_are_updated_and_rolled_back() {
     let services = manager.ctl_json(&["service", "ls"]);
     assert_eq!(services[0]["update"], "rolled back");
 
-    // A container counts as running once it is well; one that never is makes the update pause.
+    // A task is running only once healthy. An unhealthy one pauses the update.
     update(&["--health-cmd=true", "--health-interval=1s"]);
-    let unwell = [
+    let unhealthy = [
         "--health-cmd=exit 1",
         "--health-retries=1",
         "--update-on-failure=pause",
     ];
-    let reason = refused(&manager, &unwell);
+    let reason = refused(&manager, &unhealthy);
     assert!(
         reason.contains("update paused") && reason.contains("unhealthy"),
         "{reason}"

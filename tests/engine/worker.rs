@@ -1,12 +1,11 @@
-//! An unmodified Docker Engine joins our manager, runs containers for it, survives the manager's death,
-//! and leaves.
+//! An unmodified Docker Engine joins, runs containers, survives a manager crash and leaves.
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, engine_available, wait_for};
 use std::time::{Duration, Instant};
 
-/// A joined worker has three times its heartbeat period plus the spread to be called down: 16.5 s.
+/// Three heartbeat periods plus jitter: 16.5 s.
 const DOWN_WITHIN: Duration = Duration::from_secs(17);
 
 fn join(manager: &Swarmd, engine: &Engine) -> Duration {
@@ -47,7 +46,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     }
     let manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
-    // A token for one node, which gives it a label.
+    // A single-use token that labels the node.
     let made = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
     let token = made["text"].as_str().expect("a token");
     let took = join_with(token, &manager, &engine);

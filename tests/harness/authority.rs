@@ -1,5 +1,4 @@
-//! A certificate authority whose key the test holds, so that it can make what a cluster would never issue;
-//! and TLS clients that show such certificates.
+//! A test CA that can issue arbitrary certificates, and TLS clients that present them.
 
 use rustls::{AlertDescription, ClientConfig, SupportedProtocolVersion};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
@@ -19,9 +18,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-/// File in which an operator may give a first manager the key of its CA.
+/// The file from which the first manager imports a CA key.
 const ROOT_KEY_NAME: &str = "swarm-root-ca.key";
-/// Longest wait for a handshake or its refusal.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A root CA, and the cluster it is for.
@@ -44,7 +42,7 @@ impl Authority {
         }
     }
 
-    /// A certificate of this cluster.
+    /// Issues a certificate for this cluster.
     pub fn issue(&self, role: Role) -> Identity {
         self.issue_for(role, &new_id(), &self.cluster_id, SystemTime::now())
     }
@@ -83,7 +81,7 @@ impl Authority {
             .expect("a certificate and key");
     }
 
-    /// A TLS client that trusts this CA.
+    /// Creates a TLS client configuration that trusts this CA.
     pub fn client(&self, identity: Option<&Identity>, how: &Tls) -> Arc<ClientConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
@@ -100,7 +98,7 @@ impl Authority {
         Arc::new(config)
     }
 
-    /// A gRPC channel to a manager of this cluster.
+    /// Connects to a manager of this cluster.
     pub async fn dial(&self, remote: &str, identity: Option<&Identity>) -> Channel {
         let config = self.client(identity, &Tls::default());
         let protection = Protection::Tls(config, PeerName::Manager);
@@ -123,7 +121,7 @@ impl Identity {
     }
 }
 
-/// What a TLS client offers.
+/// The protocols that a TLS client offers.
 pub struct Tls {
     pub versions: &'static [&'static SupportedProtocolVersion],
     /// Protocol inside TLS (ALPN).
@@ -139,13 +137,13 @@ impl Default for Tls {
     }
 }
 
-/// Connects and waits for the first byte that the server sends, or for the reason why it refuses.
+/// Connects and waits for the server's first byte or TLS alert.
 pub async fn handshake(remote: &str, config: Arc<ClientConfig>) -> Result<(), AlertDescription> {
     let shaking = async {
         let stream = TcpStream::connect(remote).await.expect("a connection");
         let name = ServerName::try_from("swarm-manager").expect("a name");
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
-        // A TLS 1.3 client has finished before the server has looked at its certificate.
+        // In TLS 1.3 the client finishes before the server has verified its certificate.
         stream.read_u8().await
     };
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking).await;

@@ -9,39 +9,37 @@ use swarm_manager::api::admin::{MemberStatus, StatusRequest, StatusResponse};
 
 /// Managers that run no tasks.
 const IDLE: &[&str] = &["--executor", "none"];
-/// A status is local to its manager; one that does not come soon will not come.
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
-/// Between two looks at a group.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Status is served locally, so a slow response means that the manager is down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Group {
     pub nodes: Vec<Swarmd>,
-    /// The network between them, when it can be disturbed.
+    /// The fault-injecting network, if used.
     network: Option<Network>,
-    /// Further flags of every manager.
+    /// Extra flags for every manager.
     flags: Vec<String>,
 }
 
 impl Group {
-    /// Managers that reach each other directly.
+    /// Starts directly connected managers.
     pub async fn start(count: usize) -> Group {
         Group::start_with(count, None, 0).await
     }
 
-    /// Managers that reach each other through a network that can be disturbed.
+    /// Starts managers on a fault-injecting network.
     pub async fn start_apart(count: usize) -> Group {
         Group::start_with(count, Some(Network::new()), 0).await
     }
 
-    /// The same, with ticks as long as those of a Docker Engine: elections begin after ten seconds.
+    /// Starts managers on a fault-injecting network with a ten-second election timeout.
     pub async fn start_slow(count: usize) -> Group {
         let mut group = Group::new(Some(Network::new()));
         group.flags = ["--raft-tick", "1s"].map(str::to_string).into();
         group.fill(count, 0).await
     }
 
-    /// Managers whose group was made when their clocks showed another time: they are this much off until
-    /// they are set.
+    /// Starts managers with their clocks offset by `clock_secs`.
     pub async fn start_at(count: usize, clock_secs: i64) -> Group {
         Group::start_with(count, None, clock_secs).await
     }
@@ -79,7 +77,7 @@ impl Group {
         self
     }
 
-    /// One more manager, not yet started and not told to join.
+    /// Prepares another manager, without join flags.
     pub fn prepare(&self) -> Swarmd {
         let mut node = Swarmd::prepare(IDLE);
         node.extra.extend(self.flags.iter().cloned());
@@ -93,7 +91,7 @@ impl Group {
         node
     }
 
-    /// Where the others reach a manager.
+    /// Returns a manager's advertised address.
     pub fn address(&self, node: &Swarmd) -> String {
         let mut flags = node.extra.iter();
         match flags.find(|flag| *flag == "--advertise-remote-api") {
@@ -102,7 +100,7 @@ impl Group {
         }
     }
 
-    /// SIGKILL, start again, and wait until it takes part.
+    /// Kills and restarts a manager, and waits until it is back.
     pub async fn kill_and_restart(&mut self, at: usize) {
         self.nodes[at].kill();
         tokio::task::block_in_place(|| self.nodes[at].revive());
@@ -114,13 +112,12 @@ impl Group {
             .expect("a network that can be disturbed")
     }
 
-    /// What a manager says of itself and the group; nothing if it does not answer.
+    /// Returns a manager's status, or `None` if it does not respond.
     pub async fn status(&self, at: usize) -> Option<StatusResponse> {
         status(&self.nodes[at]).await
     }
 
-    /// The manager that leads and has taken over. When two think so, one of them is about to learn
-    /// better: the one of the higher term is named.
+    /// Returns the ready leader with the highest term.
     pub async fn leader(&self) -> Option<usize> {
         let mut found = None;
         for at in 0..self.nodes.len() {
@@ -131,13 +128,13 @@ impl Group {
         found.map(|(_, at)| at)
     }
 
-    /// Waits until one leads.
+    /// Waits for a leader.
     pub async fn wait_leader(&self) -> usize {
         self.wait_leader_among(&(0..self.nodes.len()).collect::<Vec<_>>())
             .await
     }
 
-    /// Waits until one of these leads.
+    /// Waits until one of these managers is the leader.
     pub async fn wait_leader_among(&self, some: &[usize]) -> usize {
         let begin = Instant::now();
         loop {
@@ -151,12 +148,12 @@ impl Group {
                 }
             }
             assert!(begin.elapsed() < SOON, "none of {some:?} leads");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until the leader reaches all members and all have what was committed when it was asked first;
-    /// returns the leader.
+    /// Waits until all members are reachable and have reached the commit index first observed.
+    /// Returns the leader.
     pub async fn wait_whole(&self) -> usize {
         let begin = Instant::now();
         let mut goal = None;
@@ -176,7 +173,7 @@ impl Group {
                 last = Some(status);
             }
             assert!(begin.elapsed() < SOON, "the group is not whole: {last:?}");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -188,5 +185,5 @@ async fn status(node: &Swarmd) -> Option<StatusResponse> {
         let answer = admin.status(StatusRequest {}).await.ok()?;
         Some(answer.into_inner())
     };
-    tokio::time::timeout(STATUS_WITHIN, ask).await.ok()?
+    tokio::time::timeout(STATUS_TIMEOUT, ask).await.ok()?
 }

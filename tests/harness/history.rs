@@ -1,5 +1,5 @@
-//! Clients that create, read, change and remove named objects through the control sockets of a group, and
-//! the record of what they asked, what they were told, and when.
+//! A concurrent workload that records each operation, its result and its timing for the
+//! linearizability checker.
 
 use super::swarmd::Swarmd;
 use rand::Rng as _;
@@ -16,36 +16,36 @@ use swarm_manager::api::types::{
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// Names in use at a time: few, so that callers meet.
-const NAMES_AT_ONCE: u64 = 8;
-/// Calls until the window of names moves on by one: keeps the history of a name short enough to check.
+/// Number of names in use at a time. Small, to force conflicts.
+const ACTIVE_NAMES: u64 = 8;
+/// Calls before the name window advances, which keeps each name's history short.
 const CALLS_PER_NAME: u64 = 40;
-/// A call that is not answered by then has an unknown outcome.
-const CALL_WITHIN: Duration = Duration::from_secs(2);
-/// Before a manager that does not take connections is tried again.
-const PAUSE: Duration = Duration::from_millis(20);
+/// A call that times out has an unknown outcome.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before reconnecting.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const BIRTH: &str = "birth";
 const VALUE: &str = "value";
 
 /// An object as a reader sees it. Values are unique over the whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Seen {
-    /// The value it was created with: an object that was removed and created anew is another one.
+pub struct Observed {
+    /// The initial value, which distinguishes a recreated object from its predecessor.
     pub birth: u64,
     pub value: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum Op {
     Create {
         value: u64,
     },
-    /// Only if it is still as it was seen.
+    /// Compare-and-swap.
     Update {
-        seen: Seen,
+        seen: Observed,
         value: u64,
     },
-    /// The object of this birth, whatever its value.
+    /// Removes this incarnation, whatever its value.
     Remove {
         birth: u64,
     },
@@ -53,25 +53,25 @@ pub enum Ask {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum OpResult {
     Done,
-    /// Refused because of what is stored: exists, is gone, was changed.
-    Refused,
-    Found(Option<Seen>),
-    /// An error or no answer: it may have happened, or happen later.
+    /// Rejected because the object exists, is missing or has changed.
+    Rejected,
+    Found(Option<Observed>),
+    /// An error or timeout. The operation may have taken effect, or may later.
     Unknown,
 }
 
 /// One call. Times are nanoseconds since the beginning of the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
-    pub ask: Ask,
-    pub told: Told,
+    pub op: Op,
+    pub outcome: OpResult,
     pub begin_ns: u64,
     pub end_ns: u64,
 }
 
-/// All calls, by the name they were about.
+/// All calls, by object name.
 pub type History = HashMap<u64, Vec<Call>>;
 
 /// Counters that the callers share.
@@ -85,11 +85,11 @@ struct Shared {
     values: AtomicU64,
     history: Mutex<History>,
     stop: AtomicBool,
-    /// Writes that were acknowledged, by the manager they went through.
+    /// Acknowledged writes per manager.
     acknowledged: Vec<AtomicUsize>,
 }
 
-/// Callers at work.
+/// A running workload.
 pub struct Load {
     shared: Arc<Shared>,
     callers: Vec<tokio::task::JoinHandle<()>>,
@@ -125,17 +125,17 @@ impl Load {
         }
     }
 
-    /// Whether callers are still at work.
+    /// Returns true while any client is running.
     pub fn is_running(&self) -> bool {
         self.callers.iter().any(|caller| !caller.is_finished())
     }
 
-    /// Writes acknowledged so far through one manager.
+    /// Returns the number of writes acknowledged through one manager.
     pub fn acknowledged(&self, manager: usize) -> usize {
         self.shared.acknowledged[manager].load(Ordering::Relaxed)
     }
 
-    /// Ends the callers, then reads every name through every manager. Needs a group that answers.
+    /// Waits for the clients, then reads every name through every manager. Needs a quorum.
     pub async fn finish(mut self) -> History {
         for caller in std::mem::take(&mut self.callers) {
             caller.await.expect("a caller");
@@ -145,14 +145,14 @@ impl Load {
             let mut reader = Caller::new(self.shared.clone(), manager, socket.clone());
             for name in &names {
                 while reader.read(*name).await.is_none() {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }
         }
         std::mem::take(&mut *self.history())
     }
 
-    /// Tells the callers to stop before they have made all calls.
+    /// Stops the clients early.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
@@ -168,11 +168,11 @@ struct Caller {
     manager: usize,
     socket: PathBuf,
     control: Option<ControlClient<Channel>>,
-    /// What this caller has last seen of a name, if it was there; often old, which is the point.
-    known: HashMap<u64, Option<(Seen, Handle)>>,
+    /// The last observed state of each name. Deliberately allowed to go stale.
+    known: HashMap<u64, Option<(Observed, Handle)>>,
 }
 
-/// What a write needs to name an object and its version.
+/// An object's ID and version.
 #[derive(Clone)]
 struct Handle {
     id: String,
@@ -193,15 +193,15 @@ impl Caller {
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             if self.control.is_none() && !self.connect().await {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
             let call = self.shared.calls.fetch_add(1, Ordering::Relaxed);
             if call >= self.shared.limit {
                 return;
             }
-            let name = call / CALLS_PER_NAME + rand::rng().random_range(0..NAMES_AT_ONCE);
-            self.known.retain(|known, _| known + NAMES_AT_ONCE > name);
+            let name = call / CALLS_PER_NAME + rand::rng().random_range(0..ACTIVE_NAMES);
+            self.known.retain(|known, _| known + ACTIVE_NAMES > name);
             self.one(name).await;
             tokio::time::sleep(self.shared.pace).await;
         }
@@ -227,34 +227,34 @@ impl Caller {
 
     async fn create(&mut self, name: u64) {
         let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
-        let seen = Seen {
+        let seen = Observed {
             birth: value,
             value,
         };
         let request = CreateConfigRequest {
             spec: Some(self.spec(name, seen)),
         };
-        let ask = Ask::Create { value };
-        let answer = self.call(name, ask, async |control| {
-            control.create_config(limited(request)).await
+        let op = Op::Create { value };
+        let answer = self.call(name, op, async |control| {
+            control.create_config(with_timeout(request)).await
         });
         if let Some(answer) = answer.await {
             self.remember(name, answer.config);
         }
     }
 
-    async fn update(&mut self, name: u64, seen: Seen, handle: Handle) {
+    async fn update(&mut self, name: u64, seen: Observed, handle: Handle) {
         let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
         let birth = seen.birth;
         let request = UpdateConfigRequest {
             config_id: handle.id,
             config_version: handle.version,
-            spec: Some(self.spec(name, Seen { birth, value })),
+            spec: Some(self.spec(name, Observed { birth, value })),
         };
-        let ask = Ask::Update { seen, value };
+        let op = Op::Update { seen, value };
         self.known.remove(&name);
-        let answer = self.call(name, ask, async |control| {
-            control.update_config(limited(request)).await
+        let answer = self.call(name, op, async |control| {
+            control.update_config(with_timeout(request)).await
         });
         if let Some(answer) = answer.await {
             self.remember(name, answer.config);
@@ -266,15 +266,15 @@ impl Caller {
             config_id: handle.id,
         };
         self.known.remove(&name);
-        let ask = Ask::Remove { birth };
-        let answer = self.call(name, ask, async |control| {
-            control.remove_config(limited(request)).await
+        let op = Op::Remove { birth };
+        let answer = self.call(name, op, async |control| {
+            control.remove_config(with_timeout(request)).await
         });
         answer.await;
     }
 
-    /// Reads by name. Nothing when the outcome is unknown, else what was found.
-    async fn read(&mut self, name: u64) -> Option<Option<Seen>> {
+    /// Reads an object by name. Returns `None` if the read failed.
+    async fn read(&mut self, name: u64) -> Option<Option<Observed>> {
         if self.control.is_none() && !self.connect().await {
             return None;
         }
@@ -286,17 +286,17 @@ impl Caller {
         };
         let begin_ns = self.now_ns();
         let control = self.control.as_mut()?;
-        match control.list_configs(limited(request)).await {
+        match control.list_configs(with_timeout(request)).await {
             Ok(answer) => {
                 let mut configs = answer.into_inner().configs;
                 assert!(configs.len() < 2, "one name, two objects: {configs:?}");
                 self.remember(name, configs.pop());
                 let found = self.known.get(&name).cloned().flatten();
                 let found = found.map(|(seen, _)| seen);
-                self.record(name, Ask::Read, Told::Found(found), begin_ns);
+                self.record(name, Op::Read, OpResult::Found(found), begin_ns);
                 Some(found)
             }
-            // A read that failed says nothing.
+            // A failed read carries no information.
             Err(_) => {
                 self.control = None;
                 None
@@ -308,33 +308,33 @@ impl Caller {
     async fn call<T>(
         &mut self,
         name: u64,
-        ask: Ask,
+        op: Op,
         make: impl AsyncFnOnce(&mut ControlClient<Channel>) -> Result<tonic::Response<T>, Status>,
     ) -> Option<T> {
         let begin_ns = self.now_ns();
         let control = self.control.as_mut()?;
-        let (told, answer) = match make(control).await {
+        let (outcome, answer) = match make(control).await {
             Ok(answer) => {
                 self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
-                (Told::Done, Some(answer.into_inner()))
+                (OpResult::Done, Some(answer.into_inner()))
             }
-            Err(status) if is_refusal(&status) => (Told::Refused, None),
+            Err(status) if is_rejection(&status) => (OpResult::Rejected, None),
             Err(_) => {
                 self.control = None;
-                (Told::Unknown, None)
+                (OpResult::Unknown, None)
             }
         };
-        self.record(name, ask, told, begin_ns);
+        self.record(name, op, outcome, begin_ns);
         answer
     }
 
-    fn record(&self, name: u64, ask: Ask, told: Told, begin_ns: u64) {
+    fn record(&self, name: u64, op: Op, outcome: OpResult, begin_ns: u64) {
         let call = Call {
-            ask,
-            told,
+            op,
+            outcome,
             begin_ns,
-            end_ns: match told {
-                Told::Unknown => u64::MAX,
+            end_ns: match outcome {
+                OpResult::Unknown => u64::MAX,
                 _ => self.now_ns(),
             },
         };
@@ -346,7 +346,7 @@ impl Caller {
         self.known.insert(name, config.and_then(decode));
     }
 
-    fn spec(&self, name: u64, seen: Seen) -> ConfigSpec {
+    fn spec(&self, name: u64, seen: Observed) -> ConfigSpec {
         let labels = [(BIRTH, seen.birth), (VALUE, seen.value)];
         ConfigSpec {
             annotations: Some(Annotations {
@@ -370,25 +370,25 @@ impl Caller {
     }
 }
 
-fn limited<T>(request: T) -> tonic::Request<T> {
+fn with_timeout<T>(request: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(request);
-    request.set_timeout(CALL_WITHIN);
+    request.set_timeout(CALL_TIMEOUT);
     request
 }
 
-/// True when the answer itself proves what was stored.
-fn is_refusal(status: &Status) -> bool {
+/// Returns true if the error proves something about the stored state.
+fn is_rejection(status: &Status) -> bool {
     match status.code() {
         Code::NotFound | Code::AlreadyExists => true,
         _ => status.message().ends_with("update out of sequence"),
     }
 }
 
-fn decode(config: Config) -> Option<(Seen, Handle)> {
+fn decode(config: Config) -> Option<(Observed, Handle)> {
     let version = config.meta.and_then(|meta| meta.version);
     let labels = config.spec?.annotations?.labels;
     let number = |key: &str| labels.get(key)?.parse().ok();
-    let seen = Seen {
+    let seen = Observed {
         birth: number(BIRTH)?,
         value: number(VALUE)?,
     };

@@ -1,17 +1,17 @@
-//! Processes and directories that tests leave behind, and their end. A task outlives the node that started it, and a
-//! test that runs out of time is killed before it can tidy up: the next one does it.
+//! Cleanup of test processes and directories. Tasks outlive their node, and a timed-out test cannot
+//! clean up, so the next test does.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::sync::Once;
 use tempfile::TempDir;
 
-/// What the command line of a task's shim contains.
+/// Identifies a task shim's command line.
 const SHIM_ARGUMENT: &str = "__shim";
-/// Directories of tests are called this, and the number of the test's process.
+/// Test directories are named with this prefix and the test's process ID.
 const PREFIX: &str = "swarmd-test-";
 
-/// A directory for a node or a few.
+/// Creates a temporary directory for test nodes.
 pub fn directory() -> TempDir {
     static TIDIED: Once = Once::new();
     TIDIED.call_once(tidy);
@@ -19,7 +19,7 @@ pub fn directory() -> TempDir {
     TempDir::with_prefix(prefix).expect("a temporary directory")
 }
 
-/// Does away with what tests left whose processes are gone.
+/// Removes the directories and processes of tests that have exited.
 fn tidy() {
     let entries = std::fs::read_dir(std::env::temp_dir());
     for entry in entries.into_iter().flatten().flatten() {
@@ -42,16 +42,16 @@ fn processes() -> impl Iterator<Item = Pid> {
 }
 
 fn kill(process: Pid) {
-    // An error means that it has ended already.
+    // An error means that the process has already exited.
     let _ = kill_process(process, Signal::KILL);
 }
 
-/// The processes that this one has started.
+/// Returns the children of a process.
 pub fn children(parent: u32) -> Vec<Pid> {
     let is_child = |process: &Pid| {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
         let stat = stat.unwrap_or_default();
-        // After the name, which may contain anything: state and parent.
+        // The state and parent follow the name, which may contain any character.
         let after = stat.rsplit(") ").next().unwrap_or_default();
         let found = after.split(' ').nth(1);
         found.is_some_and(|found| found == parent.to_string())
@@ -63,7 +63,8 @@ pub fn kill_all(processes: Vec<Pid>) {
     processes.into_iter().for_each(kill);
 }
 
-/// Ends all processes whose command lines or variables name a directory, and the shims of tasks that hold files there.
+/// Kills the processes whose arguments or environment mention `dir`, and shims with files open
+/// there.
 pub fn kill_users(dir: &Path) {
     let marker = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {

@@ -1,4 +1,4 @@
-//! Groups of managers, and what tests ask of them.
+//! Synchronous helpers for multi-manager clusters.
 
 use super::swarmd::Swarmd;
 use super::{SOON, wait_for};
@@ -12,7 +12,7 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, Li
 /// Flags of a node that runs no tasks.
 pub const IDLE: &[&str] = &["--executor", "none"];
 
-/// So many managers of one cluster.
+/// Starts a cluster with this many managers.
 pub fn group(managers: usize) -> Vec<Swarmd> {
     let first = Swarmd::start(IDLE);
     let token = first.token("manager");
@@ -22,7 +22,7 @@ pub fn group(managers: usize) -> Vec<Swarmd> {
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
         flags.extend_from_slice(IDLE);
         let mut node = Swarmd::start(&flags);
-        // From now on it has to find its group by itself.
+        // Restarts must work without the join flags.
         node.extra.drain(..4);
         nodes.push(node);
     }
@@ -30,7 +30,7 @@ pub fn group(managers: usize) -> Vec<Swarmd> {
     nodes
 }
 
-/// Another node with a copy of this one's state directory.
+/// Prepares a node with a copy of this one's state directory.
 pub fn twin_of(node: &Swarmd) -> Swarmd {
     let twin = Swarmd::prepare(IDLE);
     let copied = Command::new("cp")
@@ -58,7 +58,7 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     ids.collect()
 }
 
-/// Waits until every node sees all of them, and nobody else, as reachable members.
+/// Waits until every node sees exactly these nodes as reachable members.
 pub fn wait_whole(nodes: &[Swarmd]) {
     wait_for("the group is whole", SOON, || {
         for node in nodes {
@@ -72,37 +72,40 @@ pub fn wait_whole(nodes: &[Swarmd]) {
                 return Err(status.to_string());
             }
         }
-        match nodes.iter().any(|node| status(node)["isLeader"] == true) {
-            true => Ok(()),
-            false => Err("nobody leads".to_owned()),
+        if nodes.iter().any(|node| status(node)["isLeader"] == true) {
+            Ok(())
+        } else {
+            Err("nobody leads".to_owned())
         }
     });
 }
 
-/// Waits until all have applied the same.
+/// Waits until all nodes have the same applied index.
 pub fn wait_applied(nodes: &[Swarmd]) {
     wait_for("everybody has everything", SOON, || {
         let applied = nodes
             .iter()
             .map(|node| status(node)["appliedIndex"].as_u64());
         let applied: Vec<_> = applied.collect();
-        match applied[0].is_some() && applied.iter().all(|index| *index == applied[0]) {
-            true => Ok(()),
-            false => Err(format!("{applied:?}")),
+        if applied[0].is_some() && applied.iter().all(|index| *index == applied[0]) {
+            Ok(())
+        } else {
+            Err(format!("{applied:?}"))
         }
     });
 }
 
-/// Waits until the leader knows that all have stored everything.
+/// Waits until all members have acknowledged the leader's last entry.
 pub fn wait_acknowledged(nodes: &[Swarmd]) {
     wait_for("everybody has acknowledged everything", SOON, || {
         let leader = nodes.iter().map(status).find(|s| s["isLeader"] == true);
         let leader = leader.ok_or("nobody leads")?;
         let members = leader["members"].as_array().cloned().unwrap_or_default();
         let has = |member: &Value| member["matchIndex"] == leader["lastIndex"];
-        match members.len() == nodes.len() && members.iter().all(has) {
-            true => Ok(()),
-            false => Err(leader.to_string()),
+        if members.len() == nodes.len() && members.iter().all(has) {
+            Ok(())
+        } else {
+            Err(leader.to_string())
         }
     });
 }
@@ -140,7 +143,7 @@ pub async fn config_count(node: &Swarmd) -> usize {
     answer.map_or(0, |answer| answer.into_inner().configs.len())
 }
 
-/// Every file below a directory with its content.
+/// Reads every file under a directory.
 pub fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut waiting = vec![dir.to_owned()];

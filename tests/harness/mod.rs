@@ -1,6 +1,5 @@
-//! Starts the real programs for tests: `swarmd` in a state directory of its own, `swarmctl` against it,
-//! and a Docker Engine with its own roots. Nothing here sleeps to synchronise: it waits for log lines,
-//! process ends and answers, each with a limit.
+//! The harness for tests that run real `swarmd`, `swarmctl` and Docker Engine processes. It
+//! synchronizes on log lines, exits and responses, each with a timeout.
 #![allow(dead_code)]
 
 pub mod authority;
@@ -25,10 +24,10 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Longest wait for anything that should happen soon, on a loaded two-core machine.
+/// The default timeout, generous enough for a loaded two-core machine.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// The share of the full counts that this run does: 0.1 in `make test`, 1.0 in `make soak`.
+/// Returns the test scale: 0.1 in `make test` and 1.0 in `make soak`.
 pub fn scale() -> f64 {
     std::env::var("SWARM_TEST_SCALE")
         .ok()
@@ -36,7 +35,7 @@ pub fn scale() -> f64 {
         .unwrap_or(0.1)
 }
 
-/// A full count scaled to this run, at least one.
+/// Scales a count, to a minimum of 1.
 pub fn scaled(full: usize) -> usize {
     ((full as f64 * scale()) as usize).max(1)
 }
@@ -55,19 +54,20 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
     }
 }
 
-/// What the program of a task writes, which may come after the task is told to run.
+/// Waits for a task to write a file and returns its contents.
 pub fn written(path: &std::path::Path) -> String {
     wait_for("a line of the task", SOON, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
-        match text.ends_with('\n') {
-            true => Ok(text),
-            false => Err(text),
+        if text.ends_with('\n') {
+            Ok(text)
+        } else {
+            Err(text)
         }
     })
 }
 
-/// True when the tests that need a Docker Engine can run here. In CI a missing part is a failure; on a
-/// developer's machine without root or an Engine the test says that it was skipped.
+/// Returns true if Docker Engine tests can run. Missing prerequisites fail in CI and skip the test
+/// elsewhere.
 pub fn engine_available(test: &str) -> bool {
     let missing = if !rustix::process::geteuid().is_root() {
         Some("root")
@@ -85,7 +85,7 @@ pub fn engine_available(test: &str) -> bool {
     }
 }
 
-/// Path of a program, if it is installed. Debian's own folder comes first.
+/// Finds an installed program, preferring Debian's directories.
 pub fn which(program: &str) -> Option<std::path::PathBuf> {
     ["/usr/bin", "/usr/sbin", "/bin", "/sbin", "/usr/local/bin"]
         .iter()
@@ -93,15 +93,15 @@ pub fn which(program: &str) -> Option<std::path::PathBuf> {
         .find(|path| path.exists())
 }
 
-/// Below the ports that Docker Engines publish and that Linux gives to whoever asks for any.
+/// Below both the Swarm published port range and the ephemeral range.
 const PORTS: Range<u16> = 10_000..30_000;
 
-/// A loopback port that stays free while nobody listens there: it is this test's until its process ends.
+/// Reserves a loopback port until this process exits.
 pub fn free_port() -> u16 {
     static CLAIMS: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
     loop {
         let port = rand::random_range(PORTS);
-        // A name that the system knows for as long as its socket is open.
+        // An abstract socket acts as a cross-process lock on the port number.
         let name = SocketAddr::from_abstract_name(format!("swarmd-test-port-{port}"));
         let claim = UnixListener::bind_addr(&name.expect("a short name"));
         if let Ok(claim) = claim

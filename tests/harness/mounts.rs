@@ -1,9 +1,9 @@
-//! File systems that a test mounts for itself. Where that is not allowed a test may be skipped, but not in CI.
+//! Per-test mounts. Without mount privileges a test is skipped, except in CI.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Says that a test is skipped; fails where every test has to run.
+/// Reports a skipped test, or fails if all tests are required.
 pub fn skip(reason: &str) {
     let required = ["SWARM_TEST_REQUIRE_ALL", "CI"];
     assert!(
@@ -13,7 +13,8 @@ pub fn skip(reason: &str) {
     eprintln!("SKIPPED: {reason}");
 }
 
-/// Runs `command` while `dir` is mounted read-only, for it alone; `None` where that is not allowed.
+/// Runs `command` with `dir` mounted read-only in a private namespace. Returns `None` without
+/// privileges.
 pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
     const REFUSED: i32 = 99;
     const WRITABLE: i32 = 98;
@@ -43,7 +44,7 @@ pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
     }
 }
 
-/// A file system in memory, mounted for one test.
+/// A size-limited tmpfs.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -58,7 +59,7 @@ impl SmallDisk {
         assert!(mount.status().unwrap().success());
     }
 
-    /// Of a size as `mount` takes it: `96m`. `None` where this process may not mount.
+    /// Mounts a tmpfs of `size`, such as `96m`. Returns `None` without privileges.
     pub fn mount(at: &Path, size: &str) -> Option<SmallDisk> {
         std::fs::create_dir_all(at).expect("a directory");
         let options = format!("size={size},mode=0700");
@@ -66,16 +67,15 @@ impl SmallDisk {
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
             .arg(at)
             .status();
-        match mounted.is_ok_and(|status| status.success()) {
-            true => Some(SmallDisk(at.to_owned())),
-            false => {
-                skip("may not mount a small disk");
-                None
-            }
+        if mounted.is_ok_and(|status| status.success()) {
+            Some(SmallDisk(at.to_owned()))
+        } else {
+            skip("may not mount a small disk");
+            None
         }
     }
 
-    /// Leaves `free` bytes.
+    /// Fills the disk, leaving `free` bytes.
     pub fn fill(&self, free: u64) {
         fill(&self.0, free);
     }

@@ -1,11 +1,8 @@
-//! A network between managers on one machine whose links can be cut, made one-way or slow.
+//! A fault-injecting network between local managers that needs no privileges.
 //!
-//! Every manager advertises the address of a small proxy in the test's process instead of its own, so all
-//! that managers say to each other passes here. Who dials is found by the owner of the connection's socket.
-//! No privileges, no network namespaces, no firewall: it works the same everywhere.
-//!
-//! A lost link behaves like lost packets: connections stay open, new ones are accepted by nobody who
-//! answers, and what was sent arrives late if the link comes back before its ends give up.
+//! Each manager advertises a proxy in the test process, which identifies the dialling manager by
+//! the owner of its socket. A lost link behaves like packet loss: connections stay open and
+//! buffered data arrives if the link recovers in time.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,27 +15,26 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// Most managers of one network.
 const MEMBERS_MAX: usize = 7;
-/// Pieces under way in one direction of a connection; more wait in the sender's socket.
-const PIECES: usize = 256;
-const PIECE_BYTES: usize = 16 * 1024;
+/// Chunks buffered per direction. Further data waits in the sender's socket.
+const CHUNKS: usize = 256;
+const CHUNK_BYTES: usize = 16 * 1024;
 
-/// What happens to bytes from one manager to another.
+/// The state of a directed link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     Open,
-    /// Everything arrives this much later.
+    /// Data is delayed.
     Slow(Duration),
     /// Nothing arrives.
     Lost,
-    /// Connections are closed, and new ones as well.
+    /// Existing and new connections are closed.
     Cut,
 }
 
 type Links = [[Link; MEMBERS_MAX]; MEMBERS_MAX];
 
-/// State directories of the members, which tell their processes apart.
+/// The members' state directories, which identify their processes.
 type Members = Arc<Mutex<Vec<PathBuf>>>;
 
 pub struct Network {
@@ -60,8 +56,7 @@ impl Network {
         }
     }
 
-    /// Adds the member with this state directory that listens at `target`; returns the address that the
-    /// others are to use.
+    /// Adds a proxy for the member listening at `target` and returns the address to advertise.
     pub fn add(&self, state_dir: &Path, target: SocketAddr) -> SocketAddr {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -70,7 +65,7 @@ impl Network {
         let number = members.len();
         assert!(number < MEMBERS_MAX, "too many members");
         members.push(state_dir.to_owned());
-        let hub = Hub {
+        let proxy = Proxy {
             number,
             target,
             links: self.links.clone(),
@@ -80,7 +75,7 @@ impl Network {
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listener");
             while let Ok((stream, from)) = listener.accept().await {
-                tokio::spawn(hub.clone().serve(stream, from));
+                tokio::spawn(proxy.clone().serve(stream, from));
             }
         });
         address
@@ -90,20 +85,20 @@ impl Network {
         self.links.send_modify(|links| links[from][to] = link);
     }
 
-    /// Both directions between two members.
+    /// Sets both directions between two members.
     pub fn between(&self, one: usize, other: usize, link: Link) {
         self.set(one, other, link);
         self.set(other, one, link);
     }
 
-    /// All links of one member, in both directions.
+    /// Sets all links to and from a member.
     pub fn around(&self, member: usize, link: Link) {
         for other in (0..MEMBERS_MAX).filter(|other| *other != member) {
             self.between(member, other, link);
         }
     }
 
-    /// All links are open again.
+    /// Restores all links.
     pub fn heal(&self) {
         let open = [[Link::Open; MEMBERS_MAX]; MEMBERS_MAX];
         self.links.send_modify(|links| *links = open);
@@ -119,21 +114,21 @@ impl Drop for Network {
     }
 }
 
-/// The proxy before one member.
+/// The proxy for one member.
 #[derive(Clone)]
-struct Hub {
+struct Proxy {
     number: usize,
     target: SocketAddr,
     links: watch::Sender<Links>,
     members: Members,
 }
 
-impl Hub {
+impl Proxy {
     async fn serve(self, dialled: TcpStream, from: SocketAddr) {
         let members = self.members.lock().expect("members").clone();
         let to = dialled.local_addr().expect("an address");
         let owner = tokio::task::spawn_blocking(move || owner(&members, from, to)).await;
-        // A connection that was closed meanwhile has no owner, nor has one of the test itself.
+        // Closed connections and those from the test itself have no owner.
         let from = owner.expect("a look-up").unwrap_or(self.number);
         let Ok(target) = TcpStream::connect(self.target).await else {
             return;
@@ -148,8 +143,8 @@ impl Hub {
         let cut = self.cut(from);
         let carried = async {
             tokio::join!(
-                there.carry(dialled_in, target_out),
-                back.carry(target_in, dialled_out)
+                there.forward(dialled_in, target_out),
+                back.forward(target_in, dialled_out)
             )
         };
         tokio::select! {
@@ -162,7 +157,7 @@ impl Hub {
     async fn cut(&self, from: usize) {
         let mut links = self.links.subscribe();
         let cut = links.wait_for(|links| links[from][self.number] == Link::Cut);
-        // The network is there for as long as its members.
+        // The network outlives its members.
         let _ = cut.await;
     }
 }
@@ -183,31 +178,31 @@ impl Direction {
         }
     }
 
-    async fn carry(self, mut from: OwnedReadHalf, to: OwnedWriteHalf) {
-        let (sender, pieces) = mpsc::channel(PIECES);
+    async fn forward(self, mut from: OwnedReadHalf, to: OwnedWriteHalf) {
+        let (sender, chunks) = mpsc::channel(CHUNKS);
         let read = async move {
-            let mut buffer = vec![0; PIECE_BYTES];
+            let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(count @ 1..) = from.read(&mut buffer).await {
-                let piece = (Instant::now(), buffer[..count].to_vec());
-                if sender.send(piece).await.is_err() {
+                let chunk = (Instant::now(), buffer[..count].to_vec());
+                if sender.send(chunk).await.is_err() {
                     return;
                 }
             }
         };
-        tokio::join!(read, self.deliver(pieces, to));
+        tokio::join!(read, self.deliver(chunks, to));
     }
 
-    /// Delivers in order; the end of the pieces is delivered as the end of the stream.
+    /// Delivers chunks in order, then closes the stream.
     async fn deliver(
         mut self,
-        mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
+        mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
         mut to: OwnedWriteHalf,
     ) {
-        while let Some((sent, piece)) = pieces.recv().await {
+        while let Some((sent, chunk)) = chunks.recv().await {
             if let Some(delay) = self.passable().await {
                 tokio::time::sleep_until(sent + delay).await;
             }
-            if to.write_all(&piece).await.is_err() {
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
@@ -215,7 +210,7 @@ impl Direction {
         let _ = to.shutdown().await;
     }
 
-    /// Waits until the link is not lost; its delay, if it has one.
+    /// Waits until the link is up and returns its delay, if any.
     async fn passable(&mut self) -> Option<Duration> {
         let (from, to) = (self.from, self.to);
         let links = self.links.wait_for(|links| links[from][to] != Link::Lost);
@@ -226,7 +221,7 @@ impl Direction {
     }
 }
 
-/// The member whose process holds the dialling end of a connection.
+/// Finds the member that dialled a connection.
 fn owner(members: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<usize> {
     let inode = inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, from, to)?;
     let wanted = format!("socket:[{inode}]");
@@ -248,7 +243,7 @@ fn holds(process: &Path, wanted: &str) -> io::Result<bool> {
         .any(|target| target.as_os_str() == wanted))
 }
 
-/// The inode of the socket with these ends, from the kernel's table.
+/// Finds a socket's inode in the kernel's TCP table.
 fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<String> {
     const INODE_COLUMN: usize = 9;
     // Addresses are in the byte order of the machine; loopback ones need only their ports compared.

@@ -1,65 +1,65 @@
-//! Whether one order of all calls explains what their callers were told: linearizability, judged for one named
-//! object at a time.
+//! A linearizability checker for the history of one object.
 //!
-//! A search in the manner of Wing, Gong and Lowe: calls get their places one after the other, and what was tried
-//! once is not tried again. Four facts keep it short, so that a verdict comes after milliseconds.
+//! It is a Wing-Gong search with Lowe's memoization. Four observations keep it fast:
 //!
-//! - A call that changes nothing (a read, a refusal) may take its place as soon as it fits: it changes nothing for
-//!   the others either.
-//! - A call of unknown outcome matters only where it does something; that it never happens needs no place.
-//! - Values are unique, so an object has each of them once at most. A change that must have happened, because it was
-//!   acknowledged or its value was seen, is therefore the only one that can follow on what it changed.
-//! - Changes of unknown outcome that nobody has seen are as good as each other: the first of them stands for all.
+//! - A read or rejected write can be linearized as soon as it is valid, since it affects no other
+//!   call.
+//! - A call with an unknown outcome needs a position only if it takes effect.
+//! - Values are unique, so a write that was acknowledged or observed is the only possible successor
+//!   of the value it replaced.
+//! - Unobserved writes with unknown outcomes are interchangeable, so only the earliest is tried.
 
-use super::history::{Ask, Call, Seen, Told};
+use super::history::{Call, Observed, Op, OpResult};
 use std::collections::{HashMap, HashSet};
 
-/// What a call can do at a place in the order.
+/// The effect of linearizing a call at some point.
 pub enum Effect {
-    /// What its caller was told would not be true here.
+    /// The call's result contradicts the state.
     Impossible,
     Nothing,
-    Change(Option<Seen>),
+    Change(Option<Observed>),
 }
 
-pub fn effect(call: &Call, object: Option<Seen>) -> Effect {
-    // What it makes of the object; nothing if it has to be refused.
-    let change = match (call.ask, object) {
-        (Ask::Create { value }, None) => Some(Some(Seen {
+pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
+    // The resulting state, or `None` if the call must be rejected.
+    let change = match (call.op, object) {
+        (Op::Create { value }, None) => Some(Some(Observed {
             birth: value,
             value,
         })),
-        (Ask::Update { seen, value }, Some(found)) if found == seen => Some(Some(Seen {
+        (Op::Update { seen, value }, Some(found)) if found == seen => Some(Some(Observed {
             birth: seen.birth,
             value,
         })),
-        (Ask::Remove { birth }, Some(found)) if found.birth == birth => Some(None),
+        (Op::Remove { birth }, Some(found)) if found.birth == birth => Some(None),
         _ => None,
     };
-    match (call.told, change) {
-        (Told::Done | Told::Unknown, Some(next)) => Effect::Change(next),
-        (Told::Refused, None) => Effect::Nothing,
-        (Told::Found(found), _) if found == object => Effect::Nothing,
+    match (call.outcome, change) {
+        (OpResult::Done | OpResult::Unknown, Some(next)) => Effect::Change(next),
+        (OpResult::Rejected, None) => Effect::Nothing,
+        (OpResult::Found(found), _) if found == object => Effect::Nothing,
         _ => Effect::Impossible,
     }
 }
 
-/// The values whose writes must have happened.
+/// Returns the values whose writes must have taken effect.
 fn certain(calls: &[Call]) -> HashSet<u64> {
     let (mut certain, mut made_of) = (HashSet::new(), HashMap::new());
     for call in calls {
-        match (call.told, call.ask) {
-            (Told::Found(Some(seen)), _) => certain.extend([seen.birth, seen.value]),
-            (Told::Done, Ask::Create { value }) => certain.extend([value]),
-            (Told::Done, Ask::Remove { birth }) => certain.extend([birth]),
-            (Told::Done, Ask::Update { value, .. }) => certain.extend([value]),
+        match (call.outcome, call.op) {
+            (OpResult::Found(Some(seen)), _) => certain.extend([seen.birth, seen.value]),
+            (OpResult::Done, Op::Create { value }) => certain.extend([value]),
+            (OpResult::Done, Op::Remove { birth }) => certain.extend([birth]),
+            (OpResult::Done, Op::Update { value, .. }) => certain.extend([value]),
             _ => {}
         }
-        if let (Told::Done | Told::Unknown, Ask::Update { seen, value }) = (call.told, call.ask) {
+        if let (OpResult::Done | OpResult::Unknown, Op::Update { seen, value }) =
+            (call.outcome, call.op)
+        {
             made_of.insert(value, seen);
         }
     }
-    // What they were made of must have been there as well.
+    // Their predecessors must have been written too.
     let mut open: Vec<u64> = certain.iter().copied().collect();
     while let Some(value) = open.pop() {
         if let Some(seen) = made_of.get(&value) {
@@ -70,31 +70,31 @@ fn certain(calls: &[Call]) -> HashSet<u64> {
     certain
 }
 
-/// What a change needs to find.
+/// The precondition of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Needs {
-    Nobody,
-    This(Seen),
+enum Precondition {
+    Absent,
+    This(Observed),
     Birth(u64),
 }
 
-fn needs(call: &Call) -> Option<Needs> {
-    match call.ask {
-        Ask::Create { .. } => Some(Needs::Nobody),
-        Ask::Update { seen, .. } => Some(Needs::This(seen)),
-        Ask::Remove { birth } => Some(Needs::Birth(birth)),
-        Ask::Read => None,
+fn needs(call: &Call) -> Option<Precondition> {
+    match call.op {
+        Op::Create { .. } => Some(Precondition::Absent),
+        Op::Update { seen, .. } => Some(Precondition::This(seen)),
+        Op::Remove { birth } => Some(Precondition::Birth(birth)),
+        Op::Read => None,
     }
 }
 
-/// The calls that decide.
+/// The calls relevant to the search.
 struct Calls {
-    /// By their beginning.
+    /// Calls with known outcomes, by start time.
     known: Vec<Call>,
-    /// The changes of unknown outcome.
-    unknown: HashMap<Needs, Vec<Call>>,
-    /// The one change that must follow on a value, if there is one.
-    next: HashMap<Seen, Ask>,
+    /// Writes with unknown outcomes.
+    unknown: HashMap<Precondition, Vec<Call>>,
+    /// The forced successor of each value, if any.
+    next: HashMap<Observed, Op>,
 }
 
 impl Calls {
@@ -105,36 +105,36 @@ impl Calls {
         let (mut mentioned, mut removed) = (HashSet::new(), HashSet::new());
         let mut next = HashMap::new();
         for call in &calls {
-            match call.ask {
-                Ask::Update { seen, value } => {
+            match call.op {
+                Op::Update { seen, value } => {
                     mentioned.extend([seen.birth, seen.value]);
-                    if call.told != Told::Refused && certain.contains(&value) {
-                        next.insert(seen, call.ask);
+                    if call.outcome != OpResult::Rejected && certain.contains(&value) {
+                        next.insert(seen, call.op);
                     }
                 }
-                Ask::Remove { birth } => {
+                Op::Remove { birth } => {
                     mentioned.insert(birth);
-                    if call.told == Told::Done {
+                    if call.outcome == OpResult::Done {
                         removed.insert(birth);
                     }
                 }
-                Ask::Create { .. } | Ask::Read => {}
+                Op::Create { .. } | Op::Read => {}
             }
         }
         let (unsure, known): (Vec<Call>, Vec<Call>) = calls
             .into_iter()
-            .partition(|call| call.told == Told::Unknown);
-        let mut unknown: HashMap<Needs, Vec<Call>> = HashMap::new();
+            .partition(|call| call.outcome == OpResult::Unknown);
+        let mut unknown: HashMap<Precondition, Vec<Call>> = HashMap::new();
         let mut stands = HashSet::new();
         for call in unsure {
             let Some(needs) = needs(&call) else { continue };
-            let counts = match call.ask {
-                Ask::Create { value } | Ask::Update { value, .. } => {
+            let counts = match call.op {
+                Op::Create { value } | Op::Update { value, .. } => {
                     let somebody_knows = certain.contains(&value) || mentioned.contains(&value);
                     somebody_knows || stands.insert(needs)
                 }
-                Ask::Remove { birth } => !removed.contains(&birth) && stands.insert(needs),
-                Ask::Read => false,
+                Op::Remove { birth } => !removed.contains(&birth) && stands.insert(needs),
+                Op::Read => false,
             };
             if counts {
                 unknown.entry(needs).or_default().push(call);
@@ -147,11 +147,11 @@ impl Calls {
         }
     }
 
-    /// The changes of unknown outcome that would do something to this object.
-    fn unsure(&self, object: Option<Seen>) -> impl Iterator<Item = &Call> {
+    /// Returns the writes with unknown outcomes that could apply to this state.
+    fn unsure(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
         let needs = match object {
-            None => vec![Needs::Nobody],
-            Some(seen) => vec![Needs::This(seen), Needs::Birth(seen.birth)],
+            None => vec![Precondition::Absent],
+            Some(seen) => vec![Precondition::This(seen), Precondition::Birth(seen.birth)],
         };
         let found = needs
             .into_iter()
@@ -159,31 +159,30 @@ impl Calls {
         found.flatten()
     }
 
-    /// What a change makes of the object, if it can come here.
-    fn change(&self, call: &Call, object: Option<Seen>) -> Option<Option<Seen>> {
+    /// Returns the state after a write, or `None` if it cannot be linearized here.
+    fn change(&self, call: &Call, object: Option<Observed>) -> Option<Option<Observed>> {
         let next = object.and_then(|object| self.next.get(&object));
         match effect(call, object) {
-            Effect::Change(after) if next.is_none_or(|next| *next == call.ask) => Some(after),
+            Effect::Change(after) if next.is_none_or(|next| *next == call.op) => Some(after),
             _ => None,
         }
     }
 }
 
-/// How far an order has come. Which other changes of unknown outcome have happened follows from this.
+/// A partial linearization. It implies which other unknown writes took effect.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Order {
-    object: Option<Seen>,
-    /// All known calls before this one have their places,
+    object: Option<Observed>,
+    /// All known calls before this index are linearized.
     first: usize,
-    /// and these after it.
+    /// Linearized calls after `first`.
     ahead: Vec<usize>,
-    /// Values of creations of unknown outcome that have happened.
+    /// Values of the unknown creates that took effect.
     created: Vec<u64>,
 }
 
 impl Order {
-    /// The known calls that may come next, and the moment by which one of them must: calls that begin later come
-    /// later. Nothing when all have their places.
+    /// Returns the candidate calls and their earliest end time, or `None` if all are linearized.
     fn open(&self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         let (mut open, mut horizon) = (Vec::new(), u64::MAX);
         for (at, call) in calls.known.iter().enumerate().skip(self.first) {
@@ -207,7 +206,7 @@ impl Order {
         }
     }
 
-    /// Gives a place to everything that fits and changes nothing. Says what is open then.
+    /// Linearizes all valid calls without effect, then returns the remaining candidates.
     fn place_idle(&mut self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         loop {
             let (open, horizon) = self.open(calls)?;
@@ -223,11 +222,11 @@ impl Order {
         }
     }
 
-    /// With this change of unknown outcome, if it can come here.
+    /// Extends the order with an unknown write, if it is valid here.
     fn with_unsure(&self, calls: &Calls, call: &Call) -> Option<Order> {
         let mut next = self.clone();
         next.object = calls.change(call, self.object)?;
-        if let Ask::Create { value } = call.ask {
+        if let Op::Create { value } = call.op {
             let at = self.created.binary_search(&value).err()?;
             next.created.insert(at, value);
         }
@@ -242,7 +241,7 @@ impl Order {
     }
 }
 
-/// Judges all calls about one object, which does not exist before the first. Values that are written are unique.
+/// Checks the calls on one initially absent object. Written values must be unique.
 pub fn is_linearizable(calls: &[Call]) -> bool {
     let calls = Calls::new(calls);
     let mut waiting = vec![Order {
@@ -260,7 +259,7 @@ pub fn is_linearizable(calls: &[Call]) -> bool {
         let unsure = unsure.filter(|call| call.begin_ns <= horizon);
         let unsure = unsure.filter_map(|call| order.with_unsure(&calls, call));
         let known = open.iter().filter_map(|at| order.with_known(&calls, *at));
-        // The last one is tried first: what is known rather than what may be.
+        // The stack is LIFO, so known calls are tried first.
         let next = unsure.chain(known);
         waiting.extend(next.filter(|next| tried.insert(next.clone())));
     }

@@ -1,15 +1,15 @@
-//! Commands out of our documents, run as a reader would type them.
+//! Runs the shell commands from the documentation.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Longest time for all commands of a block: some found a group, wait for its nodes one by one, or outlive a manager.
+/// Timeout per block. Some start a cluster or wait for a failover.
 const LIMIT: Duration = Duration::from_secs(180);
-/// Comment that stands before a block of commands and names it.
+/// The comment that names the following block.
 const MARK: &str = "<!-- recipe: ";
 
-/// The blocks of commands of a document that have names, in its order.
+/// Extracts a document's named command blocks, in order.
 pub fn recipes(document: &str) -> Vec<(String, String)> {
     let marked = document.split(MARK).skip(1);
     marked
@@ -20,21 +20,21 @@ pub fn recipes(document: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The first block of shell commands of a text.
+/// Extracts the first shell block.
 pub fn first_block(text: &str) -> String {
     let (_, rest) = text.split_once("```bash\n").expect("a block of commands");
     let (commands, _) = rest.split_once("```").expect("the end of a block");
     commands.to_owned()
 }
 
-/// What a shell left running in the background; killed when dropped.
+/// The background processes of a block, killed on drop.
 pub struct Ran {
     group: rustix::process::Pid,
     pub output: String,
 }
 
-/// Runs commands with bash, stopping at the first that fails, with our programs in the path. They must end
-/// soon and succeed. Processes that they start in the background go on until the answer is dropped.
+/// Runs commands in bash with our binaries on the path, asserting success. Background processes run
+/// until the result is dropped.
 pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Ran {
     use std::os::unix::process::CommandExt as _;
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd"));
@@ -42,13 +42,13 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Ran {
     let mut path: Vec<PathBuf> = vec![programs];
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     path.extend(std::env::split_paths(&inherited));
-    // Into a file: a pipe would be held open by what goes on in the background.
+    // Use a file, because background processes would hold a pipe open.
     let log = dir.join(format!("recipe-{}.log", swarm_manager::api::ids::new_id()));
     let file = std::fs::File::create(&log).expect("a log file");
     let mut child = Command::new("bash")
         .args(["-e", "-o", "pipefail", "-c", commands])
         .current_dir(dir)
-        // What runs on can be told by it.
+        // Lets cleanup identify the background processes.
         .env("PWD", dir)
         .env("PATH", std::env::join_paths(path).expect("a path"))
         .envs(variables.iter().map(|(name, value)| (name, value)))

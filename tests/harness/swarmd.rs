@@ -14,10 +14,10 @@ use swarm_manager::api::types::{ListClustersRequest, UpdateClusterRequest};
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-/// Line that `swarmd` logs when its node may be used.
+/// The log line that signals readiness.
 const READY_LINE: &str = "node is ready";
 
-/// How a node is started; the same again after a kill.
+/// A restartable `swarmd` process.
 pub struct Swarmd {
     pub dir: TempDir,
     pub port: u16,
@@ -32,7 +32,7 @@ pub struct Swarmd {
 }
 
 impl Swarmd {
-    /// A node that is not started yet, with an empty state directory.
+    /// Prepares a node with an empty state directory, without starting it.
     pub fn prepare(extra: &[&str]) -> Swarmd {
         Swarmd {
             dir: leftovers::directory(),
@@ -46,7 +46,7 @@ impl Swarmd {
         }
     }
 
-    /// A running one-manager cluster.
+    /// Starts a single-manager cluster.
     pub fn start(extra: &[&str]) -> Swarmd {
         let mut node = Swarmd::prepare(extra);
         node.spawn();
@@ -100,14 +100,14 @@ impl Swarmd {
         command
     }
 
-    /// Lets the clock of this node's process be set, see [`Swarmd::set_clock`].
+    /// Enables [`Swarmd::set_clock`]. Needs the `failpoints` feature.
     pub fn with_clock(&mut self) {
         let file = self.clock_file().to_string_lossy().into_owned();
         let name = "SWARM_TEST_CLOCK_FILE".to_string();
         self.variables.push((name, file));
     }
 
-    /// Has whoever comes to a failpoint of this node's process stay there until [`Swarmd::release`].
+    /// Makes threads block at a failpoint until [`Swarmd::release`].
     pub fn hold_at(&mut self, point: &str) {
         let file = self.hold_file();
         let value = format!("{point}:{}", file.display());
@@ -115,7 +115,7 @@ impl Swarmd {
         self.hold();
     }
 
-    /// From now on.
+    /// Starts blocking at the configured failpoint.
     pub fn hold(&self) {
         std::fs::write(self.hold_file(), "").expect("a file");
     }
@@ -128,7 +128,7 @@ impl Swarmd {
         self.dir.path().join("hold")
     }
 
-    /// The node's clock jumps: from now on it is this much off the machine's.
+    /// Sets the offset of the node's clock from the host's.
     pub fn set_clock(&self, offset_secs: i64) {
         let next = self.dir.path().join("clock.next");
         std::fs::write(&next, offset_secs.to_string()).expect("a file");
@@ -189,15 +189,15 @@ impl Swarmd {
         }
     }
 
-    /// What the node has logged since its last start: everything if it has ended, else as far as it has arrived.
+    /// Returns the log since the last start. It is complete only if the process has exited.
     pub fn drain(&mut self) -> &[String] {
-        let patience = match self.is_running() {
+        let timeout = match self.is_running() {
             true => Duration::ZERO,
-            // Its last words may still be on their way; then the pipe is closed.
+            // Read until the pipe closes.
             false => SOON,
         };
         if let Some(log) = &self.log {
-            let lines = std::iter::from_fn(|| log.recv_timeout(patience).ok());
+            let lines = std::iter::from_fn(|| log.recv_timeout(timeout).ok());
             self.seen.extend(lines);
         }
         &self.seen
@@ -207,7 +207,7 @@ impl Swarmd {
         self.wait_line(READY_LINE);
     }
 
-    /// SIGKILL, and wait for the end.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("a kill");
@@ -215,7 +215,7 @@ impl Swarmd {
         }
     }
 
-    /// SIGTERM; returns how the process ended and how long that took.
+    /// Sends SIGTERM and returns the exit status and the shutdown time.
     pub fn stop(&mut self) -> (ExitStatus, Duration) {
         let mut child = self.child.take().expect("a running node");
         let begin = std::time::Instant::now();
@@ -230,7 +230,7 @@ impl Swarmd {
         (status, begin.elapsed())
     }
 
-    /// Stops the process where it is, until [`Swarmd::thaw`].
+    /// Suspends the process until [`Swarmd::thaw`].
     pub fn freeze(&self) {
         self.signal(rustix::process::Signal::STOP);
     }
@@ -250,8 +250,8 @@ impl Swarmd {
         self.wait_ready();
     }
 
-    /// Starts a manager again and waits until it answers. Its agent may be ready much later: a node may register three
-    /// times in eight seconds.
+    /// Restarts a manager and waits until it responds. Its agent may take longer, because
+    /// registration is limited to three times in eight seconds.
     pub fn revive(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", SOON, || {
@@ -268,7 +268,7 @@ impl Swarmd {
         self.child.as_ref().expect("a running node").id()
     }
 
-    /// Waits until the node is ready, or has ended before; true if it is ready.
+    /// Waits until the node is ready (true) or exits (false).
     pub fn ready_or_ended(&mut self) -> bool {
         let deadline = std::time::Instant::now() + SOON;
         let log = self.log.as_ref().expect("a started node");
@@ -290,7 +290,7 @@ impl Swarmd {
         }
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits for the process to exit.
     pub fn wait_end(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("a running node");
         super::wait_for("swarmd ends", SOON, || {
@@ -367,7 +367,7 @@ impl Swarmd {
         AdminClient::new(self.channel().await)
     }
 
-    /// Has the log compacted every few entries.
+    /// Configures log compaction every few entries.
     pub async fn compact_often(&self) {
         let mut control = self.control().await;
         let clusters = control.list_clusters(ListClustersRequest::default()).await;
@@ -402,7 +402,7 @@ impl Drop for Swarmd {
             let from = self.seen.len().saturating_sub(80);
             eprintln!("last lines of swarmd:\n{}", self.seen[from..].join("\n"));
         }
-        // Tasks would outlive it. A frozen one starts no more of them.
+        // Tasks would outlive the node. Freeze it first so that it starts no more.
         if self.is_running() {
             self.freeze();
             let tasks = leftovers::children(self.pid());

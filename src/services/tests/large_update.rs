@@ -1,4 +1,4 @@
-//! The work of an update grows with the number of its tasks, and no faster.
+//! The cost of an update is linear in its task count.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::services::testutil::objects::service;
 
 const NODES: usize = 10;
 
-/// Processor time that this thread has used.
+/// Returns this thread's CPU time.
 fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("schedstat");
     let nanos = text.split_whitespace().next().expect("a number");
     Duration::from_nanos(nanos.parse().expect("nanoseconds"))
 }
 
-/// What it costs to replace all tasks of a service at once.
+/// Measures the CPU time to replace all tasks of a service at once.
 fn cost_of_update(replicas: u64) -> Duration {
     let nodes: [String; NODES] = std::array::from_fn(|number| format!("n{number}"));
     let mut world = World::with_nodes(&nodes, 1);
@@ -49,9 +49,9 @@ fn cost_of_update(replicas: u64) -> Duration {
 }
 
 #[test]
-fn an_update_of_four_times_the_tasks_costs_about_four_times_as_much() {
+fn update_cost_is_linear() {
     let small = cost_of_update(300);
     let large = cost_of_update(1_200);
-    // It would be sixteen times if every task cost a look at all others.
+    // Quadratic growth would give a factor of 16.
     assert!(large < small * 8, "{small:?}, {large:?}");
 }

@@ -1,6 +1,5 @@
-//! Leaders change at every step of a drain, a job, a change of scale, and of a global service that follows its nodes.
-//!
-//! What is asked for comes true all the same, and on the way there is never more of it than there should be.
+//! Leader changes at every step of a drain, a job, scaling and a global service. Each must converge
+//! without ever running too many tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,20 +17,20 @@ use crate::services::orchestrator::task::{self, COMPLETE, RUNNING};
 use crate::services::testutil::World;
 use crate::services::testutil::objects::{node, service};
 
-/// A service that runs, or is about to, when something happens to its nodes.
-struct Story {
+/// A service and an event that affects it.
+struct Scenario {
     mode: Mode,
-    /// Its tasks complete by themselves.
+    /// True if its tasks exit successfully.
     completes: bool,
-    happens: fn(&World),
-    /// Most tasks that run at a time, on all nodes and on one.
+    event: fn(&World),
+    /// Maximum concurrently running tasks, in total and per node.
     running_max: usize,
     running_per_node_max: usize,
     ends: fn(&World),
 }
 
-impl Story {
-    fn tell(&self, takeovers: &[usize]) -> usize {
+impl Scenario {
+    fn run(&self, leader_changes: &[usize]) -> usize {
         let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
         let mut service = service("web");
         service.spec_version = Some(Version::default());
@@ -51,8 +50,8 @@ impl Story {
         if !self.completes {
             world.advance(Duration::from_secs(1));
         }
-        (self.happens)(&world);
-        let turns = world.live_through(takeovers, |world, turn| {
+        (self.event)(&world);
+        let steps = world.run_with_leader_changes(leader_changes, |world, turn| {
             let tasks = world.tasks();
             let running: Vec<&Arc<Task>> = tasks
                 .iter()
@@ -65,22 +64,22 @@ impl Story {
             let fullest = fullest.max().unwrap_or_default();
             assert!(
                 running.len() <= self.running_max && fullest <= self.running_per_node_max,
-                "{takeovers:?}, turn {turn}: {} tasks run, {fullest} on one node\n{}",
+                "{leader_changes:?}, turn {turn}: {} tasks run, {fullest} on one node\n{}",
                 running.len(),
-                world.story
+                world.trace
             );
         });
         (self.ends)(&world);
-        turns
+        steps
     }
 
-    fn tell_all(&self) {
-        let turns = self.tell(&[]);
-        assert!(turns > 3, "{turns}");
-        for first in 0..turns {
-            self.tell(&[first]);
-            // A second leader comes right after the first, or when the first has got somewhere.
-            self.tell(&[first, first + 1, first + 5]);
+    fn run_all(&self) {
+        let steps = self.run(&[]);
+        assert!(steps > 3, "{steps}");
+        for first in 0..steps {
+            self.run(&[first]);
+            // Also change leaders in quick succession and after some progress.
+            self.run(&[first, first + 1, first + 5]);
         }
     }
 }
@@ -92,12 +91,12 @@ fn set(world: &World, id: &str, state: NodeState, availability: Availability) {
     world.put(node);
 }
 
-/// Nodes of the tasks that are meant to go on, and in this state; there are no others.
+/// Returns the nodes of the runnable tasks, asserting that all are in `state`.
 fn nodes_of(world: &World, state: i32) -> Vec<String> {
     let mut nodes = Vec::new();
     for task in world.tasks() {
         if task::is_runnable(&task) {
-            assert_eq!(task::observed(&task), state, "{}\n{}", task.id, world.story);
+            assert_eq!(task::observed(&task), state, "{}\n{}", task.id, world.trace);
             nodes.push(task.node_id.clone());
         }
     }
@@ -106,35 +105,35 @@ fn nodes_of(world: &World, state: i32) -> Vec<String> {
 }
 
 #[test]
-fn a_drain() {
-    Story {
+fn drain_converges() {
+    Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 6 }),
         completes: false,
-        happens: |world| set(world, "n1", NodeState::Ready, Availability::Drain),
+        event: |world| set(world, "n1", NodeState::Ready, Availability::Drain),
         running_max: 6,
         running_per_node_max: 6,
         ends: |world| {
             let nodes = nodes_of(world, RUNNING);
-            assert_eq!(nodes.len(), 6, "{nodes:?}\n{}", world.story);
+            assert_eq!(nodes.len(), 6, "{nodes:?}\n{}", world.trace);
             assert!(
                 !nodes.contains(&"n1".to_owned()),
                 "{nodes:?}\n{}",
-                world.story
+                world.trace
             );
         },
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_job() {
-    Story {
+fn job_converges() {
+    Scenario {
         mode: Mode::ReplicatedJob(ReplicatedJob {
             max_concurrent: 2,
             total_completions: 5,
         }),
         completes: true,
-        happens: |world| set(world, "n2", NodeState::Ready, Availability::Drain),
+        event: |world| set(world, "n2", NodeState::Ready, Availability::Drain),
         running_max: 2,
         running_per_node_max: 2,
         ends: |world| {
@@ -142,18 +141,18 @@ fn a_job() {
             let complete = tasks.iter().filter(|task| task::observed(task) == COMPLETE);
             let slots: Vec<u64> = complete.map(|task| task.slot).collect();
             let distinct: BTreeSet<u64> = slots.iter().copied().collect();
-            assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.story);
+            assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.trace);
         },
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_global_service_that_follows_its_nodes() {
-    Story {
+fn global_service_converges() {
+    Scenario {
         mode: Mode::Global(GlobalService {}),
         completes: false,
-        happens: |world| {
+        event: |world| {
             set(world, "n1", NodeState::Ready, Availability::Drain);
             set(world, "n2", NodeState::Ready, Availability::Pause);
             set(world, "n4", NodeState::Ready, Availability::Active);
@@ -162,20 +161,20 @@ fn a_global_service_that_follows_its_nodes() {
         running_per_node_max: 1,
         ends: |world| assert_eq!(nodes_of(world, RUNNING), ["n2", "n3", "n4"]),
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_global_job() {
-    Story {
+fn global_job_converges() {
+    Scenario {
         mode: Mode::GlobalJob(GlobalJob {}),
         completes: true,
-        happens: |world| set(world, "n4", NodeState::Ready, Availability::Active),
+        event: |world| set(world, "n4", NodeState::Ready, Availability::Active),
         running_max: 4,
         running_per_node_max: 1,
         ends: |world| assert_eq!(nodes_of(world, COMPLETE), ["n1", "n2", "n3", "n4"]),
     }
-    .tell_all();
+    .run_all();
 }
 
 fn scale(world: &World, replicas: u64) {
@@ -186,30 +185,30 @@ fn scale(world: &World, replicas: u64) {
 }
 
 #[test]
-fn a_service_that_grows() {
-    Story {
+fn scale_up_converges() {
+    Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 2 }),
         completes: false,
-        happens: |world| scale(world, 7),
+        event: |world| scale(world, 7),
         running_max: 7,
         running_per_node_max: 3,
         ends: |world| assert_eq!(nodes_of(world, RUNNING).len(), 7),
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_service_that_shrinks() {
-    Story {
+fn scale_down_converges() {
+    Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 7 }),
         completes: false,
-        happens: |world| scale(world, 2),
+        event: |world| scale(world, 2),
         running_max: 7,
         running_per_node_max: 3,
         ends: |world| {
             assert_eq!(nodes_of(world, RUNNING).len(), 2);
-            assert_eq!(world.tasks().len(), 2, "{}", world.story);
+            assert_eq!(world.tasks().len(), 2, "{}", world.trace);
         },
     }
-    .tell_all();
+    .run_all();
 }

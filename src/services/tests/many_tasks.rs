@@ -1,4 +1,4 @@
-//! Orchestrators with a great many tasks: what one costs must not depend on how many there are.
+//! Per-task orchestration cost must not depend on the number of tasks.
 
 use std::time::{Duration, Instant as Clock};
 
@@ -18,18 +18,18 @@ use crate::services::testutil::{IDS, Machine, Running, World, scaled};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, StoreObject, Tx};
 
-/// An orchestrator alone with a store.
-struct Alone {
+/// One orchestrator and a store.
+struct Fixture {
     store: TestStore,
     runtime: tokio::runtime::Runtime,
     machine: Box<dyn Machine>,
 }
 
-impl Alone {
-    fn new<R: Reconciler>(machine: R) -> Alone {
+impl Fixture {
+    fn new<R: Reconciler>(machine: R) -> Fixture {
         IDS.set(0);
         let store = TestStore::new();
-        Alone {
+        Fixture {
             machine: Running::start(machine, &store, Now::system()),
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
@@ -52,11 +52,11 @@ impl Alone {
         });
     }
 
-    /// Lets the orchestrator work until it has nothing to do.
+    /// Runs the orchestrator until it is idle.
     fn settle(&mut self) {
         loop {
             let now = Now::system();
-            self.machine.hear(now);
+            self.machine.drain_events(now);
             if self.machine.due().is_none_or(|due| due > now.instant) {
                 return;
             }
@@ -81,8 +81,8 @@ fn with_mode(id: String, mode: Mode) -> Service {
     service
 }
 
-/// Processor time of this process; others on the machine do not count.
-fn processor_time() -> Duration {
+/// Returns this process's CPU time.
+fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("stat");
     let (_, after_name) = stat.rsplit_once(')').expect("stat");
     // User and system time, in hundredths of a second.
@@ -91,11 +91,10 @@ fn processor_time() -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-/// A hundred tasks at a time of a hundred thousand. The last ones cost what the first ones did.
 #[test]
-fn a_job_of_very_many_completions() {
+fn job_cost_per_task_is_constant() {
     let total = scaled(100_000).max(1_000);
-    let mut alone = Alone::new(ReplicatedJobs::default());
+    let mut fixture = Fixture::new(ReplicatedJobs::default());
     let mut job = with_mode(
         "job".to_owned(),
         Mode::ReplicatedJob(ReplicatedJob {
@@ -104,13 +103,13 @@ fn a_job_of_very_many_completions() {
         }),
     );
     job.job_status = Some(JobStatus::default());
-    alone.put(vec![job]);
+    fixture.put(vec![job]);
     let begin = Clock::now();
     let mut rounds = Vec::new();
     loop {
-        let before = processor_time();
-        alone.settle();
-        let mut running = alone.tasks(By::TaskState(TaskState::New));
+        let before = cpu_time();
+        fixture.settle();
+        let mut running = fixture.tasks(By::TaskState(TaskState::New));
         if running.is_empty() {
             break;
         }
@@ -118,10 +117,10 @@ fn a_job_of_very_many_completions() {
         for task in &mut running {
             task.status.get_or_insert_default().state = COMPLETE;
         }
-        alone.put(running);
-        rounds.push(processor_time() - before);
+        fixture.put(running);
+        rounds.push(cpu_time() - before);
     }
-    let complete = alone
+    let complete = fixture
         .store
         .view(|view| view.tasks_of_service("job").total());
     assert_eq!(complete, total as u64);
@@ -141,35 +140,35 @@ fn a_job_of_very_many_completions() {
 
 /// Few services on many nodes, and many services on few nodes.
 #[test]
-fn global_services_of_both_shapes() {
+fn global_services_scale_with_nodes_and_services() {
     for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
-        let mut alone = Alone::new(Global::default());
-        alone.put(
+        let mut fixture = Fixture::new(Global::default());
+        fixture.put(
             (0..nodes)
                 .map(|number| node(&format!("n{number}")))
                 .collect(),
         );
         let begin = Clock::now();
         let global = |number| with_mode(format!("s{number}"), Mode::Global(GlobalService {}));
-        alone.put((0..services).map(global).collect());
-        alone.settle();
+        fixture.put((0..services).map(global).collect());
+        fixture.settle();
         println!(
             "{services} services on {nodes} nodes: {:?}",
             begin.elapsed()
         );
         let begin = Clock::now();
-        alone.put(vec![node("one more")]);
-        alone.settle();
+        fixture.put(vec![node("one more")]);
+        fixture.settle();
         println!("one node more: {:?}", begin.elapsed());
-        let tasks = alone.tasks(By::All);
+        let tasks = fixture.tasks(By::All);
         assert_eq!(tasks.len(), services * (nodes + 1));
         assert!(tasks.iter().all(|task| task::observed(task) == NEW));
     }
 }
 
-/// A container that ends at once, replaced every second for an hour: its history does not pile up.
+/// A task fails and is replaced every second for an hour.
 #[test]
-fn a_crash_loop_leaves_little_behind() {
+fn crash_loop_history_is_bounded() {
     let history = 5;
     let mut world = World::with_nodes(&["n1"], history);
     let mut web = service("web");

@@ -1,4 +1,4 @@
-//! Nodes that come back, and nodes on which tasks keep ending.
+//! Returning nodes and repeatedly failing tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::storage::{By, StoreError};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn begin(nodes: &[&str], service: Service) -> World {
+fn start_world(nodes: &[&str], service: Service) -> World {
     let mut world = World::with_nodes(nodes, 5);
     world.put(service);
     world.advance(SECOND);
@@ -59,10 +59,10 @@ fn running_on(world: &World, id: &str) -> usize {
     there.count()
 }
 
-/// The node that came back empty gets what the next one loses: tasks that have ended there do not count.
+/// Terminated tasks do not count as load, so the returned node receives rescheduled tasks.
 #[test]
 fn a_returned_node_gets_its_share() {
-    let mut world = begin(&["n1", "n2", "n3", "n4"], replicated(16));
+    let mut world = start_world(&["n1", "n2", "n3", "n4"], replicated(16));
     for (id, state) in [
         ("n1", NodeState::Down),
         ("n1", NodeState::Ready),
@@ -76,9 +76,9 @@ fn a_returned_node_gets_its_share() {
     assert!((5..=6).contains(&counts[0]), "{counts:?}");
 }
 
-struct Nothing;
+struct NoDependencies;
 
-impl Payloads for Nothing {
+impl Payloads for NoDependencies {
     fn secret(&self, _id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         Ok(None)
     }
@@ -88,14 +88,14 @@ impl Payloads for Nothing {
     }
 }
 
-/// The tasks that a node which registers now is told to run.
-fn told_to_run(world: &World, id: &str) -> BTreeSet<String> {
+/// Returns the tasks that a newly registered node would be assigned.
+fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
     let tasks = world
         .store
         .view(|view| view.find::<Task>(By::NodeId(id.to_owned())));
     let mut set = AssignmentSet::default();
     let tasks: Result<_, StoreError> = tasks;
-    set.resynchronise(&tasks.expect("tasks"), &Nothing)
+    set.resynchronise(&tasks.expect("tasks"), &NoDependencies)
         .expect("assignments");
     let changes = set.take_message().changes.into_iter();
     let items = changes.filter_map(|change| change.assignment?.item);
@@ -106,23 +106,22 @@ fn told_to_run(world: &World, id: &str) -> BTreeSet<String> {
     wanted.collect()
 }
 
-/// Each time it is cut off for a minute, its tasks are replaced; when it is back, it is told to run none of them, and
-/// nothing piles up.
+/// The node's tasks are replaced during each outage and are not reassigned when it returns.
 #[test]
-fn a_node_that_comes_and_goes_runs_nothing_twice() {
-    let mut world = begin(&["n1", "n2"], replicated(4));
+fn flapping_node_runs_no_duplicates() {
+    let mut world = start_world(&["n1", "n2"], replicated(4));
     for round in 0..5 {
-        let had = told_to_run(&world, "n1");
+        let had = assigned_tasks(&world, "n1");
         set_state(&mut world, "n1", NodeState::Down);
         world.advance(60 * SECOND);
         assert_eq!(running_on(&world, "n1"), had.len(), "nobody stops them");
-        let told = told_to_run(&world, "n1");
+        let told = assigned_tasks(&world, "n1");
         assert!(told.is_disjoint(&had), "round {round}: {told:?} of {had:?}");
         set_state(&mut world, "n1", NodeState::Ready);
         world.advance(SECOND);
         let running = [running_on(&world, "n1"), running_on(&world, "n2")];
         assert_eq!(running.iter().sum::<usize>(), 4, "round {round}");
-        // The next round finds tasks there again.
+        // Move tasks back to the node for the next round.
         set_state(&mut world, "n2", NodeState::Down);
         world.advance(60 * SECOND);
         set_state(&mut world, "n2", NodeState::Ready);
@@ -132,10 +131,9 @@ fn a_node_that_comes_and_goes_runs_nothing_twice() {
     }
 }
 
-/// An update that fails is remembered when the tasks that tell have gone.
 #[test]
-fn why_an_update_was_rolled_back() {
-    let mut world = begin(&["n1"], replicated(2));
+fn rollback_reason_outlives_the_failed_tasks() {
+    let mut world = start_world(&["n1"], replicated(2));
     world.put_cluster(0);
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
@@ -184,9 +182,9 @@ fn why_an_update_was_rolled_back() {
     );
 }
 
-/// One processor, and a task that needs it and ends at once: it always finds it free again.
+/// The task reserves the node's only CPU and exits immediately.
 #[test]
-fn tasks_that_have_ended_hold_nothing() {
+fn terminated_tasks_release_resources() {
     const CPU: i64 = 1_000_000_000;
     let mut service = replicated(1);
     service.spec.get_or_insert_default().task = Some(TaskSpec {
@@ -208,7 +206,7 @@ fn tasks_that_have_ended_hold_nothing() {
         }),
         ..TaskSpec::default()
     });
-    let mut world = begin(&[], service);
+    let mut world = start_world(&[], service);
     let mut node = node("n1");
     let description = node.description.get_or_insert_default();
     description.resources.get_or_insert_default().nano_cpus = CPU;
@@ -218,17 +216,16 @@ fn tasks_that_have_ended_hold_nothing() {
     world.advance(span);
     let created = crate::services::testutil::IDS.get();
     assert!(created > cycles, "{created} tasks in {span:?}");
-    // The next one stays.
+    // Stop the loop at the next task.
     world.agents = crate::services::testutil::Agents::Silent;
     world.advance(10 * SECOND);
     let counts = world.scheduler.counts();
     assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
 }
 
-/// Where the service wants it, a task that fails again and again waits longer each time, also under another leader; one
-/// that has run for long enough begins anew.
+/// The backoff survives leader changes and resets after a task has run long enough.
 #[test]
-fn a_crash_loop_slows_down() {
+fn crash_loop_backs_off() {
     let mut service = replicated(1);
     let spec = service.spec.get_or_insert_default();
     let labels = &mut spec.annotations.get_or_insert_default().labels;
@@ -238,7 +235,7 @@ fn a_crash_loop_slows_down() {
         delay: Some(time::from_std(2 * SECOND)),
         ..RestartPolicy::default()
     });
-    let mut world = begin(&["n1"], service);
+    let mut world = start_world(&["n1"], service);
     let wanted = |world: &World, state: i32| {
         let mut tasks = world.tasks().into_iter();
         tasks.find(|task| task.desired_state == state)
@@ -259,12 +256,12 @@ fn a_crash_loop_slows_down() {
     }
 }
 
-/// Nodes that were paused during an update take part in it when they take tasks again, one after the other.
+/// Nodes paused during an update are updated one at a time once reactivated.
 #[test]
 fn paused_nodes_catch_up_with_an_update() {
     let mut every = service("every");
     every.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
-    let mut world = begin(&["n1", "n2", "n3"], every);
+    let mut world = start_world(&["n1", "n2", "n3"], every);
     let set = |world: &mut World, id: &str, availability: Availability| {
         let mut node = world.get::<Node>(id).expect("node");
         node.spec.get_or_insert_default().availability = availability as i32;
@@ -290,12 +287,11 @@ fn paused_nodes_catch_up_with_an_update() {
     assert_eq!(running_with(&world, None), 0);
 }
 
-/// One node has no room for its task. The others are updated all the same, one time after the other, whoever leads; it
-/// follows when it has room.
+/// The full node is updated once it has capacity, including across leader changes.
 #[test]
-fn a_full_node_holds_up_no_update_of_the_others() {
+fn full_node_does_not_block_global_update() {
     const CPU: i64 = 1_000_000_000;
-    let make_room = |world: &World, id: &str| {
+    let add_capacity = |world: &World, id: &str| {
         let mut node = world.get::<Node>(id).expect("node");
         let description = node.description.get_or_insert_default();
         description.resources.get_or_insert_default().nano_cpus = CPU;
@@ -313,7 +309,7 @@ fn a_full_node_holds_up_no_update_of_the_others() {
     });
     let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
     for id in ["n2", "n3"] {
-        make_room(&world, id);
+        add_capacity(&world, id);
     }
     world.put(every);
     world.advance(SECOND);
@@ -326,23 +322,23 @@ fn a_full_node_holds_up_no_update_of_the_others() {
             }));
         });
         world.advance(30 * SECOND);
-        assert_eq!(running_with(&world, Some(image)), 2, "{}", world.story);
+        assert_eq!(running_with(&world, Some(image)), 2, "{}", world.trace);
     }
     world.stop();
     world.start(&ALL_SERVICES);
-    make_room(&world, "n1");
+    add_capacity(&world, "n1");
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v3")), 3, "{}", world.story);
+    assert_eq!(running_with(&world, Some("v3")), 3, "{}", world.trace);
     let service = world.get::<Service>("every").expect("service");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Completed));
 }
 
-/// A node is removed on which an update has just put a task. That says nothing against the new image.
+/// Losing the node of a just-updated task is not an update failure.
 #[test]
-fn an_update_outlives_a_node() {
+fn update_survives_node_removal() {
     for is_down in [false, true] {
-        let mut world = begin(&["n1", "n2", "n3"], replicated(3));
+        let mut world = start_world(&["n1", "n2", "n3"], replicated(3));
         world.agents = crate::services::testutil::Agents::Silent;
         world.revise("web", |spec| {
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
@@ -373,12 +369,12 @@ fn an_update_outlives_a_node() {
         world.advance(60 * SECOND);
         let service = world.get::<Service>("web").expect("service");
         let state = service.update_status.map(|status| status.state());
-        assert_eq!(state, Some(UpdateState::Completed), "{}", world.story);
-        assert_eq!(running_with(&world, Some("v2")), 3, "{}", world.story);
+        assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
+        assert_eq!(running_with(&world, Some("v2")), 3, "{}", world.trace);
     }
 }
 
-/// An update that starts new tasks first and goes on whatever happens.
+/// Starts a start-first update that continues on failure.
 fn update_regardless(world: &World, restart_delay: Duration) {
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
@@ -399,10 +395,10 @@ fn update_regardless(world: &World, restart_delay: Duration) {
     });
 }
 
-/// A new task comes up at the fourth attempt only. The old one, which runs on meanwhile, goes then.
+/// The old task keeps running until the new one starts, on its fourth attempt.
 #[test]
-fn a_new_task_that_comes_up_late_takes_over_all_the_same() {
-    let mut world = begin(&["n1"], replicated(1));
+fn late_starting_task_replaces_old_task() {
+    let mut world = start_world(&["n1"], replicated(1));
     update_regardless(&world, 5 * SECOND);
     world.agents = crate::services::testutil::Agents::Silent;
     for _ in 0..3 {
@@ -414,18 +410,17 @@ fn a_new_task_that_comes_up_late_takes_over_all_the_same() {
         world.report(&tasks[0].id, task::FAILED, "unhealthy");
     }
     world.advance(20 * SECOND);
-    assert_eq!(running_with(&world, None), 1, "{}", world.story);
+    assert_eq!(running_with(&world, None), 1, "{}", world.trace);
     world.agents = crate::services::testutil::Agents::Obedient;
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.story);
-    assert_eq!(running_with(&world, None), 0, "{}", world.story);
+    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.trace);
+    assert_eq!(running_with(&world, None), 0, "{}", world.trace);
 }
 
-/// The image is not there yet: the next task is rejected while it is still prepared, and the update has ended before
-/// that one is replaced.
+/// The new task is rejected for a missing image, and the update ends before it is retried.
 #[test]
-fn a_new_task_whose_image_comes_late_takes_over_all_the_same() {
-    let mut world = begin(&["n1"], replicated(1));
+fn task_with_late_image_replaces_old_task() {
+    let mut world = start_world(&["n1"], replicated(1));
     update_regardless(&world, 20 * SECOND);
     world.agents = crate::services::testutil::Agents::Silent;
     for desired in [RUNNING, task::READY] {
@@ -439,16 +434,16 @@ fn a_new_task_whose_image_comes_late_takes_over_all_the_same() {
     world.advance(10 * SECOND);
     let service = world.get::<Service>("web").expect("service");
     let state = service.update_status.map(|status| status.state());
-    assert_eq!(state, Some(UpdateState::Completed), "{}", world.story);
+    assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
     world.agents = crate::services::testutil::Agents::Obedient;
     world.advance(60 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.story);
-    assert_eq!(running_with(&world, None), 0, "{}", world.story);
+    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.trace);
+    assert_eq!(running_with(&world, None), 0, "{}", world.trace);
 }
 
-/// No entry of the log holds a task of this service together with its replacement. Other services do not suffer.
+/// A task and its replacement together exceed the log entry limit.
 #[test]
-fn a_task_too_large_to_be_replaced_holds_up_no_other() {
+fn oversized_task_does_not_block_other_services() {
     let mut large = service("large");
     large.spec.get_or_insert_default().task = Some(TaskSpec {
         runtime: Some(Runtime::Container(ContainerSpec {
@@ -458,16 +453,16 @@ fn a_task_too_large_to_be_replaced_holds_up_no_other() {
         })),
         ..TaskSpec::default()
     });
-    let mut world = begin(&["n1"], large);
+    let mut world = start_world(&["n1"], large);
     world.put(replicated(3));
     world.advance(SECOND);
     assert_eq!(running_on(&world, "n1"), 3);
 }
 
-/// A service moves to another node, one task a minute. Whoever takes over on the way does not stop the rest at once.
+/// An update moves one task per minute. A new leader must not evict the rest at once.
 #[test]
 fn a_new_leader_leaves_new_constraints_to_the_update() {
-    let mut world = begin(&["n1", "n2"], replicated(8));
+    let mut world = start_world(&["n1", "n2"], replicated(8));
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
             delay: Some(time::from_std(60 * SECOND)),
@@ -488,9 +483,8 @@ fn a_new_leader_leaves_new_constraints_to_the_update() {
     assert_eq!(running_on(&world, "n2"), 8);
 }
 
-/// A service that needed all its attempts to come up outlives its nodes nevertheless, whoever leads.
 #[test]
-fn lost_nodes_use_up_no_attempts() {
+fn node_loss_does_not_consume_restart_attempts() {
     let mut service = replicated(1);
     service.spec_version = Some(Version::default());
     let spec = service.spec.get_or_insert_default();
@@ -500,7 +494,7 @@ fn lost_nodes_use_up_no_attempts() {
         max_attempts: 1,
         window: Some(time::from_std(120 * SECOND)),
     });
-    let mut world = begin(&["n1", "n2"], service);
+    let mut world = start_world(&["n1", "n2"], service);
     let running = |world: &World| {
         let mut tasks = world.tasks();
         tasks.retain(|task| task::is_runnable(task) && task::observed(task) == RUNNING);
@@ -521,16 +515,15 @@ fn lost_nodes_use_up_no_attempts() {
     assert_ne!(running(&world).id, first);
 }
 
-/// A node is lost, and its program completes on another one. It is not run once more when the node is back.
 #[test]
-fn what_was_completed_elsewhere_stays_done() {
+fn task_completed_elsewhere_is_not_rerun() {
     let mut once = replicated(1);
     let spec = once.spec.get_or_insert_default();
     spec.task.get_or_insert_default().restart = Some(RestartPolicy {
         condition: RestartCondition::OnFailure as i32,
         ..RestartPolicy::default()
     });
-    let mut world = begin(&["n1", "n2"], once);
+    let mut world = start_world(&["n1", "n2"], once);
     let lost = world.tasks()[0].node_id.clone();
     set_state(&mut world, &lost, NodeState::Down);
     world.advance(10 * SECOND);
@@ -544,15 +537,15 @@ fn what_was_completed_elsewhere_stays_done() {
     world.stop();
     world.start(&ALL_SERVICES);
     world.advance(10 * SECOND);
-    assert_eq!(world.tasks().len(), 2, "{}", world.story);
+    assert_eq!(world.tasks().len(), 2, "{}", world.trace);
 }
 
-/// A program takes its time to stop. Whoever follows it waits for that, also if the one that was to follow first has to
-/// make room before it ever ran: its node is drained, or there is another update.
+/// This holds even if the first replacement is itself replaced, by a drain or another update,
+/// before it runs.
 #[test]
-fn nobody_runs_beside_a_program_that_is_being_stopped() {
+fn replacement_waits_for_slow_stopping_task() {
     for (by_update, takes_over) in [(false, false), (true, false), (false, true), (true, true)] {
-        let mut world = begin(&["n1", "n2", "n3"], replicated(1));
+        let mut world = start_world(&["n1", "n2", "n3"], replicated(1));
         world.agents = crate::services::testutil::Agents::Silent;
         let live = |world: &World| {
             let mut tasks = world.tasks();
@@ -593,7 +586,7 @@ fn nobody_runs_beside_a_program_that_is_being_stopped() {
     }
 }
 
-/// Running tasks with this image; `None` for the one that all have.
+/// Counts running tasks with this image, or with the default image for `None`.
 fn running_with(world: &World, wanted: Option<&str>) -> usize {
     let tasks = world.tasks();
     let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);

@@ -1,4 +1,4 @@
-//! Whatever happens, what the leader's services know equals what the store says.
+//! Under random events, the leader services' in-memory state matches the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,16 +27,16 @@ const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 const SERVICES: [&str; 5] = ["agent", "import", "api", "db", "web"];
 const CPU: i64 = 1_000_000_000;
 
-/// Random events, the same in each run.
-struct Chance(StdRng);
+/// A deterministic random event generator.
+struct EventGenerator(StdRng);
 
-impl Chance {
+impl EventGenerator {
     fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         of.choose(&mut self.0)
     }
 
-    /// Lets something happen. Returns what, for whoever has to understand a failure.
-    fn strike(&mut self, world: &mut World) -> String {
+    /// Applies a random event and returns its description.
+    fn next_event(&mut self, world: &mut World) -> String {
         match self.0.random_range(0..20) {
             0..=3 => self.change_node(world),
             4..=7 => self.change_service(world),
@@ -47,7 +47,7 @@ impl Chance {
                 "another leader".to_owned()
             }
             15 => {
-                // A global service does not get back what somebody deleted.
+                // Global services do not replace manually deleted tasks.
                 let mut tasks = world.tasks();
                 tasks.retain(|task| task.slot != 0);
                 let Some(task) = self.pick(&tasks) else {
@@ -161,7 +161,7 @@ impl Chance {
     }
 }
 
-/// What an index finds equals what a look at everything finds.
+/// Checks index lookups against a full scan.
 fn check_indexes(world: &World) {
     let all = world.tasks();
     let mut by: BTreeMap<String, (By, BTreeSet<&str>)> = BTreeMap::new();
@@ -193,7 +193,7 @@ fn check_indexes(world: &World) {
     }
 }
 
-/// What the scheduler has counted equals what one counts that has just started.
+/// Checks the scheduler's counts against a freshly loaded scheduler.
 fn check_scheduler(world: &World) {
     let fresh = SchedulerView::default();
     let machine = Scheduling::sharing(fresh.clone());
@@ -201,12 +201,14 @@ fn check_scheduler(world: &World) {
     assert_eq!(world.scheduler.counts(), fresh.counts());
 }
 
-/// Once everything has come to rest, every service has what it asks for, and a new leader finds nothing to do.
+/// Checks that all services converge and that a new leader changes nothing.
 fn check_end(world: &mut World) {
     for id in NODES {
-        world.put(with_room(world.get::<Node>(id).unwrap_or_else(|| node(id))));
+        world.put(with_ample_resources(
+            world.get::<Node>(id).unwrap_or_else(|| node(id)),
+        ));
     }
-    world.live_through(&[], |_, _| {});
+    world.run_with_leader_changes(&[], |_, _| {});
     let tasks = world.tasks();
     for id in SERVICES {
         let live = tasks
@@ -222,15 +224,15 @@ fn check_end(world: &mut World) {
             assert_eq!(live as u64, wanted, "{id}");
         }
     }
-    world.story();
+    world.trace();
     world.stop();
     world.start(&ALL_SERVICES);
     world.settle();
-    assert_eq!(world.story(), "");
+    assert_eq!(world.trace(), "");
 }
 
-/// The node, ready to take whatever there is.
-fn with_room(mut node: Node) -> Node {
+/// Makes a node ready and active, with ample resources.
+fn with_ample_resources(mut node: Node) -> Node {
     node.status.get_or_insert_default().state = NodeState::Ready as i32;
     node.spec.get_or_insert_default().availability = Availability::Active as i32;
     let description = node.description.get_or_insert_default();
@@ -241,14 +243,14 @@ fn with_room(mut node: Node) -> Node {
 /// Ten thousand events at full scale.
 #[test]
 fn counts_equal_a_recount() {
-    let mut chance = Chance(StdRng::seed_from_u64(6));
+    let mut generator = EventGenerator(StdRng::seed_from_u64(6));
     let mut world = World::new();
     world.put_cluster(2);
     world.start(&ALL_SERVICES);
     let events = scaled(10_000);
-    let mut last = Told::default();
+    let mut last = EventLog::default();
     for number in 0..events {
-        last.0.push(chance.strike(&mut world));
+        last.0.push(generator.next_event(&mut world));
         world.settle();
         check_scheduler(&world);
         if number % 50 == 49 {
@@ -261,11 +263,11 @@ fn counts_equal_a_recount() {
     }
 }
 
-/// Tells what has happened if a check fails.
+/// An event log that is printed if the test fails.
 #[derive(Default)]
-struct Told(Vec<String>);
+struct EventLog(Vec<String>);
 
-impl Drop for Told {
+impl Drop for EventLog {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let from = self.0.len().saturating_sub(30);

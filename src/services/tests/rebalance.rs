@@ -1,4 +1,4 @@
-//! Tasks that move to a new node because somebody asks for it.
+//! Rebalancing tasks onto a new node.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::services::testutil::{Agents, World};
 
 const REPLICAS: usize = 12;
 
-/// Twelve tasks on two nodes, and a third one that is empty.
-fn begin(update: Option<UpdateConfig>) -> World {
+/// Starts twelve tasks on two nodes and adds an empty third node.
+fn start_world(update: Option<UpdateConfig>) -> World {
     let mut world = World::with_nodes(&["n1", "n2"], 5);
     let mut service = service("web");
     let spec = service.spec.get_or_insert_default();
@@ -41,7 +41,7 @@ fn per_node(world: &World) -> [usize; 3] {
     })
 }
 
-fn ask(world: &World, parallelism_max: u32, dry_run: bool) -> RebalanceResponse {
+fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> RebalanceResponse {
     let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
     let request = RebalanceRequest {
         service_ids: Vec::new(),
@@ -52,16 +52,16 @@ fn ask(world: &World, parallelism_max: u32, dry_run: bool) -> RebalanceResponse 
     answer.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Asks before every turn until nothing is left, with another leader before the turns that are named. Returns the
-/// fewest and the most tasks that ran at a time, and the number of turns.
-fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
+/// Requests a rebalance before each step until done, changing leaders at the given steps. Returns
+/// the minimum and maximum running task counts and the number of steps.
+fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usize) {
     let (mut fewest, mut most) = (REPLICAS, REPLICAS);
     for turn in 0..10_000 {
-        if takeovers.contains(&turn) {
+        if leader_changes.contains(&turn) {
             world.stop();
             world.start(&ALL_SERVICES);
         }
-        let answer = ask(world, 2, false);
+        let answer = request_rebalance(world, 2, false);
         assert!(answer.in_progress <= 2, "{answer:?}");
         let busy = world.turn();
         let running = per_node(world).iter().sum();
@@ -77,10 +77,10 @@ fn rebalance(world: &mut World, takeovers: &[usize]) -> (usize, usize, usize) {
             _ => {}
         }
     }
-    panic!("there is no end to it\n{}", world.story);
+    panic!("there is no end to it\n{}", world.trace);
 }
 
-/// Four moves are planned and nothing happens; then they are made two at a time, whoever leads meanwhile.
+/// A dry run plans four moves. They then run two at a time, across leader changes.
 #[test]
 fn a_new_node_gets_its_share() {
     let stop_first = UpdateConfig {
@@ -89,8 +89,8 @@ fn a_new_node_gets_its_share() {
         ..update_config()
     };
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
-        let mut world = begin(update);
-        let plan = ask(&world, 2, true);
+        let mut world = start_world(update);
+        let plan = request_rebalance(&world, 2, true);
         assert_eq!(
             (plan.moves.len(), plan.started, plan.in_progress),
             (4, 0, 0)
@@ -100,7 +100,7 @@ fn a_new_node_gets_its_share() {
         assert_eq!(per_node(&world), [6, 6, 0]);
 
         let (fewest, most, turns) = rebalance(&mut world, &[]);
-        assert_eq!(per_node(&world), [4, 4, 4], "{}", world.story);
+        assert_eq!(per_node(&world), [4, 4, 4], "{}", world.trace);
         assert!(
             fewest >= fewest_allowed && most <= most_allowed,
             "{fewest} {most}"
@@ -113,11 +113,11 @@ fn a_new_node_gets_its_share() {
             .and_then(|service| service.update_status);
         assert_eq!(status, None, "no update was made");
 
-        // Every other turn is as good as every one, and takes half the time.
+        // Testing every other step halves the run time.
         for first in (0..turns).step_by(2) {
-            let mut world = begin(update);
+            let mut world = start_world(update);
             let (fewest, most, _) = rebalance(&mut world, &[first, first + 1]);
-            assert_eq!(per_node(&world), [4, 4, 4], "{first}\n{}", world.story);
+            assert_eq!(per_node(&world), [4, 4, 4], "{first}\n{}", world.trace);
             assert!(
                 fewest >= fewest_allowed && most <= most_allowed,
                 "{fewest} {most}"
@@ -126,10 +126,10 @@ fn a_new_node_gets_its_share() {
     }
 }
 
-/// A constraint that is new and lets all tasks stay replaces none of them. It counts for those that move.
+/// A new constraint that replaces no task still applies to moved tasks.
 #[test]
-fn nothing_moves_where_the_service_no_longer_goes() {
-    let mut world = begin(None);
+fn moves_respect_new_constraints() {
+    let mut world = start_world(None);
     world.revise("web", |spec| {
         let task = spec.task.get_or_insert_default();
         let placement = task.placement.get_or_insert_default();
@@ -137,18 +137,21 @@ fn nothing_moves_where_the_service_no_longer_goes() {
     });
     world.advance(Duration::from_secs(1));
     assert_eq!(per_node(&world), [6, 6, 0]);
-    let plan = ask(&world, 2, true);
+    let plan = request_rebalance(&world, 2, true);
     assert!(plan.moves.is_empty(), "{plan:?}");
 }
 
-/// A new task that does not come to run leaves the old one where it is.
 #[test]
-fn a_move_that_fails_is_given_up() {
-    let mut world = begin(None);
+fn failed_move_keeps_old_task() {
+    let mut world = start_world(None);
     world.agents = Agents::Silent;
-    assert_eq!(ask(&world, 1, false).started, 1);
+    assert_eq!(request_rebalance(&world, 1, false).started, 1);
     world.advance(Duration::from_secs(1));
-    assert_eq!(ask(&world, 1, false).started, 0, "one at a time");
+    assert_eq!(
+        request_rebalance(&world, 1, false).started,
+        0,
+        "one at a time"
+    );
     let new = world
         .tasks()
         .into_iter()
@@ -158,5 +161,5 @@ fn a_move_that_fails_is_given_up() {
     world.agents = Agents::Obedient;
     world.advance(Duration::from_secs(30));
     assert_eq!(per_node(&world), [6, 6, 0]);
-    assert_eq!(ask(&world, 1, true).moves.len(), 4);
+    assert_eq!(request_rebalance(&world, 1, true).moves.len(), 4);
 }

@@ -1,23 +1,23 @@
-//! Stories as text files: commands, and under them what became of the tasks.
+//! The golden script runner for `scripts/`.
 //!
-//! Every line of a story is `time mark task states`; `+` begins an entry of the log, `|` goes on with it. States
-//! are observed/desired. A task is called `service.slot`, or `service.node` if it has one per node, with a letter,
-//! `a` for the first in its slot. `*` tells what is new about the update of a service.
+//! Each output line is `time mark task observed/desired`. The mark is `+` for the first change in a
+//! log entry, `|` for further ones and `*` for a change in a service's update status. Tasks are
+//! named `service.slot` or `service.node`, with a letter for each generation.
 //!
-//! | command | does |
+//! | Command | Effect |
 //! |---|---|
-//! | `start [SERVICE...]` | begins a term with these services, or all |
-//! | `stop` | ends the term at once |
-//! | `agents obedient, stubborn, silent` | how agents behave |
-//! | `cluster history=N` | creates or changes the cluster object |
-//! | `node ID [STATE] [AVAILABILITY] [KEY=VALUE...]` | creates or changes a node |
-//! | `service ID [KEY=VALUE...]` | creates or changes a service |
-//! | `update ID [KEY=VALUE...]` | a user changes a service |
-//! | `rollback ID` | a user wants the previous spec back |
-//! | `task NAME OBSERVED/DESIRED [age=SPAN] [node=ID] [version=N]` | puts a task into the store |
+//! | `start [SERVICE...]` | starts a term with these leader services, or all |
+//! | `stop` | ends the term |
+//! | `agents obedient, stubborn, silent` | sets the agents' behaviour |
+//! | `cluster history=N` | creates or updates the cluster object |
+//! | `node ID [STATE] [AVAILABILITY] [KEY=VALUE...]` | creates or updates a node |
+//! | `service ID [KEY=VALUE...]` | writes a service directly |
+//! | `update ID [KEY=VALUE...]` | updates a service as the Control API does |
+//! | `rollback ID` | requests a rollback |
+//! | `task NAME OBSERVED/DESIRED [age=DURATION] [node=ID] [version=N]` | writes a task |
 //! | `remove-node`, `remove-service`, `remove-task` | deletes an object |
-//! | `report TASK STATE` | an agent reports |
-//! | `advance SPAN` | time passes |
+//! | `report TASK STATE` | reports a task status |
+//! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 
 use std::error::Error;
@@ -116,12 +116,12 @@ impl Runner for World {
             "advance" => self.advance(span(&id()?)?),
             "show" => {
                 self.settle();
-                return Ok(self.story() + &self.show());
+                return Ok(self.trace() + &self.show());
             }
             other => return Err(format!("no command: {other}").into()),
         }
         self.settle();
-        Ok(self.story())
+        Ok(self.trace())
     }
 }
 
@@ -141,7 +141,7 @@ impl World {
         });
     }
 
-    /// A user changes the spec of a service.
+    /// Updates a service's spec as a user would.
     pub(super) fn revise(&self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
         let mut service = self.get::<Service>(id).expect("service");
         let mut spec = service.spec.clone().unwrap_or_default();
@@ -208,7 +208,7 @@ impl World {
             ids: IdSource(next_id),
             now: since,
         };
-        // A slot that is no number is the node of a task that was made for it.
+        // A non-numeric slot is the node ID of a global task.
         let mut task = match slot.parse() {
             Ok(slot) => maker.make(&owner, slot, node_id),
             Err(_) => maker.make(&owner, 0, slot),
@@ -253,11 +253,10 @@ impl World {
     }
 }
 
-/// Every file under `scripts` is a story. `UPDATE_GOLDENFILES=1` writes down what happens instead of
-/// comparing.
+/// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
 #[test]
-fn stories() {
-    // Asked for when it runs: the tests may have been built from another copy.
+fn golden_scripts() {
+    // Read at run time, since the tests may have been built in another checkout.
     let package = std::env::var("CARGO_MANIFEST_DIR");
     let package = package.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     let directory = std::path::Path::new(&package).join("src/services/tests/scripts");

@@ -79,7 +79,7 @@ impl Simulation {
     }
 
     fn log(&mut self, action: &str) {
-        self.world.story.push_str(&format!("> {action}\n"));
+        self.world.trace.push_str(&format!("> {action}\n"));
     }
 
     fn update(&mut self) {
@@ -176,7 +176,7 @@ impl Simulation {
     }
 
     fn require(&self, holds: bool, violation: &str) {
-        assert!(holds, "{}seed {}: {violation}", self.world.story, self.seed);
+        assert!(holds, "{}seed {}: {violation}", self.world.trace, self.seed);
     }
 
     fn check(&mut self) {

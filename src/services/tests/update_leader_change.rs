@@ -1,7 +1,5 @@
-//! Leaders change at every step of an update and of a rollback.
-//!
-//! Whoever takes over goes on from what is stored: the service becomes what was asked for, and on the way
-//! never more tasks are down, or run beyond their number, than its policy allows.
+//! Leader changes at every step of an update and a rollback. The new leader resumes from the stored
+//! state and stays within the update policy's limits on missing and extra tasks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,15 +20,15 @@ use crate::services::testutil::{World, image};
 
 const REPLICAS: usize = 3;
 
-/// What may happen on the way.
+/// The limits that must hold throughout.
 #[derive(Debug, Clone, Copy)]
 struct Allowed {
     down: usize,
     extra: usize,
 }
 
-/// A service on the way to another image.
-struct Story {
+/// An image update.
+struct Scenario {
     order: UpdateOrder,
     image: &'static str,
     allowed: Allowed,
@@ -38,7 +36,7 @@ struct Story {
     ends_with: &'static str,
 }
 
-impl Story {
+impl Scenario {
     fn begin(&self) -> World {
         let mut world = World::with_nodes(&["n1", "n2"], 5);
         world.put(self.service("v1"));
@@ -80,17 +78,17 @@ impl Story {
         service
     }
 
-    /// Tells the story with a new leader before each of these turns. Returns the number of turns.
-    fn tell(&self, takeovers: &[usize]) -> usize {
+    /// Runs the scenario, changing leaders at the given steps. Returns the number of steps.
+    fn run(&self, leader_changes: &[usize]) -> usize {
         let mut world = self.begin();
-        let turns = world.live_through(takeovers, |world, turn| {
-            self.check(world, takeovers, turn);
+        let steps = world.run_with_leader_changes(leader_changes, |world, turn| {
+            self.check(world, leader_changes, turn);
         });
-        self.check_end(&world, takeovers);
-        turns
+        self.check_end(&world, leader_changes);
+        steps
     }
 
-    fn check(&self, world: &World, takeovers: &[usize], turn: usize) {
+    fn check(&self, world: &World, leader_changes: &[usize], turn: usize) {
         let tasks = world.tasks();
         let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
         let slots: BTreeSet<u64> = running.clone().map(|task| task.slot).collect();
@@ -98,89 +96,94 @@ impl Story {
         let Allowed { down, extra } = self.allowed;
         assert!(
             up + down >= REPLICAS && all <= REPLICAS + extra,
-            "{} {takeovers:?}, turn {turn}: {up} slots up, {all} tasks run\n{}",
+            "{} {leader_changes:?}, turn {turn}: {up} slots up, {all} tasks run\n{}",
             self.image,
-            world.story
+            world.trace
         );
     }
 
-    fn check_end(&self, world: &World, takeovers: &[usize]) {
+    fn check_end(&self, world: &World, leader_changes: &[usize]) {
         let service = world.get::<Service>("web").expect("service");
         let state = service.update_status.as_ref().map(|status| status.state());
-        assert_eq!(state, Some(self.ends), "{takeovers:?}\n{}", world.story);
+        assert_eq!(
+            state,
+            Some(self.ends),
+            "{leader_changes:?}\n{}",
+            world.trace
+        );
         let tasks = world.tasks();
         let live = tasks.iter().filter(|task| task::is_runnable(task));
         let images: Vec<Option<&str>> = live.map(|task| image(task)).collect();
         assert_eq!(
             images,
             [Some(self.ends_with); REPLICAS],
-            "{takeovers:?}\n{}",
-            world.story
+            "{leader_changes:?}\n{}",
+            world.trace
         );
     }
 
-    fn tell_all(&self) {
-        let turns = self.tell(&[]);
-        assert!(turns > 10, "{turns}");
-        for first in 0..turns {
-            self.tell(&[first]);
-            // A second leader comes right after the first, or when the first has got somewhere.
-            self.tell(&[first, first + 1, first + 7]);
+    fn run_all(&self) {
+        let steps = self.run(&[]);
+        assert!(steps > 10, "{steps}");
+        for first in 0..steps {
+            self.run(&[first]);
+            // Also change leaders in quick succession and after some progress.
+            self.run(&[first, first + 1, first + 7]);
         }
     }
 }
 
 #[test]
-fn an_update_that_stops_first() {
-    Story {
+fn stop_first_update() {
+    Scenario {
         order: UpdateOrder::StopFirst,
         image: "v2",
         allowed: Allowed { down: 1, extra: 0 },
         ends: UpdateState::Completed,
         ends_with: "v2",
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn an_update_that_starts_first() {
-    Story {
+fn start_first_update() {
+    Scenario {
         order: UpdateOrder::StartFirst,
         image: "v2",
         allowed: Allowed { down: 0, extra: 1 },
         ends: UpdateState::Completed,
         ends_with: "v2",
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_rollback_that_stops_first() {
-    Story {
+fn stop_first_rollback() {
+    Scenario {
         order: UpdateOrder::StopFirst,
         image: "fails",
         allowed: Allowed { down: 1, extra: 0 },
         ends: UpdateState::RollbackCompleted,
         ends_with: "v1",
     }
-    .tell_all();
+    .run_all();
 }
 
 #[test]
-fn a_rollback_that_starts_first() {
-    Story {
+fn start_first_rollback() {
+    Scenario {
         order: UpdateOrder::StartFirst,
         image: "fails",
         allowed: Allowed { down: 0, extra: 1 },
         ends: UpdateState::RollbackCompleted,
         ends_with: "v1",
     }
-    .tell_all();
+    .run_all();
 }
 
-/// A program that is to run once is not run again by the next leader, however little history the cluster keeps.
+/// This holds even with a task history limit of zero.
 #[test]
-fn what_has_run_once_stays_done() {
+fn new_leader_does_not_rerun_completed_task() {
     let mut world = World::with_nodes(&["n1"], 0);
     let mut once = service("once");
     once.spec.get_or_insert_default().task = Some(TaskSpec {

@@ -1,9 +1,7 @@
-//! A small world in virtual time, for stories about leader services.
+//! A deterministic, virtual-time simulation of the leader services.
 //!
-//! A store, the services under test, and simulated agents take turns, one after the other, until nothing is
-//! left to do; then the clock jumps to the next moment at which something is due. Nothing happens at the
-//! same time as anything else, so the same story always ends the same way. [`super::tests::script`] makes stories of text
-//! files, which show every change of a task, entry by entry; [`super::tests::update_leader_change`] has leaders change everywhere.
+//! The services and simulated agents run in sequence against a test store until all are idle; the
+//! clock then jumps to the next deadline. Nothing runs concurrently, so every run is reproducible.
 
 pub mod objects;
 
@@ -35,16 +33,16 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
 };
 
-/// Turns after which a story is taken for endless.
-const TURNS_MAX: usize = 10_000;
+/// Number of steps after which a scenario is considered not to converge.
+const STEPS_MAX: usize = 10_000;
 
-/// When nothing is due for so long, a story is over.
+/// A scenario ends when nothing is due for this long.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// When virtual time begins, in seconds since 1970.
-const BEGINNING: i64 = 1_700_000_000;
+/// The virtual start time, in Unix seconds.
+const START_UNIX_SECS: i64 = 1_700_000_000;
 
-/// Counts of a test, scaled down for everyday runs.
+/// Scales a count by `SWARM_TEST_SCALE`.
 pub fn scaled(count: usize) -> usize {
     let scale = std::env::var("SWARM_TEST_SCALE");
     let scale: f64 = scale.ok().and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -55,7 +53,7 @@ thread_local! {
     pub static IDS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// IDs in the order in which tasks are created, so that the same story ends the same way.
+/// Returns sequential task IDs, for reproducibility.
 pub fn next_id() -> String {
     let number = IDS.replace(IDS.get() + 1);
     format!("task{number:06}")
@@ -63,28 +61,28 @@ pub fn next_id() -> String {
 
 /// A service under test.
 pub trait Machine {
-    fn hear(&mut self, now: Now);
+    fn drain_events(&mut self, now: Now);
     fn due(&self) -> Option<Instant>;
     fn work(&mut self, store: &Store, runtime: &Runtime, now: Now);
 }
 
 pub struct Running<R: Reconciler> {
     pub machine: R,
-    pub news: Subscription,
+    pub events: Subscription,
 }
 
 impl<R: Reconciler> Running<R> {
     pub fn start(mut machine: R, store: &Store, now: Now) -> Box<dyn Machine> {
         let interests = machine.interests();
-        let (loaded, news) = store.view_and_watch(&interests, |view| machine.load(view, now));
+        let (loaded, events) = store.view_and_watch(&interests, |view| machine.load(view, now));
         loaded.expect("loading");
-        Box::new(Running { machine, news })
+        Box::new(Running { machine, events })
     }
 }
 
 impl<R: Reconciler> Machine for Running<R> {
-    fn hear(&mut self, now: Now) {
-        while let Some(batch) = self.news.try_recv().expect("news") {
+    fn drain_events(&mut self, now: Now) {
+        while let Some(batch) = self.events.try_recv().expect("events") {
             self.machine.observe(&batch, now);
         }
     }
@@ -101,38 +99,39 @@ impl<R: Reconciler> Machine for Running<R> {
     }
 }
 
-/// How the simulated agents behave.
+/// The behaviour of the simulated agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agents {
-    /// They do what they are told, at once.
+    /// Reach the desired state immediately.
     Obedient,
-    /// They start what they are told, but never stop anything.
+    /// Start tasks but never stop them.
     Stubborn,
-    /// They do nothing by themselves.
+    /// Report nothing.
     Silent,
 }
 
-/// What becomes of a task that is told to run.
-pub enum Fate {
+/// The outcome of starting a task.
+pub enum TaskOutcome {
     Runs,
-    /// It runs for a moment.
+    /// Runs briefly, then fails.
     Crashes,
     Completes,
     Fails,
 }
 
-/// The fate is in the image: `crashes`, `fails`, or `odd`, which fails in every other slot.
-pub fn fate(task: &Task) -> Fate {
+/// Derives the outcome from the image: `crashes`, `completes`, `fails`, or `odd`, which fails in
+/// every other slot.
+pub fn task_outcome(task: &Task) -> TaskOutcome {
     match image(task).unwrap_or_default() {
-        "crashes" => Fate::Crashes,
-        "completes" => Fate::Completes,
-        "fails" => Fate::Fails,
-        "odd" if task.slot % 2 == 1 => Fate::Fails,
-        _ => Fate::Runs,
+        "crashes" => TaskOutcome::Crashes,
+        "completes" => TaskOutcome::Completes,
+        "fails" => TaskOutcome::Fails,
+        "odd" if task.slot % 2 == 1 => TaskOutcome::Fails,
+        _ => TaskOutcome::Runs,
     }
 }
 
-/// The image of a task, unless it is the one that all tasks have.
+/// Returns a task's image, or `None` for the default image.
 pub fn image(task: &Task) -> Option<&str> {
     match task.spec.as_ref()?.runtime.as_ref()? {
         TaskRuntime::Container(container) if container.image != "image" => Some(&container.image),
@@ -150,8 +149,8 @@ pub struct World {
     pub started: Instant,
     pub passed: Duration,
     pub log: Subscription,
-    pub story: String,
-    /// What tasks are called in stories.
+    pub trace: String,
+    /// Task display names, by ID.
     pub names: BTreeMap<String, String>,
     pub counts: BTreeMap<String, usize>,
 }
@@ -171,14 +170,14 @@ impl World {
             started: Instant::now(),
             passed: Duration::ZERO,
             log,
-            story: String::new(),
+            trace: String::new(),
             names: BTreeMap::new(),
             counts: BTreeMap::new(),
             store,
         }
     }
 
-    /// A cluster with these nodes that keeps so many old tasks, and all services at work.
+    /// Creates a cluster with these nodes and task history limit, and starts all services.
     pub fn with_nodes(ids: &[impl AsRef<str>], history: i64) -> World {
         let mut world = World::new();
         for id in ids {
@@ -192,7 +191,7 @@ impl World {
     pub fn now(&self) -> Now {
         let since = time::from_std(self.passed);
         let beginning = prost_types::Timestamp {
-            seconds: BEGINNING,
+            seconds: START_UNIX_SECS,
             nanos: 0,
         };
         Now {
@@ -201,7 +200,7 @@ impl World {
         }
     }
 
-    /// Starts services, in the order of a term.
+    /// Starts the named leader services.
     pub fn start(&mut self, names: &[&str]) {
         let now = self.now();
         let store = self.store.store();
@@ -236,9 +235,9 @@ impl World {
             .expect("tasks")
     }
 
-    /// Everybody takes turns until nobody has anything to do now.
+    /// Runs services and agents until all are idle.
     pub fn settle(&mut self) {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..STEPS_MAX {
             if !self.turn() {
                 return;
             }
@@ -246,12 +245,12 @@ impl World {
         panic!("the services never come to rest");
     }
 
-    /// One turn of every service, or else of every agent. `false` if nobody had anything to do.
+    /// Steps every service or, if all are idle, every agent. Returns false if nothing happened.
     pub fn turn(&mut self) -> bool {
         let now = self.now();
         let mut idle = true;
         for machine in &mut self.machines {
-            machine.hear(now);
+            machine.drain_events(now);
             if machine.due().is_some_and(|due| due <= now.instant) {
                 idle = false;
                 machine.work(&self.store, &self.runtime, now);
@@ -261,21 +260,21 @@ impl World {
         !idle || self.run_agents()
     }
 
-    /// How much time has passed when a service is due next.
+    /// Returns the next deadline as elapsed virtual time.
     pub fn next_due(&self) -> Option<Duration> {
         let due = self.machines.iter().filter_map(|machine| machine.due());
         due.min().map(|due| due.duration_since(self.started))
     }
 
-    /// Lets everybody live on, with a new leader before each of these turns, until nothing is due for ten minutes.
-    /// Returns the number of turns.
-    pub fn live_through(
+    /// Runs until nothing is due for ten minutes, changing leaders at the given steps. Returns the
+    /// number of steps.
+    pub fn run_with_leader_changes(
         &mut self,
-        takeovers: &[usize],
+        leader_changes: &[usize],
         mut check: impl FnMut(&World, usize),
     ) -> usize {
         for turn in 0.. {
-            if takeovers.contains(&turn) {
+            if leader_changes.contains(&turn) {
                 self.stop();
                 self.start(&super::tests::script::ALL_SERVICES);
             }
@@ -292,9 +291,9 @@ impl World {
         unreachable!("stories have an end")
     }
 
-    /// Lets time pass.
-    pub fn advance(&mut self, span: Duration) {
-        let until = self.passed + span;
+    /// Advances the clock, running everything that becomes due.
+    pub fn advance(&mut self, duration: Duration) {
+        let until = self.passed + duration;
         loop {
             self.settle();
             match self.next_due() {
@@ -306,7 +305,7 @@ impl World {
         self.settle();
     }
 
-    /// Lets every agent do one step. `false` if there was nothing to do.
+    /// Steps every agent. Returns false if nothing happened.
     pub fn run_agents(&mut self) -> bool {
         let mut busy = false;
         for task in self.tasks() {
@@ -332,18 +331,18 @@ impl World {
         }
         match task.desired_state {
             desired if desired >= SHUTDOWN => (self.agents == Agents::Obedient).then_some(SHUTDOWN),
-            RUNNING | COMPLETE => match fate(task) {
-                Fate::Runs => (state < RUNNING).then_some(RUNNING),
-                Fate::Crashes => Some(if state < RUNNING { RUNNING } else { FAILED }),
-                Fate::Completes => Some(if state < RUNNING { RUNNING } else { COMPLETE }),
-                Fate::Fails => Some(FAILED),
+            RUNNING | COMPLETE => match task_outcome(task) {
+                TaskOutcome::Runs => (state < RUNNING).then_some(RUNNING),
+                TaskOutcome::Crashes => Some(if state < RUNNING { RUNNING } else { FAILED }),
+                TaskOutcome::Completes => Some(if state < RUNNING { RUNNING } else { COMPLETE }),
+                TaskOutcome::Fails => Some(FAILED),
             },
             READY => (state < READY).then_some(READY),
             _ => None,
         }
     }
 
-    /// An agent reports a state.
+    /// Reports a task status as an agent would.
     pub fn report(&self, task_id: &str, state: i32, err: &str) {
         let now = self.now().wall;
         self.update(|tx| {
@@ -359,28 +358,29 @@ impl World {
         });
     }
 
-    /// What has happened to tasks since the last call, entry by entry.
-    pub fn story(&mut self) -> String {
+    /// Returns the trace of task changes since the last call.
+    pub fn trace(&mut self) -> String {
         self.listen();
-        std::mem::take(&mut self.story)
+        std::mem::take(&mut self.trace)
     }
 
     pub fn listen(&mut self) {
-        let mut story = std::mem::take(&mut self.story);
+        let mut trace = std::mem::take(&mut self.trace);
         while let Some(batch) = self.log.try_recv().expect("log") {
-            self.tell(&batch, &mut story);
+            self.trace_batch(&batch, &mut trace);
         }
-        self.story = story;
+        self.trace = trace;
     }
 
-    pub fn tell(&mut self, batch: &EventBatch, story: &mut String) {
+    pub fn trace_batch(&mut self, batch: &EventBatch, trace: &mut String) {
         let mut first = true;
         for change in &batch.changes {
             let task = match &change.object {
                 AnyObject::Task(task) => task,
                 AnyObject::Service(service) => {
-                    if let Some(text) = self.update_news(change.old().map(Arc::as_ref), service) {
-                        story.push_str(&format!("{:>6.2}s * {text}\n", self.passed.as_secs_f64()));
+                    if let Some(text) = self.describe_update(change.old().map(Arc::as_ref), service)
+                    {
+                        trace.push_str(&format!("{:>6.2}s * {text}\n", self.passed.as_secs_f64()));
                     }
                     continue;
                 }
@@ -395,11 +395,11 @@ impl World {
                 Action::Remove => format!("{name} deleted {}", states(task)),
                 Action::Update => {
                     let old = change.old::<Task>().expect("old task");
-                    format!("{name} {} → {}", states(old), news(old, task))
+                    format!("{name} {} → {}", states(old), describe_change(old, task))
                 }
             };
             let mark = if first { '+' } else { '|' };
-            story.push_str(&format!(
+            trace.push_str(&format!(
                 "{:>6.2}s {mark} {text}\n",
                 self.passed.as_secs_f64()
             ));
@@ -407,8 +407,8 @@ impl World {
         }
     }
 
-    /// What is new about a service's update. Tasks in its message go by the names they have in stories.
-    pub fn update_news(&self, old: Option<&Service>, service: &Service) -> Option<String> {
+    /// Describes a change in a service's update status, using task display names.
+    pub fn describe_update(&self, old: Option<&Service>, service: &Service) -> Option<String> {
         let status = service.update_status.as_ref()?;
         if old.and_then(|old| old.update_status.as_ref()) == Some(status) {
             return None;
@@ -424,7 +424,7 @@ impl World {
         Some(format!("{} {state} {message:?}", service.id))
     }
 
-    /// A task is called after its service and slot, or node, and by a letter after its turn there.
+    /// Returns a task's display name: service, slot or node, and a generation letter.
     pub fn name(&mut self, task: &Task) -> String {
         if let Some(name) = self.names.get(&task.id) {
             return name.clone();
@@ -449,7 +449,7 @@ impl World {
     }
 }
 
-/// Observed and desired state.
+/// Formats the observed and desired state.
 pub fn states(task: &Task) -> String {
     format!(
         "{}/{}",
@@ -458,11 +458,11 @@ pub fn states(task: &Task) -> String {
     )
 }
 
-/// What is new about a task.
-pub fn news(old: &Task, task: &Task) -> String {
-    let mut news = states(task);
+/// Describes a task change.
+pub fn describe_change(old: &Task, task: &Task) -> String {
+    let mut description = states(task);
     if task.node_id != old.node_id {
-        news.push_str(&format!(" on {:?}", task.node_id));
+        description.push_str(&format!(" on {:?}", task.node_id));
     }
     let err = |task: &Task| {
         task.status
@@ -470,12 +470,12 @@ pub fn news(old: &Task, task: &Task) -> String {
             .map_or(String::new(), |status| status.err.clone())
     };
     if err(task) != err(old) {
-        news.push_str(&format!(" {:?}", err(task)));
+        description.push_str(&format!(" {:?}", err(task)));
     }
     if let (None, Some((reason, _))) = (reason_of(old), reason_of(task)) {
-        news.push_str(&format!(" for {reason}"));
+        description.push_str(&format!(" for {reason}"));
     }
-    news
+    description
 }
 
 pub fn state_name(state: i32) -> String {

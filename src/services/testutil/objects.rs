@@ -1,4 +1,4 @@
-//! Objects as stories name them: `node n1 drain cpus=4 label.zone=a`.
+//! Test objects and their script syntax, such as `node n1 drain cpus=4 label.zone=a`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::services::orchestrator::task;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// A span such as `1m`, `5s`, `250ms`.
+/// Parses a duration such as `1m`, `5s` or `250ms`.
 pub fn span(text: &str) -> Outcome<Duration> {
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
@@ -42,13 +42,13 @@ pub fn span(text: &str) -> Outcome<Duration> {
     })
 }
 
-/// A state by name.
+/// Parses a task state.
 pub fn state(text: &str) -> Outcome<i32> {
     let state = TaskState::from_str_name(&text.to_uppercase());
     Ok(state.ok_or_else(|| format!("no state: {text}"))? as i32)
 }
 
-/// Applies what a story says of a node.
+/// Applies script arguments to a node.
 pub fn describe_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
     for word in args.rest_pos() {
         let availability = match word.value.as_str() {
@@ -112,7 +112,7 @@ fn describe_node_key(node: &mut Node, argument: &Argument) -> Outcome<()> {
     Ok(())
 }
 
-/// A node that is ready.
+/// Creates a ready node.
 pub fn node(id: &str) -> Node {
     Node {
         id: id.to_owned(),
@@ -132,7 +132,7 @@ pub fn node(id: &str) -> Node {
     }
 }
 
-/// A replicated service with one container.
+/// Creates a replicated container service.
 pub fn service(id: &str) -> Service {
     Service {
         id: id.to_owned(),
@@ -155,7 +155,7 @@ pub fn service(id: &str) -> Service {
     }
 }
 
-/// Applies what a story says of a service.
+/// Applies script arguments to a service.
 pub fn describe_service(service: &mut Service, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
     for argument in args.rest_key() {
         describe_service_key(service, argument)?;
@@ -277,7 +277,7 @@ fn describe_update(config: &mut UpdateConfig, key: &str, value: &str) -> Outcome
     Ok(())
 }
 
-/// `global`, `global-job`, or `10/30` for a job of 30 completions, 10 at a time.
+/// Parses `global`, `global-job`, or `10/30` for a job of 30 completions, 10 at a time.
 fn mode(text: &str) -> Outcome<Mode> {
     Ok(match text {
         "global" => Mode::Global(GlobalService {}),
@@ -299,7 +299,7 @@ fn restart(task: &mut TaskSpec) -> &mut RestartPolicy {
     })
 }
 
-/// What a service asks of nodes.
+/// Applies a placement or resource argument.
 fn describe_demand(task: &mut TaskSpec, key: &str, value: &str) -> Outcome<()> {
     let placement = task.placement.get_or_insert_with(Placement::default);
     let resources = task
@@ -337,7 +337,7 @@ fn describe_demand(task: &mut TaskSpec, key: &str, value: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// A mount of a kind, for volumes with a driver.
+/// Adds a mount of the given kind and volume driver.
 fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> Outcome<()> {
     let Some(Runtime::Container(container)) = &mut task.runtime else {
         return Err("a mount without a container".into());
@@ -361,7 +361,7 @@ fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// A platform such as `linux/amd64`.
+/// Parses a platform such as `linux/amd64`.
 fn platform(text: &str) -> Outcome<Platform> {
     let (os, architecture) = text.split_once('/').ok_or("platform=OS/ARCHITECTURE")?;
     Ok(Platform {

@@ -1,4 +1,4 @@
-//! A call that both sides get, what came of it, and what later calls need to know of it.
+//! Test cases that run against both managers, and the state carried between them.
 
 use super::summary;
 use futures::future::BoxFuture;
@@ -11,21 +11,20 @@ use swarm_manager::api::types::*;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Longest single call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for an answer that depends on the side's own services.
+/// Timeout for results that depend on a manager's background services.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_PAUSE: Duration = Duration::from_millis(50);
-/// Attempts at an update whose object is also changed by the side's own services.
+/// Maximum attempts at an update that races with background services.
 const UPDATES_MAX: usize = 100;
 
-/// End of the text of a version conflict.
+/// The suffix of a version conflict error.
 const CONFLICT: &str = "update out of sequence";
 
-/// An ID of the right form that no object has.
+/// A well-formed ID that does not exist.
 pub const MISSING: &str = "0000000000000000000000000";
 
-/// Objects as one side last showed them, by name.
+/// The objects last returned by one side, by name.
 #[derive(Default)]
 pub struct Known {
     pub services: BTreeMap<String, Service>,
@@ -39,7 +38,7 @@ pub struct Known {
 }
 
 impl Known {
-    /// A service by name; one that was never created has an ID that no object has.
+    /// Returns a service by name, or a placeholder with a nonexistent ID.
     pub fn service(&self, name: &str) -> Service {
         self.services.get(name).cloned().unwrap_or_else(|| Service {
             id: MISSING.into(),
@@ -88,48 +87,48 @@ impl Side {
         f(&mut self.known.lock().expect("not poisoned"))
     }
 
-    async fn ask<Q: Request>(&self, request: Q) -> Result<String, Status> {
-        let answer = tokio::time::timeout(CALL_TIMEOUT, request.send(self.channel.clone()))
+    async fn call<Q: Request>(&self, request: Q) -> Result<String, Status> {
+        let response = tokio::time::timeout(CALL_TIMEOUT, request.send(self.channel.clone()))
             .await
             .expect("an answer in time")?;
-        Ok(self.known(|known| Q::note(answer, known)))
+        Ok(self.known(|known| Q::summarize(response, known)))
     }
 
-    /// Learns the present versions of all objects that may be updated.
+    /// Reloads the versions of all updatable objects.
     pub async fn refresh(&self) -> Result<(), Status> {
-        self.ask(ListServicesRequest::default()).await?;
-        self.ask(ListSecretsRequest::default()).await?;
-        self.ask(ListConfigsRequest::default()).await?;
-        self.ask(ListNetworksRequest::default()).await?;
-        self.ask(ListClustersRequest::default()).await?;
-        self.ask(ListNodesRequest::default()).await?;
+        self.call(ListServicesRequest::default()).await?;
+        self.call(ListSecretsRequest::default()).await?;
+        self.call(ListConfigsRequest::default()).await?;
+        self.call(ListNetworksRequest::default()).await?;
+        self.call(ListClustersRequest::default()).await?;
+        self.call(ListNodesRequest::default()).await?;
         Ok(())
     }
 }
 
-/// A request message, and how it is sent and understood.
+/// A request that can be sent to either side.
 pub trait Request: Sized + Send + 'static {
-    type Answer: Send;
+    type Response: Send;
 
-    fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Answer, Status>>;
+    fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Response, Status>>;
 
-    /// Remembers the answer and says what of it must be the same on both sides.
-    fn note(answer: Self::Answer, known: &mut Known) -> String;
+    /// Records the response and returns a summary that must match on both sides.
+    fn summarize(response: Self::Response, known: &mut Known) -> String;
 }
 
 macro_rules! requests {
-    ($($client:ident $method:ident: $request:ty => $answer:ty, $note:expr;)+) => {$(
+    ($($client:ident $method:ident: $request:ty => $response:ty, $summarize:expr;)+) => {$(
         impl Request for $request {
-            type Answer = $answer;
+            type Response = $response;
 
-            fn send(self, channel: Channel) -> BoxFuture<'static, Result<$answer, Status>> {
+            fn send(self, channel: Channel) -> BoxFuture<'static, Result<$response, Status>> {
                 let mut client = $client::new(channel).max_decoding_message_size(usize::MAX);
                 Box::pin(async move { Ok(client.$method(self).await?.into_inner()) })
             }
 
-            fn note(answer: $answer, known: &mut Known) -> String {
-                let note: fn($answer, &mut Known) -> String = $note;
-                note(answer, known)
+            fn summarize(response: $response, known: &mut Known) -> String {
+                let summarize: fn($response, &mut Known) -> String = $summarize;
+                summarize(response, known)
             }
         }
     )+};
@@ -141,92 +140,92 @@ fn nothing<T>(_answer: T, _known: &mut Known) -> String {
 
 requests! {
     ControlClient get_node: GetNodeRequest => GetNodeResponse,
-        |answer, known| summary::node(answer.node, known);
+        |response, known| summary::node(response.node, known);
     ControlClient list_nodes: ListNodesRequest => ListNodesResponse,
-        |answer, known| summary::nodes(answer.nodes, known);
+        |response, known| summary::nodes(response.nodes, known);
     ControlClient update_node: UpdateNodeRequest => UpdateNodeResponse,
-        |answer, known| summary::node(answer.node, known);
+        |response, known| summary::node(response.node, known);
     ControlClient remove_node: RemoveNodeRequest => RemoveNodeResponse, nothing;
     ControlClient get_task: GetTaskRequest => GetTaskResponse,
-        |answer, known| summary::tasks(answer.task.into_iter().collect(), known);
+        |response, known| summary::tasks(response.task.into_iter().collect(), known);
     ControlClient list_tasks: ListTasksRequest => ListTasksResponse,
-        |answer, known| summary::tasks(answer.tasks, known);
+        |response, known| summary::tasks(response.tasks, known);
     ControlClient remove_task: RemoveTaskRequest => RemoveTaskResponse, nothing;
     ControlClient get_service: GetServiceRequest => GetServiceResponse,
-        |answer, known| summary::service(answer.service, known);
+        |response, known| summary::service(response.service, known);
     ControlClient list_services: ListServicesRequest => ListServicesResponse,
-        |answer, known| summary::services(answer.services, known);
+        |response, known| summary::services(response.services, known);
     ControlClient create_service: CreateServiceRequest => CreateServiceResponse,
-        |answer, known| summary::service(answer.service, known);
+        |response, known| summary::service(response.service, known);
     ControlClient update_service: UpdateServiceRequest => UpdateServiceResponse,
-        |answer, known| summary::service(answer.service, known);
+        |response, known| summary::service(response.service, known);
     ControlClient remove_service: RemoveServiceRequest => RemoveServiceResponse, nothing;
     ControlClient list_service_statuses: ListServiceStatusesRequest => ListServiceStatusesResponse,
-        |answer, _| summary::statuses(&answer.statuses);
+        |response, _| summary::statuses(&response.statuses);
     ControlClient get_network: GetNetworkRequest => GetNetworkResponse,
-        |answer, known| summary::networks(answer.network.into_iter().collect(), known);
+        |response, known| summary::networks(response.network.into_iter().collect(), known);
     ControlClient list_networks: ListNetworksRequest => ListNetworksResponse,
-        |answer, known| summary::networks(answer.networks, known);
+        |response, known| summary::networks(response.networks, known);
     ControlClient create_network: CreateNetworkRequest => CreateNetworkResponse,
-        |answer, known| summary::networks(answer.network.into_iter().collect(), known);
+        |response, known| summary::networks(response.network.into_iter().collect(), known);
     ControlClient remove_network: RemoveNetworkRequest => RemoveNetworkResponse, nothing;
     ControlClient get_cluster: GetClusterRequest => GetClusterResponse,
-        |answer, known| summary::clusters(answer.cluster.into_iter().collect(), known);
+        |response, known| summary::clusters(response.cluster.into_iter().collect(), known);
     ControlClient list_clusters: ListClustersRequest => ListClustersResponse,
-        |answer, known| summary::clusters(answer.clusters, known);
+        |response, known| summary::clusters(response.clusters, known);
     ControlClient update_cluster: UpdateClusterRequest => UpdateClusterResponse,
-        |answer, known| summary::clusters(answer.cluster.into_iter().collect(), known);
+        |response, known| summary::clusters(response.cluster.into_iter().collect(), known);
     ControlClient get_secret: GetSecretRequest => GetSecretResponse,
-        |answer, known| summary::secrets(answer.secret.into_iter().collect(), known);
+        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
     ControlClient list_secrets: ListSecretsRequest => ListSecretsResponse,
-        |answer, known| summary::secrets(answer.secrets, known);
+        |response, known| summary::secrets(response.secrets, known);
     ControlClient create_secret: CreateSecretRequest => CreateSecretResponse,
-        |answer, known| summary::secrets(answer.secret.into_iter().collect(), known);
+        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
     ControlClient update_secret: UpdateSecretRequest => UpdateSecretResponse,
-        |answer, known| summary::secrets(answer.secret.into_iter().collect(), known);
+        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
     ControlClient remove_secret: RemoveSecretRequest => RemoveSecretResponse, nothing;
     ControlClient get_config: GetConfigRequest => GetConfigResponse,
-        |answer, known| summary::configs(answer.config.into_iter().collect(), known);
+        |response, known| summary::configs(response.config.into_iter().collect(), known);
     ControlClient list_configs: ListConfigsRequest => ListConfigsResponse,
-        |answer, known| summary::configs(answer.configs, known);
+        |response, known| summary::configs(response.configs, known);
     ControlClient create_config: CreateConfigRequest => CreateConfigResponse,
-        |answer, known| summary::configs(answer.config.into_iter().collect(), known);
+        |response, known| summary::configs(response.config.into_iter().collect(), known);
     ControlClient update_config: UpdateConfigRequest => UpdateConfigResponse,
-        |answer, known| summary::configs(answer.config.into_iter().collect(), known);
+        |response, known| summary::configs(response.config.into_iter().collect(), known);
     ControlClient remove_config: RemoveConfigRequest => RemoveConfigResponse, nothing;
     ControlClient get_extension: GetExtensionRequest => GetExtensionResponse, nothing;
     ControlClient create_extension: CreateExtensionRequest => CreateExtensionResponse,
-        |answer, known| summary::extension(answer.extension, known);
+        |response, known| summary::extension(response.extension, known);
     ControlClient remove_extension: RemoveExtensionRequest => RemoveExtensionResponse, nothing;
     ControlClient get_resource: GetResourceRequest => GetResourceResponse, nothing;
     ControlClient create_resource: CreateResourceRequest => CreateResourceResponse, nothing;
     ControlClient list_resources: ListResourcesRequest => ListResourcesResponse,
-        |answer, _| answer.resources.len().to_string();
+        |response, _| response.resources.len().to_string();
     ControlClient create_volume: CreateVolumeRequest => CreateVolumeResponse, nothing;
     ControlClient list_volumes: ListVolumesRequest => ListVolumesResponse, nothing;
     HealthClient check: HealthCheckRequest => HealthCheckResponse,
-        |answer, _| format!("{:?}", answer.status());
+        |response, _| format!("{:?}", response.status());
 }
 
 type Run = dyn Fn(Side) -> BoxFuture<'static, Result<String, Status>>;
 
-/// One line of the comparison.
+/// One test case.
 pub struct Row {
     pub name: &'static str,
     run: Box<Run>,
-    /// What the text of an error must contain, on both sides.
+    /// A substring required in both sides' errors.
     pub text: Option<&'static str>,
-    /// Whether a version conflict only means that one of the side's own services was faster.
+    /// True if version conflicts come from background services and should be retried.
     is_fresh: bool,
-    /// The summary to wait for, when services of the side lead to it.
+    /// A summary to poll for.
     settled: Option<&'static str>,
 }
 
-/// A call that is made from what is known of the side.
+/// Creates a case whose request is built from the side's known objects.
 pub fn row<Q: Request>(name: &'static str, make: impl Fn(&Known) -> Q + 'static) -> Row {
     let run = move |side: Side| -> BoxFuture<'static, Result<String, Status>> {
         let request = side.known(|known| make(known));
-        Box::pin(async move { side.ask(request).await })
+        Box::pin(async move { side.call(request).await })
     };
     Row {
         name,
@@ -238,7 +237,7 @@ pub fn row<Q: Request>(name: &'static str, make: impl Fn(&Known) -> Q + 'static)
 }
 
 impl Row {
-    pub fn says(mut self, text: &'static str) -> Row {
+    pub fn expect_error(mut self, text: &'static str) -> Row {
         self.text = Some(text);
         self
     }

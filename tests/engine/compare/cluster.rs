@@ -39,8 +39,8 @@ fn nodes() -> Vec<Row> {
         })
     };
     vec![
-        get("get node without ID", |_| String::new()).says("invalid argument"),
-        get("get node that is missing", |_| MISSING.to_owned()).says("not found"),
+        get("get node without ID", |_| String::new()).expect_error("invalid argument"),
+        get("get node that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         get("get node", |known| known.node.id.clone()),
         list("list workers", || list_nodes_request::Filters {
             roles: vec![NodeRole::Worker as i32],
@@ -83,7 +83,7 @@ fn nodes() -> Vec<Row> {
         update_node("demote the last manager", |spec| {
             spec.desired_role = NodeRole::Worker as i32;
         })
-        .says("attempting to demote the last manager of the swarm"),
+        .expect_error("attempting to demote the last manager of the swarm"),
         row("update node with a stale version", |known| {
             UpdateNodeRequest {
                 node_id: known.node.id.clone(),
@@ -91,25 +91,26 @@ fn nodes() -> Vec<Row> {
                 spec: known.node.spec.clone(),
             }
         })
-        .says("update out of sequence"),
+        .expect_error("update out of sequence"),
         row("update node without spec", |known| UpdateNodeRequest {
             node_id: known.node.id.clone(),
             node_version: Some(Version { index: 1 }),
             spec: None,
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update node that is missing", |known| UpdateNodeRequest {
             node_id: MISSING.to_owned(),
             node_version: Some(Version { index: 1 }),
             spec: known.node.spec.clone(),
         })
-        .says("not found"),
-        remove("remove node without ID", |_| String::new(), false).says("invalid argument"),
-        remove("remove node that is missing", |_| MISSING.to_owned(), true).says("not found"),
+        .expect_error("not found"),
+        remove("remove node without ID", |_| String::new(), false).expect_error("invalid argument"),
+        remove("remove node that is missing", |_| MISSING.to_owned(), true)
+            .expect_error("not found"),
         remove("remove the manager", |known| known.node.id.clone(), false)
-            .says("must be demoted to worker before removal"),
+            .expect_error("must be demoted to worker before removal"),
         remove("force out the manager", |known| known.node.id.clone(), true)
-            .says("must be demoted to worker before removal"),
+            .expect_error("must be demoted to worker before removal"),
         update_node("unknown availability", |spec| spec.availability = 99),
         update_node("a known availability again", |spec| {
             spec.availability = node_spec::Availability::Active as i32;
@@ -142,8 +143,8 @@ fn cluster() -> Vec<Row> {
         })
     };
     vec![
-        get("get cluster without ID", |_| String::new()).says("invalid argument"),
-        get("get cluster that is missing", |_| MISSING.to_owned()).says("not found"),
+        get("get cluster without ID", |_| String::new()).expect_error("invalid argument"),
+        get("get cluster that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         get("get cluster", |known| known.cluster.id.clone()),
         row("list clusters by another name", |_| ListClustersRequest {
             filters: Some(list_clusters_request::Filters {
@@ -158,7 +159,7 @@ fn cluster() -> Vec<Row> {
                 ..Default::default()
             }
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update cluster without spec", |known| {
             UpdateClusterRequest {
                 cluster_id: known.cluster.id.clone(),
@@ -166,7 +167,7 @@ fn cluster() -> Vec<Row> {
                 ..Default::default()
             }
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update cluster that is missing", |known| {
             UpdateClusterRequest {
                 cluster_id: MISSING.to_owned(),
@@ -175,7 +176,7 @@ fn cluster() -> Vec<Row> {
                 rotation: None,
             }
         })
-        .says("not found"),
+        .expect_error("not found"),
         row("update cluster with a stale version", |known| {
             UpdateClusterRequest {
                 cluster_id: known.cluster.id.clone(),
@@ -184,7 +185,7 @@ fn cluster() -> Vec<Row> {
                 rotation: None,
             }
         })
-        .says("update out of sequence"),
+        .expect_error("update out of sequence"),
         update_cluster("node certificates for 59 minutes", |spec| {
             spec.ca_config.get_or_insert_default().node_cert_expiry = seconds(59 * 60);
         }),
@@ -240,7 +241,7 @@ fn cluster() -> Vec<Row> {
         update_cluster("a signing key without its certificate", |spec| {
             spec.ca_config.get_or_insert_default().signing_ca_key = b"key".to_vec();
         })
-        .says("the signing CA cert must also be provided"),
+        .expect_error("the signing CA cert must also be provided"),
         update_cluster("an invalid signing certificate", |spec| {
             let config = spec.ca_config.get_or_insert_default();
             config.signing_ca_cert = b"certificate".to_vec();

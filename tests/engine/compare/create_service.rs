@@ -28,7 +28,8 @@ fn create(name: &'static str, make: impl Fn(&Known) -> ServiceSpec + 'static) ->
 
 fn names() -> Vec<Row> {
     vec![
-        row("service without spec", |_| CreateServiceRequest::default()).says("invalid argument"),
+        row("service without spec", |_| CreateServiceRequest::default())
+            .expect_error("invalid argument"),
         create("service without name", |_| service("")),
         create("service with underscore first", |_| service("_name")),
         create("service with hyphen last", |_| service("name-")),
@@ -37,9 +38,9 @@ fn names() -> Vec<Row> {
         create("service with 63 characters", |_| service(&"a".repeat(63))),
         create("service web", |_| service("web")),
         create("service web again", |_| service("web"))
-            .says("name conflicts with an existing object: service web already exists"),
+            .expect_error("name conflicts with an existing object: service web already exists"),
         create("service WEB after web", |_| service("WEB"))
-            .says("name conflicts with an existing object"),
+            .expect_error("name conflicts with an existing object"),
     ]
 }
 
@@ -139,11 +140,11 @@ fn references() -> Vec<Row> {
         create("secret without ID", |_| {
             with_secrets("s1", vec![secret_reference("", "key", Some("f"))])
         })
-        .says("malformed secret reference"),
+        .expect_error("malformed secret reference"),
         create("secret without target", move |known| {
             with_secrets("s2", vec![secret(known, None)])
         })
-        .says("malformed secret reference, no target provided"),
+        .expect_error("malformed secret reference, no target provided"),
         create("secret without file name", move |known| {
             with_secrets("s3", vec![secret(known, Some(""))])
         }),
@@ -154,13 +155,13 @@ fn references() -> Vec<Row> {
         create("secret that is missing", |_| {
             with_secrets("s5", vec![secret_reference(MISSING, "ghost", Some("f"))])
         })
-        .says("secret not found: ghost"),
+        .expect_error("secret not found: ghost"),
         create("two secrets that are missing", |_| {
             let ghosts = ["ghost", "other"];
             let ghosts = ghosts.map(|name| secret_reference(MISSING, name, Some(name)));
             with_secrets("s6", ghosts.to_vec())
         })
-        .says("secrets not found: ghost, other"),
+        .expect_error("secrets not found: ghost, other"),
         create("secret under a wrong name", |known| {
             let id = known.secret("key").id;
             with_secrets("s7", vec![secret_reference(&id, "wrong", Some("f"))])
@@ -175,11 +176,11 @@ fn references() -> Vec<Row> {
         create("config without name", |_| {
             with_configs("c1", vec![config_reference("id", "", Some("f"))])
         })
-        .says("malformed config reference"),
+        .expect_error("malformed config reference"),
         create("config without target", move |known| {
             with_configs("c2", vec![config(known, None)])
         })
-        .says("malformed config reference, no target provided"),
+        .expect_error("malformed config reference, no target provided"),
         create("config twice under one file name", move |known| {
             let reference = config(known, Some("f"));
             with_configs("c3", vec![reference.clone(), reference])
@@ -187,7 +188,7 @@ fn references() -> Vec<Row> {
         create("config that is missing", |_| {
             with_configs("c4", vec![config_reference(MISSING, "ghost", Some("f"))])
         })
-        .says("config not found: ghost"),
+        .expect_error("config not found: ghost"),
         create("config in use", move |known| {
             with_configs("c5", vec![config(known, Some("f"))])
         }),
@@ -435,15 +436,15 @@ fn endpoints() -> Vec<Row> {
         create("ingress port that is taken", |_| {
             with_ports("e7", vec![port(8082, Ingress, Tcp)])
         })
-        .says("port '8082' is already in use by service 'e5'"),
+        .expect_error("port '8082' is already in use by service 'e5'"),
         create("host port that ingress has", |_| {
             with_ports("e8", vec![port(8082, Host, Tcp)])
         })
-        .says("port '8082' is already in use by service 'e5'"),
+        .expect_error("port '8082' is already in use by service 'e5'"),
         create("ingress port that a host has", |_| {
             with_ports("e9", vec![port(8080, Ingress, Tcp)])
         })
-        .says("port '8080' is already in use by service 'e2'"),
+        .expect_error("port '8080' is already in use by service 'e2'"),
         create("host port that a host has", |_| {
             with_ports("e10", vec![port(8080, Host, Tcp)])
         }),
@@ -471,7 +472,7 @@ fn endpoints() -> Vec<Row> {
                 }];
             })
         })
-        .says("Service cannot be explicitly attached to the ingress network"),
+        .expect_error("Service cannot be explicitly attached to the ingress network"),
         create("attached to an unknown network", |_| {
             with_task("e16", |task| {
                 task.networks = vec![NetworkAttachmentConfig {

@@ -1,10 +1,10 @@
-//! Where the two sides are meant to differ, and why. Nothing else may differ, and each of these must.
+//! The intentional differences from SwarmKit. The comparison must find exactly these.
 
-use Reason::{Better, OlderPeer};
+use Reason::{OlderEngine, SwarmKitBug};
 use std::fmt;
 use tonic::Code;
 
-/// A row on which the two sides answer with different codes.
+/// A case for which the two sides return different codes.
 pub struct Difference {
     pub row: &'static str,
     pub engine: Code,
@@ -12,20 +12,20 @@ pub struct Difference {
     pub reason: Reason,
 }
 
-/// Why a difference is meant.
+/// The reason for a difference.
 #[derive(Clone, Copy)]
 pub enum Reason {
-    /// A row of spec 05 section 21: what the peer gets wrong.
-    Better(&'static str),
-    /// The Engine that tests run against is older than this part of the interface.
-    OlderPeer(&'static str),
+    /// A SwarmKit bug that we do not reproduce.
+    SwarmKitBug(&'static str),
+    /// The reference Engine predates this part of the API.
+    OlderEngine(&'static str),
 }
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Better(flaw) => write!(f, "a flaw of the peer: {flaw}"),
-            OlderPeer(part) => write!(f, "the Engine is older: {part}"),
+            SwarmKitBug(flaw) => write!(f, "a flaw of the peer: {flaw}"),
+            OlderEngine(part) => write!(f, "the Engine is older: {part}"),
         }
     }
 }
@@ -39,16 +39,16 @@ const fn differs(row: &'static str, engine: Code, ours: Code, reason: Reason) ->
     }
 }
 
-const CONSTRAINT: Reason = Better("a malformed constraint is Unknown");
-const DURATION: Reason = Better("a malformed duration is Unknown");
-const RATIO: Reason = Better("the rollback config is not checked, and NaN passes as a ratio");
-const LABEL: Reason = Better("a template may not use the labels of its own spec");
-const ENUM: Reason = Better("unknown values of enumerations are stored");
-const PORT: Reason = Better("ports above 65535 are stored");
-const TICKS: Reason = Better("raft ticks that allow no election are accepted");
-const NAME: Reason = Better("a network name conflict is Unknown");
+const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint is Unknown");
+const DURATION: Reason = SwarmKitBug("a malformed duration is Unknown");
+const RATIO: Reason = SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
+const LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
+const ENUM: Reason = SwarmKitBug("unknown values of enumerations are stored");
+const PORT: Reason = SwarmKitBug("ports above 65535 are stored");
+const TICKS: Reason = SwarmKitBug("raft ticks that allow no election are accepted");
+const NAME: Reason = SwarmKitBug("a network name conflict is Unknown");
 
-const NO_VOLUMES: Reason = OlderPeer("Docker Engine 20.10 has no cluster volumes");
+const NO_VOLUMES: Reason = OlderEngine("Docker Engine 20.10 has no cluster volumes");
 
 use Code::{AlreadyExists, InvalidArgument, Ok, Unimplemented, Unknown};
 

@@ -1,10 +1,9 @@
-//! The same calls of the Control API get the same answers from our manager and from a Docker Engine that
-//! is a manager, except where a difference is listed with its reason.
+//! A differential test of the Control API against a Docker Engine manager.
 //!
-//! Both sides are fresh one-node clusters and get the same calls in the same order. Compared are the code
-//! and, of an answer, everything that does not depend on random IDs, times and addresses.
+//! Two fresh single-node clusters receive the same calls. Status codes and responses must match,
+//! apart from IDs, times, addresses and the listed differences.
 //!
-//! Calls that end the Engine's process are left out: `UpdateSecret` and `UpdateConfig` without a spec.
+//! `UpdateSecret` and `UpdateConfig` without a spec are omitted because they crash the Engine.
 
 mod calls;
 mod cluster;
@@ -25,7 +24,7 @@ use swarm_manager::identity::Clock;
 use swarm_manager::identity::tls::connect::{Address, Protection, connect};
 use tonic::{Code, Status};
 
-/// Fewest calls that make this a comparison.
+/// Guards against accidentally dropping cases.
 const CALLS_MIN: usize = 40;
 
 fn rows() -> Vec<Row> {
@@ -41,7 +40,7 @@ fn code(result: &Result<String, Status>) -> Code {
     result.as_ref().err().map_or(Code::Ok, Status::code)
 }
 
-/// The summary of an answer, or the text of an error.
+/// Returns the response summary or the error message.
 fn message(result: &Result<String, Status>) -> &str {
     match result {
         Ok(summary) => summary,
@@ -56,7 +55,7 @@ async fn engine_side(engine: &Engine) -> Side {
     Side::new(channel.expect("the Engine's control socket answers"))
 }
 
-/// Makes one call on both sides; returns what is wrong with the outcome, if anything.
+/// Runs a case on both sides and describes the mismatch, if any.
 async fn compare(row: &Row, engine: &Side, ours: &Side) -> Option<String> {
     let (theirs, ours) = (row.run(engine).await, row.run(ours).await);
     let seen = (code(&theirs), code(&ours));
@@ -87,10 +86,8 @@ async fn compare(row: &Row, engine: &Side, ours: &Side) -> Option<String> {
 }
 
 #[tokio::test]
-async fn the_control_api_answers_like_a_docker_engine() {
-    // Against the real peer: 05-A2 05-A9 05-A10 05-A11 05-A12 05-A13 05-A14 05-A15 05-A16 05-A17 05-A18
-    // 05-A19 05-A24 05-A25 05-A26 05-A30 05-A31 05-A32 05-A33
-    if !engine_available("the_control_api_answers_like_a_docker_engine") {
+async fn control_api_matches_docker_engine() {
+    if !engine_available("control_api_matches_docker_engine") {
         return;
     }
     let node = Swarmd::start(&["--executor", "none"]);

@@ -1,16 +1,16 @@
-//! Secrets, configs, and the kinds that are only read so far.
+//! Secrets, configs, networks and the remaining object kinds.
 
 use super::calls::{Known, MISSING, Row, row};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
-/// Largest contents that are allowed, in bytes.
+/// Maximum payload sizes.
 const SECRET_BYTES_MAX: usize = 511_999;
 const CONFIG_BYTES_MAX: usize = 1_023_999;
-/// Larger than any message that is read.
+/// Exceeds the gRPC message limit.
 const TOO_LARGE_BYTES: usize = 5 << 20;
 
-/// What the services of the other rows refer to.
+/// Creates the objects that later cases refer to.
 pub fn first_rows() -> Vec<Row> {
     let mut rows = vec![
         row("list networks", |_| ListNetworksRequest {
@@ -45,7 +45,7 @@ fn create_secret(name: &'static str, spec: impl Fn() -> Option<SecretSpec> + 'st
 
 fn creating_secrets() -> Vec<Row> {
     vec![
-        create_secret("secret without spec", || None).says("invalid argument"),
+        create_secret("secret without spec", || None).expect_error("invalid argument"),
         create_secret("secret without name", || secret("", b"x")),
         create_secret("secret with a slash", || secret("a/b", b"x")),
         create_secret("secret with a dot last", || secret("a.", b"x")),
@@ -64,7 +64,7 @@ fn creating_secrets() -> Vec<Row> {
         }),
         create_secret("secret key", || secret("key", b"data")),
         create_secret("secret key again", || secret("key", b"other"))
-            .says("secret key already exists"),
+            .expect_error("secret key already exists"),
         create_secret("secret KEY after key", || secret("KEY", b"other")),
         create_secret("secret with a nameless driver", || {
             let driver = Some(Driver::default());
@@ -79,7 +79,7 @@ fn create_config(name: &'static str, spec: impl Fn() -> Option<ConfigSpec> + 'st
 
 fn creating_configs() -> Vec<Row> {
     vec![
-        create_config("config without spec", || None).says("invalid argument"),
+        create_config("config without spec", || None).expect_error("invalid argument"),
         create_config("config with a blank", || config("a b", b"x")),
         create_config("config without data", || config("empty", b"")),
         create_config("config with 1024000 bytes", || {
@@ -93,7 +93,7 @@ fn creating_configs() -> Vec<Row> {
         }),
         create_config("config conf", || config("conf", b"data")),
         create_config("config conf again", || config("conf", b"other"))
-            .says("config conf already exists"),
+            .expect_error("config conf already exists"),
     ]
 }
 
@@ -125,7 +125,7 @@ fn secrets() -> Vec<Row> {
     };
     vec![
         get("get secret without ID", |_| String::new()),
-        get("get secret that is missing", |_| MISSING.to_owned()).says("not found"),
+        get("get secret that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         get("get secret", |known| known.secret("key").id),
         row("list secrets as a union", |known| ListSecretsRequest {
             filters: Some(list_secrets_request::Filters {
@@ -152,7 +152,7 @@ fn secrets() -> Vec<Row> {
                 spec: known.secret("key").spec,
             }
         })
-        .says("update out of sequence"),
+        .expect_error("update out of sequence"),
         row("update secret without version", |known| {
             UpdateSecretRequest {
                 secret_id: known.secret("key").id,
@@ -160,7 +160,7 @@ fn secrets() -> Vec<Row> {
                 ..Default::default()
             }
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update secret that is missing", |known| {
             UpdateSecretRequest {
                 secret_id: MISSING.to_owned(),
@@ -168,9 +168,9 @@ fn secrets() -> Vec<Row> {
                 spec: known.secret("key").spec,
             }
         })
-        .says("not found"),
+        .expect_error("not found"),
         remove_secret("remove secret in use", |known| known.secret("key").id)
-            .says("is in use by the following services: "),
+            .expect_error("is in use by the following services: "),
         remove_secret("remove secret", |known| known.secret("big").id),
         remove_secret("remove secret again", |known| known.secret("big").id),
         remove_secret("remove secret without ID", |_| String::new()),
@@ -204,7 +204,7 @@ fn configs() -> Vec<Row> {
     };
     vec![
         get("get config without ID", |_| String::new()),
-        get("get config that is missing", |_| MISSING.to_owned()).says("not found"),
+        get("get config that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         get("get config", |known| known.config("conf").id),
         row("list configs", |_| ListConfigsRequest::default()),
         update_config("new data for a config", |spec| spec.data = b"new".to_vec()),
@@ -218,9 +218,9 @@ fn configs() -> Vec<Row> {
                 spec: known.config("conf").spec,
             }
         })
-        .says("update out of sequence"),
+        .expect_error("update out of sequence"),
         remove("remove config in use", |known| known.config("conf").id)
-            .says("is in use by the following services: "),
+            .expect_error("is in use by the following services: "),
         remove("remove config", |known| known.config("big").id),
         remove("remove config again", |known| known.config("big").id),
     ]
@@ -234,12 +234,12 @@ fn other_kinds() -> Vec<Row> {
         row("get extension that is missing", |_| GetExtensionRequest {
             extension_id: MISSING.to_owned(),
         })
-        .says("not found"),
+        .expect_error("not found"),
         row("get resource without ID", |_| GetResourceRequest::default()),
         row("get resource that is missing", |_| GetResourceRequest {
             resource_id: MISSING.to_owned(),
         })
-        .says("not found"),
+        .expect_error("not found"),
         row("list resources", |_| ListResourcesRequest::default()),
         row("create extension without name", |_| {
             CreateExtensionRequest::default()
@@ -293,8 +293,8 @@ fn networks() -> Vec<Row> {
         })
     };
     vec![
-        get("get network without ID", |_| String::new()).says("invalid argument"),
-        get("get network that is missing", |_| MISSING.to_owned()).says("not found"),
+        get("get network without ID", |_| String::new()).expect_error("invalid argument"),
+        get("get network that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         get("get network", |known| known.network("ingress").id),
         row("list networks by another name", |_| ListNetworksRequest {
             filters: Some(list_networks_request::Filters {

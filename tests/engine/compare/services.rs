@@ -40,9 +40,9 @@ fn strings(values: &[&str]) -> Vec<String> {
 
 fn reading() -> Vec<Row> {
     vec![
-        get("get service without ID", |_| String::new()).says("invalid argument"),
-        get("get service that is missing", |_| MISSING.to_owned()).says("not found"),
-        get("get service by name", |_| "web".to_owned()).says("not found"),
+        get("get service without ID", |_| String::new()).expect_error("invalid argument"),
+        get("get service that is missing", |_| MISSING.to_owned()).expect_error("not found"),
+        get("get service by name", |_| "web".to_owned()).expect_error("not found"),
         get("get service", |known| known.service("web").id),
         row("get service with defaults", |known| GetServiceRequest {
             service_id: known.service("web").id,
@@ -154,7 +154,7 @@ fn updating() -> Vec<Row> {
             service_version: Some(Version::default()),
             ..Default::default()
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update service without version", |known| {
             UpdateServiceRequest {
                 service_id: known.service("web").id,
@@ -162,7 +162,7 @@ fn updating() -> Vec<Row> {
                 ..Default::default()
             }
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update service without spec", |known| {
             UpdateServiceRequest {
                 service_id: known.service("web").id,
@@ -170,7 +170,7 @@ fn updating() -> Vec<Row> {
                 ..Default::default()
             }
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
         row("update service that is missing", |known| {
             UpdateServiceRequest {
                 service_id: MISSING.to_owned(),
@@ -179,15 +179,16 @@ fn updating() -> Vec<Row> {
                 rollback: 0,
             }
         })
-        .says("not found"),
-        stale("update service with a stale version", "web", |_| {}).says("update out of sequence"),
+        .expect_error("not found"),
+        stale("update service with a stale version", "web", |_| {})
+            .expect_error("update out of sequence"),
         stale("rename service with a stale version", "web", rename)
-            .says("renaming services is not supported"),
-        update("rename service", "web", rename).says("renaming services is not supported"),
+            .expect_error("renaming services is not supported"),
+        update("rename service", "web", rename).expect_error("renaming services is not supported"),
         update("change the mode of a service", "web", |spec| {
             spec.mode = Some(Mode::Global(GlobalService {}));
         })
-        .says("service mode change is not allowed"),
+        .expect_error("service mode change is not allowed"),
         update("update service to an invalid spec", "web", |spec| {
             spec.mode = None
         }),
@@ -197,16 +198,16 @@ fn updating() -> Vec<Row> {
                 ..Default::default()
             }];
         })
-        .says("networks must be migrated to TaskSpec before being changed"),
+        .expect_error("networks must be migrated to TaskSpec before being changed"),
         update("update service to use a missing secret", "web", |spec| {
             let references = vec![secret_reference(MISSING, "ghost", Some("f"))];
             spec.task = with_secrets("web", references).task;
         })
-        .says("secret not found: ghost"),
+        .expect_error("secret not found: ghost"),
         update("change the endpoint to a taken port", "web", |spec| {
             spec.endpoint = with_ports("web", vec![port(8082, Host, Tcp)]).endpoint;
         })
-        .says("port '8082' is already in use by service 'e5'"),
+        .expect_error("port '8082' is already in use by service 'e5'"),
         update("update service e5, which keeps its port", "e5", |spec| {
             spec.annotations = labelled("e5", "kept", "yes");
         }),
@@ -238,7 +239,8 @@ fn roll_back(name: &'static str, service: &'static str) -> Row {
 
 fn rolling_back() -> Vec<Row> {
     vec![
-        roll_back("roll back without a previous spec", "web").says("does not have a previous spec"),
+        roll_back("roll back without a previous spec", "web")
+            .expect_error("does not have a previous spec"),
         update("add a label", "web", |spec| {
             spec.annotations = labelled("web", "version", "2");
         }),
@@ -249,7 +251,7 @@ fn rolling_back() -> Vec<Row> {
             spec: None,
             rollback: Rollback::Previous as i32,
         })
-        .says("invalid argument"),
+        .expect_error("invalid argument"),
     ]
 }
 
@@ -303,19 +305,20 @@ fn tasks() -> Vec<Row> {
                 services: vec![known.service("nowhere").id],
             }
         }),
-        row("get task without ID", |_| GetTaskRequest::default()).says("invalid argument"),
+        row("get task without ID", |_| GetTaskRequest::default()).expect_error("invalid argument"),
         row("get task that is missing", |_| GetTaskRequest {
             task_id: MISSING.to_owned(),
         })
-        .says("not found"),
+        .expect_error("not found"),
         row("get task", |known| GetTaskRequest {
             task_id: known.tasks.first().cloned().unwrap_or_default().id,
         }),
-        row("remove task without ID", |_| RemoveTaskRequest::default()).says("invalid argument"),
+        row("remove task without ID", |_| RemoveTaskRequest::default())
+            .expect_error("invalid argument"),
         row("remove task that is missing", |_| RemoveTaskRequest {
             task_id: MISSING.to_owned(),
         })
-        .says("not found"),
+        .expect_error("not found"),
         row("remove task", |known| RemoveTaskRequest {
             task_id: known.tasks.first().cloned().unwrap_or_default().id,
         }),
@@ -336,10 +339,11 @@ fn remove(name: &'static str, id: impl Fn(&Known) -> String + 'static) -> Row {
 
 fn removing() -> Vec<Row> {
     vec![
-        remove("remove service without ID", |_| String::new()).says("invalid argument"),
-        remove("remove service that is missing", |_| MISSING.to_owned()).says("not found"),
+        remove("remove service without ID", |_| String::new()).expect_error("invalid argument"),
+        remove("remove service that is missing", |_| MISSING.to_owned()).expect_error("not found"),
         remove("remove service", |known| known.service("nowhere").id),
-        remove("remove service again", |known| known.service("nowhere").id).says("not found"),
+        remove("remove service again", |known| known.service("nowhere").id)
+            .expect_error("not found"),
         row("tasks of a removed service", |known| ListTasksRequest {
             filters: Some(list_tasks_request::Filters {
                 service_ids: vec![known.service("nowhere").id],

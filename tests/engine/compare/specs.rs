@@ -1,4 +1,4 @@
-//! Specs that the calls begin with, each valid on both sides.
+//! Base specs that both sides accept.
 
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
@@ -23,7 +23,7 @@ pub fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// Not a duration: its nanoseconds are more than a second.
+/// Returns a duration with out-of-range nanoseconds.
 pub fn malformed_duration() -> Option<prost_types::Duration> {
     Some(prost_types::Duration {
         seconds: 1,

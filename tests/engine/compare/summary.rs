@@ -1,5 +1,4 @@
-//! What of an answer must be the same on both sides: everything except IDs, versions, times, addresses
-//! and what the side's own services add later.
+//! Response summaries that omit IDs, versions, times, addresses and asynchronously set fields.
 
 use super::calls::Known;
 use std::collections::BTreeMap;
@@ -114,7 +113,7 @@ pub fn networks(networks: Vec<Network>, known: &mut Known) -> String {
     joined(networks.iter().map(&mut describe).collect())
 }
 
-/// A cluster with everything that must not be shown, and whether its tokens are the ones known before.
+/// Summarizes clusters, including their redacted fields and whether the tokens changed.
 pub fn clusters(clusters: Vec<Cluster>, known: &mut Known) -> String {
     let describe = |cluster: &Cluster| {
         let tokens = |cluster: &Cluster| {
