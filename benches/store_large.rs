@@ -358,7 +358,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     store.checkpoint(&staging).expect("a copy");
     let directory = dir.with_extension("backups");
     backup::prepare_directory(&directory).expect("a directory");
-    let facts = backup::Facts {
+    let facts = backup::SourceInfo {
         cluster_id: "cluster".into(),
         node_id: "node".into(),
         raft_id: 1,
@@ -372,11 +372,11 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     let plan = backup::Plan {
         directory: &directory,
         passphrase: None,
-        at_work: Some(dir),
+        live_state_dir: Some(dir),
     };
     let mut throttle = IoThrottle::new(store.clone());
     let on_progress = &mut |_| {
-        throttle.rest();
+        throttle.pause();
         ControlFlow::Continue(())
     };
     let written = backup::write(&plan, &facts, &[], &staging, ring, on_progress).expect("a backup");

@@ -43,4 +43,4 @@ pub use key::WorkerKey;
 pub use remotes::{Remote, SharedRemotes};
 pub use run::{Agent, AgentConfig, AgentError, AgentHandle, SimAgentConfig};
 pub use view::{ClusterView, NodeChange};
-pub use worker::Left;
+pub use worker::LeaveOutcome;

@@ -110,8 +110,7 @@ impl Remotes {
 
     /// Replaces the set with the managers in a session message, observing each with its weight. An
     /// empty list is ignored, because the node could never reconnect.
-    //@ replace
-    pub fn take_list(&mut self, managers: &[WeightedPeer]) {
+    pub fn replace(&mut self, managers: &[WeightedPeer]) {
         let listed: Vec<(Remote, i64)> = managers
             .iter()
             .filter_map(|entry| {
@@ -168,8 +167,7 @@ impl SharedRemotes {
     }
 
     /// Adds managers with weight 0, which are rarely selected until the others fail.
-    //@ add_fallbacks
-    pub fn add_spare(&self, fallbacks: impl IntoIterator<Item = Remote>) {
+    pub fn add_fallbacks(&self, fallbacks: impl IntoIterator<Item = Remote>) {
         let list = {
             let mut remotes = self.remotes.lock();
             for remote in fallbacks {
@@ -197,12 +195,11 @@ impl SharedRemotes {
         self.remotes.lock().observe_if_exists(remote, observation);
     }
 
-    /// See [`Remotes::take_list`].
-    //@ replace
-    pub fn take_list(&self, managers: &[WeightedPeer]) {
+    /// See [`Remotes::replace`].
+    pub fn replace(&self, managers: &[WeightedPeer]) {
         let list = {
             let mut remotes = self.remotes.lock();
-            remotes.take_list(managers);
+            remotes.replace(managers);
             remotes.list()
         };
         self.list.send_if_modified(|current| {
@@ -392,16 +389,16 @@ mod tests {
         let mut watch = shared.watch();
         assert_eq!(*watch.borrow_and_update(), [remote("", "join:2377")]);
 
-        shared.take_list(&[]);
-        shared.take_list(&[listed("m", "", 10), WeightedPeer::default()]);
+        shared.replace(&[]);
+        shared.replace(&[listed("m", "", 10), WeightedPeer::default()]);
         assert!(!watch.has_changed().unwrap());
 
-        shared.take_list(&[listed("m2", "b:1", 10), listed("m1", "a:1", 10)]);
+        shared.replace(&[listed("m2", "b:1", 10), listed("m1", "a:1", 10)]);
         assert_eq!(
             *watch.borrow_and_update(),
             [remote("m1", "a:1"), remote("m2", "b:1")]
         );
-        shared.take_list(&[listed("m1", "a:1", 10), listed("m2", "b:1", 10)]);
+        shared.replace(&[listed("m1", "a:1", 10), listed("m2", "b:1", 10)]);
         assert!(!watch.has_changed().unwrap(), "weights alone are no change");
     }
 
@@ -445,7 +442,7 @@ mod tests {
         let path = dir.path().join("state.json");
         let shared = SharedRemotes::new([remote("", "join:2377")]);
         let writer = tokio::spawn(shared.clone().persist(path.clone()));
-        shared.take_list(&[listed("m1", "a:1", 10)]);
+        shared.replace(&[listed("m1", "a:1", 10)]);
         drop(shared);
         writer.await.unwrap();
         assert_eq!(load(&path).unwrap(), [remote("m1", "a:1")]);
@@ -455,7 +452,7 @@ mod tests {
     fn fallbacks_are_used_after_failures() {
         let given = remote("", "join:2377");
         let shared = SharedRemotes::new([given.clone()]);
-        shared.add_spare([remote("m1", "a:1"), given.clone()]);
+        shared.add_fallbacks([remote("m1", "a:1"), given.clone()]);
         assert_eq!(shared.watch().borrow().len(), 2);
         let fallbacks = |shared: &SharedRemotes| {
             let chosen = (0..200).map(|_| shared.select(&[]).unwrap());

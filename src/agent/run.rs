@@ -19,7 +19,7 @@ use super::key::{KeyError, WorkerKey};
 use super::reporter::Reporter;
 use super::session::{Context, Session, SessionEnd};
 use super::view::{ClusterView, NodeChanges};
-use super::worker::{Left, Worker};
+use super::worker::{LeaveOutcome, Worker};
 use crate::api::types::NodeTlsInfo;
 use crate::storage::files;
 
@@ -360,7 +360,7 @@ impl AgentHandle {
     }
 
     /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops.
-    pub async fn leave(&self) -> Result<Left, AgentError> {
+    pub async fn leave(&self) -> Result<LeaveOutcome, AgentError> {
         let left = self.worker.leave(LEAVE_TIMEOUT).await;
         self.stop().await?;
         left.map_err(|_| AgentError::Stopped)

@@ -18,7 +18,7 @@ use super::exec::{Executor, ExecutorError};
 use super::remotes::SharedRemotes;
 use super::reporter::{ReportChannel, Reporter};
 use super::view::{ClusterView, same_node};
-use super::worker::{ListKind, Worker};
+use super::worker::{AssignmentKind, Worker};
 use crate::api::time;
 use crate::api::types::assignments_message::Type;
 use crate::api::types::dispatcher_client::DispatcherClient;
@@ -206,7 +206,7 @@ async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage
 
 /// Applies a session message to the manager list, the view and the executor.
 async fn handle_message(context: &Context, message: SessionMessage) {
-    context.remotes.take_list(&message.managers);
+    context.remotes.replace(&message.managers);
     let before = context.view.borrow().clone();
     context.view.send_if_modified(|view| {
         view.apply(message);

@@ -18,7 +18,7 @@ use super::exec::sim::{SimExecutor, container_id, plan_of};
 use crate::agent::exec::TaskError;
 use crate::agent::reporter::Reporter;
 use crate::agent::task::machine::{self, Step};
-use crate::agent::worker::{self, Left, ListKind, Request, Worker};
+use crate::agent::worker::{self, AssignmentKind, LeaveOutcome, Request, Worker};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{AssignmentChange, ContainerStatus, Task, TaskState, TaskStatus};
@@ -112,7 +112,7 @@ impl SimTasks {
     /// Applies an assignment set and returns the removed tasks.
     fn assign(
         &mut self,
-        kind: ListKind,
+        kind: AssignmentKind,
         changes: Vec<AssignmentChange>,
         now: Instant,
         report: Report<'_>,
@@ -291,7 +291,11 @@ mod tests {
             std::mem::take(&mut *self.reported.borrow_mut()).join(", ")
         }
 
-        fn assign(&mut self, kind: ListKind, changes: Vec<AssignmentChange>) -> Vec<Arc<str>> {
+        fn assign(
+            &mut self,
+            kind: AssignmentKind,
+            changes: Vec<AssignmentChange>,
+        ) -> Vec<Arc<str>> {
             let reported = &self.reported;
             self.tasks.assign(kind, changes, self.now, &|id, status| {
                 record(reported, id, status)

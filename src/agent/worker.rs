@@ -29,8 +29,7 @@ const PANICS_MAX: u32 = 2;
 
 /// The type of an assignment set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-//@ AssignmentKind
-pub enum ListKind {
+pub enum AssignmentKind {
     Complete,
     Incremental,
 }
@@ -46,8 +45,7 @@ pub enum WorkerError {
 
 /// The result of removing all tasks when the node leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-//@ LeaveOutcome
-pub enum Left {
+pub enum LeaveOutcome {
     /// All tasks were removed.
     Clean,
     /// This many tasks could not be removed in time.
@@ -57,7 +55,7 @@ pub enum Left {
 /// A request to a real or simulated worker.
 pub(crate) enum Request {
     Assign {
-        kind: ListKind,
+        kind: AssignmentKind,
         changes: Vec<AssignmentChange>,
         reply: oneshot::Sender<Result<(), WorkerError>>,
     },
@@ -65,7 +63,7 @@ pub(crate) enum Request {
     Tasks(oneshot::Sender<Vec<Arc<Task>>>),
     Leave {
         timeout: Duration,
-        reply: oneshot::Sender<Left>,
+        reply: oneshot::Sender<LeaveOutcome>,
     },
     Stop(oneshot::Sender<()>),
 }
@@ -118,7 +116,7 @@ impl Worker {
     /// Applies an assignment set. Dropping the future does not interrupt it.
     pub async fn assign(
         &self,
-        kind: ListKind,
+        kind: AssignmentKind,
         changes: Vec<AssignmentChange>,
     ) -> Result<(), WorkerError> {
         let request = |reply| Request::Assign {
@@ -140,7 +138,7 @@ impl Worker {
     }
 
     /// Removes all tasks, waiting up to `timeout`.
-    pub async fn leave(&self, timeout: Duration) -> Result<Left, WorkerError> {
+    pub async fn leave(&self, timeout: Duration) -> Result<LeaveOutcome, WorkerError> {
         self.call(|reply| Request::Leave { timeout, reply }).await
     }
 
@@ -238,7 +236,7 @@ impl Actor {
 
     async fn assign(
         &mut self,
-        kind: ListKind,
+        kind: AssignmentKind,
         changes: Vec<AssignmentChange>,
     ) -> Result<(), WorkerError> {
         if self.leaving {
@@ -430,7 +428,7 @@ impl Actor {
             .collect()
     }
 
-    async fn leave(&mut self, timeout: Duration) -> Left {
+    async fn leave(&mut self, timeout: Duration) -> LeaveOutcome {
         if let Err(error) = self.assign(ListKind::Complete, Vec::new()).await {
             tracing::warn!(%error, "failed to store task removals");
             let ids: Vec<String> = self.tasks.keys().cloned().collect();

@@ -76,8 +76,7 @@ pub fn parse_all<S: AsRef<str>>(expressions: &[S]) -> Result<Vec<Constraint>, Co
 
 /// Returns the constraints of a spec, or none if any fails to parse. The Control API has normally
 /// rejected such specs already.
-//@ from_spec
-pub fn of_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
+pub fn from_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
     let placement = spec.and_then(|spec| spec.placement.as_ref());
     let constraints = placement.map(|placement| parse_all(&placement.constraints));
     constraints.and_then(Result::ok).unwrap_or_default()

@@ -20,8 +20,7 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 
 /// Parses a label such as `10m` as a duration. Returns `None` if it is missing or invalid.
-//@ duration_label
-pub fn labelled(annotations: Option<&Annotations>, label: &str) -> Option<StdDuration> {
+pub fn duration_label(annotations: Option<&Annotations>, label: &str) -> Option<StdDuration> {
     humantime::parse_duration(annotations?.labels.get(label)?).ok()
 }
 

@@ -55,8 +55,7 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
 
 /// Validates a duration and returns its nanoseconds. It must be within 10,000 years and both parts
 /// must have the same sign. `field` is used in the error message.
-//@ duration_nanos
-pub fn span_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
+pub fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
     let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
         && (-DURATION_NANOS_MAX..=DURATION_NANOS_MAX).contains(&duration.nanos);
     let same_sign = duration.seconds == 0
@@ -72,9 +71,8 @@ pub fn span_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
 }
 
 /// Validates a non-negative duration and returns its nanoseconds, or 0 if it is absent.
-//@ non_negative_duration
-pub fn span_not_negative(field: &str, duration: Option<&Duration>) -> Result<i128, Invalid> {
-    let nanos = duration.map_or(Ok(0), |duration| span_nanos(field, duration))?;
+pub fn non_negative_duration(field: &str, duration: Option<&Duration>) -> Result<i128, Invalid> {
+    let nanos = duration.map_or(Ok(0), |duration| duration_nanos(field, duration))?;
     if nanos < 0 {
         return Err(Invalid(format!("{field} cannot be negative")));
     }
@@ -174,9 +172,12 @@ mod tests {
     #[test]
     fn durations() {
         let duration = |seconds, nanos| Duration { seconds, nanos };
-        assert_eq!(span_nanos("delay", &duration(1, 5)), Ok(1_000_000_005));
-        assert_eq!(span_nanos("delay", &duration(-1, -5)), Ok(-1_000_000_005));
-        assert_eq!(span_nanos("delay", &duration(0, -5)), Ok(-5));
+        assert_eq!(duration_nanos("delay", &duration(1, 5)), Ok(1_000_000_005));
+        assert_eq!(
+            duration_nanos("delay", &duration(-1, -5)),
+            Ok(-1_000_000_005)
+        );
+        assert_eq!(duration_nanos("delay", &duration(0, -5)), Ok(-5));
         for malformed in [
             duration(1, -5),
             duration(-1, 5),
@@ -185,12 +186,12 @@ mod tests {
             duration(315_576_000_001, 0),
             duration(i64::MIN, 0),
         ] {
-            let error = span_nanos("delay", &malformed).unwrap_err();
+            let error = duration_nanos("delay", &malformed).unwrap_err();
             assert!(error.0.starts_with("delay: "), "{error}");
         }
-        assert_eq!(span_not_negative("delay", None), Ok(0));
+        assert_eq!(non_negative_duration("delay", None), Ok(0));
         assert_eq!(
-            span_not_negative("delay", Some(&duration(0, -1))),
+            non_negative_duration("delay", Some(&duration(0, -1))),
             Err(Invalid::new("delay cannot be negative"))
         );
     }

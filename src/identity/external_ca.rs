@@ -2,7 +2,7 @@
 //!
 //! Each certificate takes one HTTPS request, authenticated with the manager's certificate. The URLs
 //! of a CA are tried in order until one signs. Responses are bounded in time and size, and
-//! [`Problem::may_pass`] separates transient from permanent failures. The caller must verify the
+//! [`ExternalErrorKind::is_retryable`] separates transient from permanent failures. The caller must verify the
 //! returned certificate.
 
 use std::sync::Arc;
@@ -44,17 +44,15 @@ const BASIC_CONSTRAINTS: &str = "2.5.29.19";
 
 /// A failed request to one URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("external CA {url}: {problem}")]
+#[error("external CA {url}: {kind}")]
 pub struct ExternalError {
     pub url: String,
-    //@ kind
-    pub problem: Problem,
+    pub kind: ExternalErrorKind,
 }
 
 /// The cause of an [`ExternalError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-//@ ExternalErrorKind
-pub enum Problem {
+pub enum ExternalErrorKind {
     #[error("not an https:// address")]
     Address,
     #[error("cannot connect: {0}; check that it is running and reachable from every manager")]
@@ -67,15 +65,13 @@ pub enum Problem {
     #[error("no response within 5 s")]
     Timeout,
     #[error("connection closed before the response: {0}")]
-    //@ ConnectionLost
-    Broken(String),
+    ConnectionLost(String),
     #[error("unexpected status code in CSR response: {code} - {body}")]
     Status { code: u16, body: String },
     #[error("unable to parse JSON response: {0}")]
     Json(String),
     #[error("response errors: [{0}]")]
-    //@ Rejected
-    Refused(String),
+    Rejected(String),
     #[error("certificate signing request failed")]
     Failed,
     #[error("invalid result type")]
@@ -84,19 +80,18 @@ pub enum Problem {
     CertificateType,
 }
 
-impl Problem {
+impl ExternalErrorKind {
     /// Returns whether a retry may succeed. Only an explicit result from the CA is final.
-    //@ is_retryable
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Problem::Address
             | Problem::Connect(_)
             | Problem::Handshake(_)
             | Problem::Timeout
-            | Problem::Broken(_)
+            | Problem::ConnectionLost(_)
             | Problem::Status { .. }
             | Problem::Json(_) => true,
-            Problem::Refused(_)
+            Problem::Rejected(_)
             | Problem::Failed
             | Problem::ResultType
             | Problem::CertificateType => false,
@@ -121,7 +116,7 @@ impl ExternalCa {
     ) -> Result<ExternalCa, TlsError> {
         Ok(ExternalCa {
             urls: urls.into(),
-            tls: Arc::new(security.outside_client_config(roots)?),
+            tls: Arc::new(security.external_ca_client_config(roots)?),
         })
     }
 
@@ -165,8 +160,7 @@ impl ExternalCa {
     }
 
     /// Checks that at least one URL completes a TLS handshake. Otherwise returns every failure.
-    //@ probe
-    pub async fn reach(&self) -> Result<(), Vec<ExternalError>> {
+    pub async fn probe(&self) -> Result<(), Vec<ExternalError>> {
         let mut failures = Vec::new();
         for url in self.urls.iter() {
             let connected = with_timeout(async {
@@ -198,7 +192,7 @@ impl ExternalCa {
         Err(last.unwrap_or_else(|| failure("", Problem::Address)))
     }
 
-    async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, Problem> {
+    async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, ExternalErrorKind> {
         let name = ServerName::try_from(address.host.clone()).map_err(|_| Problem::Address)?;
         let stream = TcpStream::connect((address.host.as_str(), address.port))
             .await
@@ -209,13 +203,13 @@ impl ExternalCa {
             .map_err(|error| Problem::Handshake(error.to_string()))
     }
 
-    async fn post(&self, url: &str, body: Bytes) -> Result<Vec<u8>, Problem> {
+    async fn post(&self, url: &str, body: Bytes) -> Result<Vec<u8>, ExternalErrorKind> {
         let address = Address::parse(url)?;
         let stream = self.connect(&address).await?;
         let http_error = |error: hyper::Error| match tls_error(&error) {
             // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
             Some(alert) => Problem::Handshake(alert.to_string()),
-            None => Problem::Broken(error.to_string()),
+            None => Problem::ConnectionLost(error.to_string()),
         };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
@@ -241,15 +235,17 @@ impl ExternalCa {
     }
 }
 
-async fn with_timeout<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+async fn with_timeout<T>(
+    work: impl Future<Output = Result<T, ExternalErrorKind>>,
+) -> Result<T, ExternalErrorKind> {
     let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
     result.unwrap_or(Err(Problem::Timeout))
 }
 
-fn failure(url: &str, problem: Problem) -> ExternalError {
+fn failure(url: &str, problem: ExternalErrorKind) -> ExternalError {
     ExternalError {
         url: url.to_owned(),
-        problem,
+        kind: problem,
     }
 }
 
@@ -264,7 +260,7 @@ struct Address {
 }
 
 impl Address {
-    fn parse(url: &str) -> Result<Address, Problem> {
+    fn parse(url: &str) -> Result<Address, ExternalErrorKind> {
         let uri: Uri = url.parse().map_err(|_| Problem::Address)?;
         let authority = uri.authority().ok_or(Problem::Address)?;
         if uri.scheme() != Some(&Scheme::HTTPS) || authority.as_str().contains('@') {
@@ -310,7 +306,7 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 /// Extracts the certificate from a CFSSL response.
-fn certificate_of(body: &[u8]) -> Result<Vec<u8>, Problem> {
+fn certificate_of(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
     let response: Value =
         serde_json::from_slice(body).map_err(|error| Problem::Json(error.to_string()))?;
     let result = &response["result"];
@@ -324,7 +320,7 @@ fn certificate_of(body: &[u8]) -> Result<Vec<u8>, Problem> {
             format!("{} {message}", error["code"])
         });
         let texts: Vec<String> = texts.collect();
-        return Err(Problem::Refused(excerpt(texts.join("; ").as_bytes())));
+        return Err(Problem::Rejected(excerpt(texts.join("; ").as_bytes())));
     }
     let result = result.as_object().ok_or(Problem::ResultType)?;
     let certificate = result.get("certificate").and_then(Value::as_str);
@@ -368,7 +364,7 @@ mod tests {
     use crate::identity::RootCa;
     use crate::identity::pki::issue::signing_request;
     use crate::identity::pki::private_key::PrivateKey;
-    use crate::identity::testutil::authority::{Mood, TestAuthority};
+    use crate::identity::testutil::authority::{Behavior, TestAuthority};
     use crate::identity::testutil::{TestCluster, TestNode};
 
     struct Fixture {
@@ -427,21 +423,21 @@ mod tests {
         assert_eq!(request["subject"]["CN"], "joiner");
         let name = json!([{"OU": "swarm-manager", "O": fixture.cluster.id}]);
         assert_eq!(request["subject"]["names"], name);
-        client.reach().await.unwrap();
+        client.probe().await.unwrap();
     }
 
     #[tokio::test]
     async fn failures_are_classified_and_described() {
         let fixture = Fixture::new().await;
         let client = fixture.client(&[&fixture.server.url]);
-        let body = |text: &str| Mood::Says(text.to_owned());
+        let body = |text: &str| Mood::Returns(text.to_owned());
         for (behavior, retryable, text) in [
             (
                 Mood::Fails(500),
                 true,
                 "unexpected status code in CSR response: 500 - out of order",
             ),
-            (Mood::Babbles, true, "unable to parse JSON response"),
+            (Mood::StreamsForever, true, "unable to parse JSON response"),
             (body("<html>"), true, "unable to parse JSON response"),
             (
                 body(r#"{"success":false,"result":null,"errors":[{"code":5,"message":"policy"}]}"#),
@@ -466,7 +462,7 @@ mod tests {
         ] {
             fixture.server.set(behavior);
             let failure = fixture.submit(&client).await.unwrap_err();
-            assert_eq!(failure.problem.may_pass(), retryable, "{failure}");
+            assert_eq!(failure.kind.is_retryable(), retryable, "{failure}");
             let expected = format!("external CA {}: {text}", fixture.server.url);
             assert!(failure.to_string().starts_with(&expected), "{failure}");
         }
@@ -485,13 +481,13 @@ mod tests {
         fixture.submit(&client).await.unwrap();
         assert!(start.elapsed() >= REQUEST_TIMEOUT);
         assert_eq!(silent.requests().len(), 1);
-        client.reach().await.unwrap();
+        client.probe().await.unwrap();
 
         let client = fixture.client(&[plain, closed_port]);
         let failure = fixture.submit(&client).await.unwrap_err();
-        assert!(matches!(failure.problem, Problem::Connect(_)), "{failure}");
-        let failures = client.reach().await.unwrap_err();
-        let problems: Vec<_> = failures.iter().map(|failure| &failure.problem).collect();
+        assert!(matches!(failure.kind, Problem::Connect(_)), "{failure}");
+        let failures = client.probe().await.unwrap_err();
+        let problems: Vec<_> = failures.iter().map(|failure| &failure.kind).collect();
         assert!(
             matches!(problems[..], [Problem::Address, Problem::Connect(_)]),
             "{problems:?}"
@@ -505,9 +501,9 @@ mod tests {
         // A server with another root.
         let foreign = TestAuthority::start(&other.root).await;
         let client = fixture.client(&[&foreign.url]);
-        let failures = client.reach().await.unwrap_err();
+        let failures = client.probe().await.unwrap_err();
         assert!(
-            matches!(failures[0].problem, Problem::Handshake(_)),
+            matches!(failures[0].kind, Problem::Handshake(_)),
             "{failures:?}"
         );
         // A manager of another cluster that trusts the server.
@@ -516,10 +512,7 @@ mod tests {
         let client =
             ExternalCa::new(&outsider.security, urls, fixture.cluster.root.roots()).unwrap();
         let failure = fixture.submit(&client).await.unwrap_err();
-        assert!(
-            matches!(failure.problem, Problem::Handshake(_)),
-            "{failure}"
-        );
+        assert!(matches!(failure.kind, Problem::Handshake(_)), "{failure}");
         assert!(fixture.server.requests().is_empty());
     }
 

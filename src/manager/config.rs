@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::SecurityConfig;
-use crate::identity::enroll::renewal::RenewNow;
+use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::Listener;
 use crate::storage::state_dir::StateDir;
@@ -64,7 +64,7 @@ pub struct ManagerConfig {
     /// Whether to run the gossip rendezvous.
     pub gossip: bool,
     /// The trigger for renewing this node's certificate.
-    pub renew: RenewNow,
+    pub renew: RenewalTrigger,
     /// Cancels a pending join when the node stops.
     pub stop: CancellationToken,
 }

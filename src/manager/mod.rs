@@ -38,7 +38,7 @@ use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::proxy::{LeaderLookup, Proxy};
 use crate::services::server::{self, Listener, ServeError};
 use crate::storage::backup::checkpoints::Checkpoints;
-use crate::storage::inspect::state_hash::{FingerprintTaker, Fingerprints};
+use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
 use crate::storage::{OpenError, Store};
 use join::progress::JoinProgress;
 use recovery::monitor::{Finding, Monitor};
@@ -66,7 +66,7 @@ pub struct Manager {
     rekey: Rekey,
     backups: Backups,
     checkpoints: CheckpointKeeper,
-    fingerprints: FingerprintTaker,
+    fingerprints: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
     /// Stops the listeners and background tasks.
@@ -109,7 +109,7 @@ impl Manager {
             tokio::spawn(async move { stop.run_until_cancelled(progress.follow()).await });
         }
         let (watched, watching) = (member.clone(), stop_serving.clone());
-        tokio::spawn(async move { watching.run_until_cancelled(watched.watch_turns()).await });
+        tokio::spawn(async move { watching.run_until_cancelled(watched.detect_stalls()).await });
         let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
         let running = metrics::Running {
             store: store.clone(),
@@ -137,11 +137,11 @@ impl Manager {
             store: store.clone(),
             member: member.clone(),
         });
-        let (fingerprints, taker) = Fingerprints::start(&store);
+        let (fingerprints, taker) = StateHashes::start(&store);
         let stop_terms = CancellationToken::new();
-        let remote_health = HealthService::of(liveness.clone());
+        let remote_health = HealthService::with_liveness(liveness.clone());
         remote_health.set_serving(health::RAFT, true);
-        let control_health = HealthService::of(liveness.clone());
+        let control_health = HealthService::with_liveness(liveness.clone());
         control_health.set_serving(health::CONTROL_API, true);
 
         let diagnostics = Diagnostics {
@@ -394,7 +394,7 @@ fn start_metrics(
     running: metrics::Running,
     stop: &CancellationToken,
 ) -> Option<Arc<Metrics>> {
-    let metrics = match Metrics::of_process() {
+    let metrics = match Metrics::global() {
         Ok(metrics) => metrics,
         Err(error) => {
             tracing::warn!(%error, "failed to register metrics");

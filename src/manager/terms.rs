@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
-use crate::identity::enroll::start::cluster_is_stored;
+use crate::identity::enroll::start::remove_pending_ca_key;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::{Handle, Leadership};
-use crate::services::bootstrap::{self, Founder};
+use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
 use crate::services::server::health::{Liveness, Unhealthy};
@@ -74,8 +74,8 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
                     ?backoff,
                     "leader service failed; transferring leadership"
                 );
-                terms.liveness.set_service(Some(Unhealthy {
-                    part: service,
+                terms.liveness.set_service_failure(Some(Unhealthy {
+                    component: service,
                     reason,
                 }));
                 let retry = async {
@@ -88,7 +88,7 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
                     () = retry => {}
                     () = stop.cancelled() => {}
                 }
-                terms.liveness.set_service(None);
+                terms.liveness.set_service_failure(None);
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
@@ -99,7 +99,7 @@ impl Terms {
     /// Runs one term: bootstraps the cluster objects, then starts the services.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();
-        let founder = Founder {
+        let founder = BootstrapConfig {
             credentials: credentials.clone(),
             availability: self.availability,
             network: self.network.clone(),
@@ -113,7 +113,7 @@ impl Terms {
             () = cancel.cancelled() => return TermEnd::Cancelled,
             result = tokio::time::timeout(
                 BOOTSTRAP_TIMEOUT,
-                bootstrap::found(&self.store, &founder),
+                bootstrap::ensure_initial_objects(&self.store, &founder),
             ) => result,
         };
         let Ok(result) = result else {
@@ -129,7 +129,7 @@ impl Terms {
                     new_cluster = is_new,
                     "leadership term started"
                 );
-                if let Err(error) = cluster_is_stored(&self.state_dir) {
+                if let Err(error) = remove_pending_ca_key(&self.state_dir) {
                     tracing::warn!(%error, "failed to remove the pending CA key file");
                 }
             }

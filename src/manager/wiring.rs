@@ -51,7 +51,7 @@ use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::services::watch::WatchService;
-use crate::storage::inspect::state_hash::Fingerprints;
+use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
 
@@ -80,7 +80,7 @@ pub struct Parts {
 pub struct LocalServices<'a> {
     pub rekey: &'a Rekey,
     pub backups: &'a Backups,
-    pub fingerprints: &'a Fingerprints,
+    pub fingerprints: &'a StateHashes,
     pub liveness: &'a Liveness,
     pub diagnostics: &'a Diagnostics,
     pub lookup: &'a LeaderLookup,
@@ -268,7 +268,7 @@ impl MembershipView for RaftMembers {
     }
 
     fn insist_on_removal(&self, raft_id: u64, insist: bool) {
-        self.0.insist_on_removal(raft_id, insist);
+        self.0.set_force_removal(raft_id, insist);
     }
 }
 
@@ -287,9 +287,13 @@ impl Peers for RaftPeers {
         Group::members(&self.member)
     }
 
-    fn ask(&self, member: &control::Member, index: u64) -> BoxFuture<'static, consistency::Answer> {
+    fn request_hash(
+        &self,
+        member: &control::Member,
+        index: u64,
+    ) -> BoxFuture<'static, consistency::MemberState> {
         let (security, addr) = (self.security.clone(), member.addr.clone());
-        Box::pin(consistency::ask(security, addr, index))
+        Box::pin(consistency::request_hash(security, addr, index))
     }
 
     fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
@@ -307,8 +311,8 @@ impl GroupControl for RaftMembers {
         Group::members(&self.0)
     }
 
-    fn is_insisted(&self, raft_id: u64) -> bool {
-        self.0.is_removal_insisted(raft_id)
+    fn is_removal_forced(&self, raft_id: u64) -> bool {
+        self.0.is_removal_forced(raft_id)
     }
 
     fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>> {
@@ -382,7 +386,7 @@ pub(super) fn managers(
         });
         peers.collect()
     };
-    let mut seen = member.book();
+    let mut seen = member.configuration();
     let list = watch::Sender::new(list_of(&seen));
     let receiver = list.subscribe();
     let member = member.clone();
@@ -398,7 +402,7 @@ pub(super) fn managers(
                 _ = member.ended() => return,
                 () = tokio::time::sleep(interval) => {}
             }
-            let book = member.book();
+            let book = member.configuration();
             if !Arc::ptr_eq(&seen, &book) {
                 list.send_replace(list_of(&book));
                 seen = book;

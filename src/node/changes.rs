@@ -10,13 +10,13 @@ use tokio_util::sync::CancellationToken;
 use crate::agent::view::{NodeChange, NodeChanges};
 use crate::api::roles::Role;
 use crate::api::types::NodeRole;
-use crate::identity::enroll::renewal::RenewNow;
+use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::{RootCa, SecurityConfig};
 
 /// Applies the changes that the agent receives from the managers.
 pub struct ChangeHandler {
     pub security: Arc<SecurityConfig>,
-    pub renew: RenewNow,
+    pub renew: RenewalTrigger,
 }
 
 impl ChangeHandler {
@@ -64,10 +64,10 @@ impl ChangeHandler {
             return;
         };
         if desired == self.security.current().role() {
-            self.renew.expect_nothing();
+            self.renew.clear_expected_role();
         } else if self.renew.expected() != Some(desired) {
             tracing::info!(role = desired.unit(), "desired role changed");
-            self.renew.expect(desired);
+            self.renew.expect_role(desired);
         }
     }
 
@@ -77,7 +77,7 @@ impl ChangeHandler {
         if current.root().roots_pem() == roots {
             return;
         }
-        let root = RootCa::trusting(roots, self.security.clock().now());
+        let root = RootCa::from_roots(roots, self.security.clock().now());
         let result = root.map_err(|error| error.to_string()).and_then(|root| {
             self.security
                 .replace_root(root)

@@ -23,7 +23,7 @@ use super::error::NodeError;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
-use crate::identity::enroll::renewal::{RenewNow, Renewal};
+use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::connect_control;
 use crate::manager::{Manager, ManagerConfig, ManagerError};
 use crate::raft::membership::start_mode::StartError;
@@ -70,9 +70,9 @@ pub struct Supervisor {
     pub state_dir: Arc<StateDir>,
     pub security: Arc<SecurityConfig>,
     pub remotes: SharedRemotes,
-    pub renew: RenewNow,
+    pub renew: RenewalTrigger,
     /// The outcome of certificate renewals.
-    pub renewals: watch::Receiver<Renewal>,
+    pub renewals: watch::Receiver<RenewalStatus>,
     /// Publishes the running manager.
     pub running: watch::Sender<Option<RunningManager>>,
     pub cancel: CancellationToken,
@@ -103,7 +103,7 @@ impl Supervisor {
                 quarantine::create(&state_dir, Kind::Raft)?;
             }
             if key_file.dek().is_some() {
-                key_file.release().map_err(NodeError::DataKey)?;
+                key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
             }
             Ok(quarantine::erase_superseded(&state_dir)?)
         })

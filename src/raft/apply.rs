@@ -471,7 +471,7 @@ impl Machine for StoreMachine {
     }
 
     fn finish_install(&mut self) -> Result<(), DiskError> {
-        self.store.forget_installation().map_err(disk_error)
+        self.store.finish_install().map_err(disk_error)
     }
 }
 

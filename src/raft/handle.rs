@@ -221,8 +221,7 @@ impl Handle {
     }
 
     /// Returns the latest committed configuration.
-    //@ configuration
-    pub fn book(&self) -> Arc<Members> {
+    pub fn configuration(&self) -> Arc<Members> {
         self.shared.members.load_full()
     }
 
@@ -304,9 +303,8 @@ impl Handle {
 
     /// Sets whether removing this member skips the quorum check, for the rest of this leader's
     /// term. The last voter can never be removed.
-    //@ set_force_removal
-    pub fn insist_on_removal(&self, raft_id: u64, force: bool) {
-        let members = self.book();
+    pub fn set_force_removal(&self, raft_id: u64, force: bool) {
+        let members = self.configuration();
         let mut forced = self.shared.forced_removals.lock();
         if force {
             forced.insert(raft_id);
@@ -317,8 +315,7 @@ impl Handle {
     }
 
     /// Returns whether removing this member skips the quorum check.
-    //@ is_removal_forced
-    pub fn is_removal_insisted(&self, raft_id: u64) -> bool {
+    pub fn is_removal_forced(&self, raft_id: u64) -> bool {
         self.shared.forced_removals.lock().contains(&raft_id)
     }
 
@@ -343,8 +340,7 @@ impl Handle {
     }
 
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
-    //@ detect_stalls
-    pub async fn watch_turns(&self) {
+    pub async fn detect_stalls(&self) {
         loop {
             tokio::time::sleep(self.shared.election_timeout).await;
             // Holding the lock keeps the raft thread from starting an iteration in between.

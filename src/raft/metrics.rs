@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use prometheus::IntCounter;
 
-use crate::storage::metrics::{Spans, registered};
+use crate::storage::metrics::{LatencyHistogram, registered};
 
 /// The number of terms in which this member saw a leader.
 pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
@@ -15,7 +15,7 @@ pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
 });
 
 /// The latency of log writes.
-pub static LOG_WRITES: Spans = LazyLock::new(|| {
+pub static LOG_WRITES: LatencyHistogram = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_raft_log_write_seconds",
         "Latency of raft log writes, including fsync"

@@ -49,6 +49,6 @@ pub use membership::recovery::{ForceError, ForcePlan};
 pub use membership::survivors::{PlanError, RecoveryPlan, Survivor};
 pub use membership::{QuorumStatus, Shortage, check_removal, quorum};
 pub use node::start::start;
-pub use node::watchdog::HAND_OVER_PAUSE;
+pub use node::watchdog::TRANSFER_BACKOFF;
 pub use transport::handshake::HEALTH_SERVICE;
 pub use transport::{NoPeers, Outbox, Transport};

@@ -145,7 +145,7 @@ impl LogStore for RaftLog {
     }
 
     fn mark(&mut self) -> Result<(), DiskError> {
-        Ok(RaftLog::mark(self)?)
+        Ok(RaftLog::update_watermark(self)?)
     }
 
     fn close(&mut self) -> Result<(), DiskError> {

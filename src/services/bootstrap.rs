@@ -1,7 +1,7 @@
 //! The initial objects of a cluster: the cluster object with its network keys, the first manager's
 //! node and the ingress network.
 //!
-//! Every leader runs [`found`] at the start of its term. It creates the missing objects in one
+//! Every leader runs [`ensure_initial_objects`] at the start of its term. It creates the missing objects in one
 //! transaction. Its failure ends the term.
 
 use std::sync::Arc;
@@ -33,8 +33,7 @@ const SNAPSHOT_INTERVAL: u64 = 10_000;
 const SLOW_FOLLOWER_ENTRIES: u64 = 500;
 
 /// The settings of a new cluster.
-//@ BootstrapConfig
-pub struct Founder {
+pub struct BootstrapConfig {
     /// This node's credentials, which include the CA key on the first manager.
     pub credentials: Arc<Credentials>,
     pub availability: Availability,
@@ -49,8 +48,7 @@ pub struct Founder {
 
 /// An error creating the initial objects.
 #[derive(Debug, thiserror::Error)]
-//@ BootstrapError
-pub enum FoundingError {
+pub enum BootstrapError {
     #[error("cannot create the initial cluster objects: {0}")]
     Store(#[from] StoreError),
     #[error("cannot generate join tokens: {0}")]
@@ -68,14 +66,15 @@ pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError
 
 /// Creates the cluster object and this node if missing, and the ingress network of a new cluster.
 /// Returns whether the cluster is new.
-//@ ensure_initial_objects
-pub async fn found(store: &Store, config: &Founder) -> Result<bool, FoundingError> {
-    store.update(|tx| config.found(tx)).await
+pub async fn ensure_initial_objects(
+    store: &Store,
+    config: &BootstrapConfig,
+) -> Result<bool, BootstrapError> {
+    store.update(|tx| config.apply(tx)).await
 }
 
-impl Founder {
-    //@ apply
-    fn found(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
+impl BootstrapConfig {
+    fn apply(&self, tx: &mut Tx) -> Result<bool, BootstrapError> {
         let is_new = self.ensure_cluster(tx)?;
         if is_new {
             tx.create(ingress_network(&self.network))?;
@@ -85,7 +84,7 @@ impl Founder {
         Ok(is_new)
     }
 
-    fn ensure_cluster(&self, tx: &mut Tx) -> Result<bool, FoundingError> {
+    fn ensure_cluster(&self, tx: &mut Tx) -> Result<bool, BootstrapError> {
         let existing = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
         if let Some(cluster) = existing.first() {
             let mut cluster = Cluster::clone(cluster);
@@ -144,7 +143,7 @@ impl Founder {
         }
     }
 
-    fn root_ca(&self) -> Result<RootCa, FoundingError> {
+    fn root_ca(&self) -> Result<RootCa, BootstrapError> {
         let root = self.credentials.root();
         let token =
             || JoinToken::generate(root.digest(), false).map(|token| token.as_str().to_owned());
@@ -166,7 +165,7 @@ impl Founder {
 
     /// Creates this node with the manager role already set. Otherwise a renewal before the role
     /// manager's first pass would issue a worker certificate.
-    fn ensure_node(&self, tx: &mut Tx) -> Result<(), FoundingError> {
+    fn ensure_node(&self, tx: &mut Tx) -> Result<(), BootstrapError> {
         let node_id = self.credentials.node_id();
         if tx.get::<Node>(node_id)?.is_some() {
             return Ok(());
@@ -264,7 +263,7 @@ mod tests {
         let cluster = TestCluster::new();
         let store = TestStore::new();
         let key = UnlockKey::generate().unwrap();
-        let config = |node_id: &str| Founder {
+        let config = |node_id: &str| BootstrapConfig {
             credentials: cluster.node(node_id, Role::Manager).security.current(),
             availability: Availability::Active,
             network: Default::default(),
@@ -273,7 +272,11 @@ mod tests {
             ca_passphrases: Arc::default(),
             unlock_key: Some(key.clone()),
         };
-        assert!(found(&store.store(), &config("first")).await.unwrap());
+        assert!(
+            ensure_initial_objects(&store.store(), &config("first"))
+                .await
+                .unwrap()
+        );
         let applied = store.store().applied();
         let objects = || {
             let read = store.store().view(|tx| -> Result<_, StoreError> {
@@ -294,10 +297,18 @@ mod tests {
         assert_eq!(autolock::current(&clusters[0]), Some(key.clone()));
 
         // A later term changes nothing, except that another leader adds its own node.
-        assert!(!found(&store.store(), &config("first")).await.unwrap());
+        assert!(
+            !ensure_initial_objects(&store.store(), &config("first"))
+                .await
+                .unwrap()
+        );
         assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
         assert_eq!(store.store().applied(), applied);
-        assert!(!found(&store.store(), &config("second")).await.unwrap());
+        assert!(
+            !ensure_initial_objects(&store.store(), &config("second"))
+                .await
+                .unwrap()
+        );
         let (clusters_now, networks_now, nodes) = objects();
         assert_eq!((clusters_now, networks_now), (clusters, networks));
         assert_eq!(nodes.len(), 2);

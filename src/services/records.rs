@@ -14,8 +14,7 @@ use crate::storage::{By, StoreError, Tx};
 const PREFIX: &str = "swarmmanager.";
 
 /// Returns whether a resource kind is reserved for internal records.
-//@ is_reserved
-pub fn is_ours(kind: &str) -> bool {
+pub fn is_reserved(kind: &str) -> bool {
     kind.starts_with(PREFIX)
 }
 
@@ -75,8 +74,7 @@ pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
 }
 
 /// Deletes the record with this ID, if one of this kind exists.
-//@ delete
-pub fn forget<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+pub fn delete<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Resource>(id)? {
         Some(resource) if resource.kind == R::KIND => tx.delete::<Resource>(id),
         _ => Ok(()),

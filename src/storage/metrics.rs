@@ -6,11 +6,10 @@ use std::time::Duration;
 use prometheus::Histogram;
 
 /// A latency histogram, or `None` if registration failed.
-//@ LatencyHistogram
-pub type Spans = LazyLock<Option<Histogram>>;
+pub type LatencyHistogram = LazyLock<Option<Histogram>>;
 
 /// Latency of transactions that wrote at least one change.
-pub static TRANSACTIONS: Spans = LazyLock::new(|| {
+pub static TRANSACTIONS: LatencyHistogram = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_store_write_tx_latency_seconds",
         "Time from the start of a transaction until it is committed and applied locally"
@@ -25,7 +24,7 @@ pub fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
 }
 
 /// Records one duration.
-pub fn observe(histogram: &Spans, duration: Duration) {
+pub fn observe(histogram: &LatencyHistogram, duration: Duration) {
     if let Some(histogram) = &**histogram {
         histogram.observe(duration.as_secs_f64());
     }

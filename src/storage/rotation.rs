@@ -134,8 +134,7 @@ pub struct RotationProgress {
     /// Objects in the store when the scan began. Excludes auxiliary records.
     pub rows_total: u64,
     /// Rows that cannot be decrypted.
-    //@ corrupt
-    pub damaged: u64,
+    pub corrupt: u64,
     /// The names and errors of the first few corrupt rows.
     pub corrupt_objects: Vec<String>,
 }
@@ -437,7 +436,7 @@ fn reseal_range(
 fn record_corruption(key: &[u8], error: &SealError, progress: &mut RotationProgress) {
     let description = format!("{}: {error}", rows::describe(key));
     tracing::error!(record = %description, "cannot reseal record; {}", rows::ADVICE);
-    progress.damaged += 1;
+    progress.corrupt += 1;
     if progress.corrupt_objects.len() < LISTED_CORRUPT_MAX {
         progress.corrupt_objects.push(description);
     }

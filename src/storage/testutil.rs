@@ -97,8 +97,7 @@ impl TestStore {
     }
 
     /// Returns the number of read-only or failed transactions waiting on pending ones.
-    //@ dependents
-    pub fn followers(&self) -> usize {
+    pub fn dependents(&self) -> usize {
         self.store.inner.pipeline.lock().dependents()
     }
 

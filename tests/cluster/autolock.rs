@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::HealthCheckRequest;
 use swarm_manager::api::types::health_client::HealthClient;
-use swarm_manager::identity::{DekHeaders, Kek, KeyText, UnlockKey};
+use swarm_manager::identity::{DekHeaders, Kek, ParsedKeyFile, UnlockKey};
 
 /// The error that a locked manager returns for any request.
 const LOCKED: &str = "node is locked, and needs a valid unlock key";
@@ -20,19 +20,19 @@ fn key_file(node: &Swarmd) -> String {
 }
 
 fn is_locked(node: &Swarmd) -> bool {
-    KeyText::parse(key_file(node).as_bytes())
+    ParsedKeyFile::parse(key_file(node).as_bytes())
         .expect("a key")
         .is_locked()
 }
 
 fn opens(node: &Swarmd, key: &UnlockKey) -> bool {
-    let text = KeyText::parse(key_file(node).as_bytes()).expect("a key");
-    text.is_locked() && text.fitting(std::slice::from_ref(key)).is_ok()
+    let text = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
+    text.is_locked() && text.find_kek(std::slice::from_ref(key)).is_ok()
 }
 
 fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
     let kek = Kek::new(key.map_or(&[], |key| key.as_bytes()), 0);
-    let text = KeyText::parse(key_file(node).as_bytes()).expect("a key");
+    let text = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
     text.deks(&kek).expect("data keys")
 }
 
@@ -392,8 +392,8 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let aside = aside.expect("a directory").next().expect("a node");
     let aside = aside.expect("an entry").path();
     let text = std::fs::read(aside.join("certificates/swarm-node.key")).expect("its key");
-    let text = KeyText::parse(&text).expect("a key");
-    assert!(text.fitting(std::slice::from_ref(&key)).is_ok());
+    let text = ParsedKeyFile::parse(&text).expect("a key");
+    assert!(text.find_kek(std::slice::from_ref(&key)).is_ok());
     assert!(aside.join("raft/db").is_dir());
 }
 

@@ -11,7 +11,7 @@ use swarm_manager::identity::enroll::start::certificates_dir;
 use swarm_manager::identity::pki::issue::NodeNames;
 use swarm_manager::identity::pki::pem;
 use swarm_manager::identity::pki::private_key::PrivateKey;
-use swarm_manager::identity::tls::connect::{Address, PeerName, Protection, connect};
+use swarm_manager::identity::tls::connect::{Address, PeerName, TransportSecurity, connect};
 use swarm_manager::identity::{Kek, KeyFile, RootCa, tls};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;

@@ -40,7 +40,7 @@ fn stopped(dir: &Path, kek: Option<&[u8]>) {
         member.create();
     }
     member.append();
-    member.engines.log.mark().expect("a mark");
+    member.engines.log.update_watermark().expect("a mark");
 }
 
 fn backup_in(directory: &Path) -> PathBuf {

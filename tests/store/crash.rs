@@ -48,7 +48,7 @@ fn writing_child() {
                 .compact(index - COMPACT_EVERY / 2)
                 .expect("a compaction");
             member.engines.log.purge().expect("a purge");
-            member.engines.log.mark().expect("a mark");
+            member.engines.log.update_watermark().expect("a mark");
         }
     }
 }

@@ -42,7 +42,7 @@ fn stopped(dir: &Path, last: u64, kek: Option<&[u8]>) {
         member.create();
     }
     member.append();
-    member.engines.log.mark().expect("a mark");
+    member.engines.log.update_watermark().expect("a mark");
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
     };
     member.store.apply(vec![entry]).expect("an apply");
     while member.create() < entries {}
-    member.engines.log.mark().expect("a mark");
+    member.engines.log.update_watermark().expect("a mark");
 }
 
 #[test]

@@ -219,7 +219,7 @@ fn rotation_survives_a_crash_at_every_step() {
         if parts.0.deks().rotation_due() {
             let done = rotate_with_writer(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
             let done = done.expect("rotation succeeds");
-            assert_eq!((done.phase, done.damaged), (Phase::Done, 0));
+            assert_eq!((done.phase, done.corrupt), (Phase::Done, 0));
             last = parts.2.applied();
         }
         check_services(&parts.2, last, &context);

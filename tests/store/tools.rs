@@ -98,7 +98,7 @@ pub fn stopped(dir: &Path, applied: u64, kek: Option<&[u8]>) {
         ),
     ];
     log.append(&entries, Some(&state)).expect("an append");
-    log.mark().expect("a mark");
+    log.update_watermark().expect("a mark");
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn append_request(dir: &Path, ring: &DekRing, request: InternalRaftRequest) {
     let data = request.encode_to_vec();
     let log = &mut member.engines.log;
     let index = crate::member::append_request(log, data.clone()).expect("an append");
-    log.mark().expect("a mark");
+    log.update_watermark().expect("a mark");
     apply_to(&member.store, index, data);
 }
 

@@ -32,7 +32,7 @@ fn member(dir: &Path) -> DekRing {
     for _ in 0..50 {
         member.create();
     }
-    member.engines.log.mark().expect("a mark");
+    member.engines.log.update_watermark().expect("a mark");
     ring
 }
 
@@ -194,7 +194,7 @@ fn misplaced_row_is_reported() {
         let mut changes = db.changes();
         changes.put(ColumnFamily::Obj, &rows[1].0, &rows[2].1);
         changes.commit_synced().expect("a write");
-        member.engines.log.mark().expect("a mark");
+        member.engines.log.update_watermark().expect("a mark");
         ring
     };
     let found = verify(temp.path(), &ring).expect("a verification");

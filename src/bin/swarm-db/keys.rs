@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use zeroize::Zeroizing;
 
 use swarm_manager::cli::unlock::{self, UnlockArgs};
-use swarm_manager::identity::{Kek, KeyFile, KeyText, UnlockKey};
+use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use swarm_manager::storage::EngineOptions;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::inspect::Inspection;
@@ -80,10 +80,10 @@ fn keys_in(
     valid: &str,
     keys: &[UnlockKey],
 ) -> anyhow::Result<NodeKeys> {
-    let Some(text) = KeyText::parse(content) else {
+    let Some(text) = ParsedKeyFile::parse(content) else {
         bail!("{name} is not a node key; if this is a sealed backup, restore it first");
     };
-    let kek = text.fitting(keys).with_context(|| {
+    let kek = text.find_kek(keys).with_context(|| {
         let hint = match keys {
             [] => "the node is locked; give the unlock key with --unlock-key-file",
             _ => "the unlock key is wrong",

@@ -92,7 +92,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Ok(list.end()?)
     })?;
     // raft-engine silently truncates a log at corruption, so check for that separately.
-    if let Some(damage) = inspection.log_damage()? {
+    if let Some(damage) = inspection.log_corruption()? {
         eprintln!("later entries are missing: {damage}");
         readable = false;
     }

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 use swarm_manager::agent::key::WorkerKey;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
-use swarm_manager::identity::{Kek, KeyFile, KeyText, RootCa, UnlockKey, tls};
+use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
 /// Checks the certificate chain, the keys and the manager list, and that the raft data belongs to
@@ -19,9 +19,9 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
     let key = Zeroizing::new(fs::read(
         KeyFile::new(&certificates, Kek::default()).key_path(),
     )?);
-    let kek = KeyText::parse(&key)
+    let kek = ParsedKeyFile::parse(&key)
         .context("invalid node key")?
-        .fitting(keys)?;
+        .find_kek(keys)?;
     let key_file = KeyFile::new(&certificates, kek.clone());
 
     let invalid = |path: &std::path::Path| {
@@ -32,7 +32,7 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
     };
     let root_path = tls::root_path(&certificates);
     let roots = fs::read(&root_path).with_context(|| invalid(&root_path))?;
-    let root = RootCa::trusting(&roots, time::system()).with_context(|| invalid(&root_path))?;
+    let root = RootCa::from_roots(&roots, time::system()).with_context(|| invalid(&root_path))?;
     let path = key_file.certificate_path();
     let pair = key_file.peek().with_context(|| invalid(&path))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.

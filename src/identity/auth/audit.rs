@@ -40,8 +40,13 @@ impl Default for Audit {
 
 impl Audit {
     /// Logs a denied call, subject to the rate limits.
-    //@ log_denied
-    pub fn refused(&self, path: &str, connection: &Connection, headers: &HeaderMap, reason: &str) {
+    pub fn log_denied(
+        &self,
+        path: &str,
+        connection: &Connection,
+        headers: &HeaderMap,
+        reason: &str,
+    ) {
         let address = connection.remote_addr.map(|address| address.ip());
         let subject = connection.subject.as_deref();
         let node_id = subject.map_or("", |subject| &subject.node_id);

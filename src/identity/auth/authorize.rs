@@ -77,7 +77,7 @@ impl Authorizer {
             && status.code() == Code::PermissionDenied
         {
             let reason = status.message();
-            self.audit.refused(path, connection, headers, reason);
+            self.audit.log_denied(path, connection, headers, reason);
         }
         result
     }

@@ -23,8 +23,7 @@ const REDIRECT: HeaderName = HeaderName::from_static("redirect");
 const KEYS: [HeaderName; 6] = [CERT, CERT_CN, CERT_ORG, CERT_OU, REMOTE_ADDR, REDIRECT];
 
 /// Prefix of the error for a request that would be forwarded twice.
-//@ REDIRECT_ERROR_PREFIX
-pub const REDIRECT_REFUSAL: &str = "more than one redirect to leader from:";
+pub const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
 
 /// The original caller, as a forwarding manager describes it. Blank for an anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -79,7 +78,7 @@ pub fn prepare(headers: &mut HeaderMap, connection: &Connection) -> Result<(), S
             .filter_map(|hop| hop.to_str().ok())
             .collect();
         return Err(Status::resource_exhausted(format!(
-            "{REDIRECT_REFUSAL} {}",
+            "{REDIRECT_ERROR_PREFIX} {}",
             hops.join(" ")
         )));
     }

@@ -35,17 +35,16 @@ use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::pki::issue::{self, IssueError};
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
 use crate::identity::pki::root_ca::{RootCa, RootCaError};
-use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, Protection};
+use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, TransportSecurity};
 use crate::identity::tls::{self, SecurityConfig, TlsError};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Attempts for each step of a join or renewal.
 const ATTEMPTS: u32 = 5;
 /// Delay between the attempts of a joining node.
-//@ JOIN_RETRY_DELAY
-pub const JOIN_PAUSE: Duration = Duration::from_secs(2);
+pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY: ConstantBuilder = ConstantBuilder::new()
-    .with_delay(JOIN_PAUSE)
+    .with_delay(JOIN_RETRY_DELAY)
     .with_max_times(ATTEMPTS as usize - 1);
 /// Backoff between certificate status polls.
 const POLL: Backoff = Backoff {
@@ -89,8 +88,7 @@ pub enum JoinError {
         role: Role,
     },
     #[error("issued certificate does not match the node key")]
-    //@ KeyMismatch
-    ForeignKey,
+    KeyMismatch,
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
@@ -153,8 +151,7 @@ impl Backoff {
     }
 
     /// Returns a random delay below [`Self::ceiling`].
-    //@ delay
-    pub fn wait(&self, failures: u32) -> Duration {
+    pub fn delay(&self, failures: u32) -> Duration {
         self.ceiling(failures)
             .mul_f64(rand::rng().random_range(0.0..1.0))
     }
@@ -179,7 +176,7 @@ async fn download_root_once(
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
     let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let protection = Protection::unverified(clock)?;
+    let protection = TransportSecurity::unverified(clock)?;
     let channel = connect::connect(&address, protection).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     let roots = request_root(&address, channel).await?;
@@ -189,7 +186,7 @@ async fn download_root_once(
     {
         return Err(JoinError::Fingerprint { expected, found });
     }
-    Ok(RootCa::trusting(&roots, clock.now())?)
+    Ok(RootCa::from_roots(&roots, clock.now())?)
 }
 
 /// The credential that authorizes a certificate request.
@@ -207,8 +204,7 @@ pub enum JoinCredential {
 
 /// A newly issued certificate with its key, and the KEK for its role.
 #[derive(Debug)]
-//@ IssuedCertificate
-pub struct Obtained {
+pub struct IssuedCertificate {
     pub pair: NodePair,
     /// The role in the certificate.
     pub role: Role,
@@ -221,7 +217,7 @@ pub async fn obtain_certificate(
     root: &RootCa,
     credential: &JoinCredential,
     clock: &Clock,
-) -> Result<Obtained, JoinError> {
+) -> Result<IssuedCertificate, JoinError> {
     let key = PrivateKey::generate()?;
     let csr = issue::signing_request(&key)?;
     let certificate_pem = request_certificate(managers, root, credential, &csr, clock).await?;
@@ -230,7 +226,7 @@ pub async fn obtain_certificate(
         .map_err(|error| certificate_error(error, &certificate_pem))?;
     let leaf = verified.leaf().ok_or(JoinError::NoCertificate)?;
     if !leaf.matches_key(&key.public_key_info()?) {
-        return Err(JoinError::ForeignKey);
+        return Err(JoinError::KeyMismatch);
     }
     let subject = leaf.node_subject().map_err(JoinError::Certificate)?;
     let pair = NodePair {
@@ -241,7 +237,7 @@ pub async fn obtain_certificate(
         Some(Role::Manager) => fetch_kek(managers, root, &pair, clock).await?,
         _ => Kek::default(),
     };
-    Ok(Obtained {
+    Ok(IssuedCertificate {
         pair,
         role: subject.role.unwrap_or(Role::Worker),
         kek,
@@ -258,16 +254,15 @@ fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
 }
 
 /// Fetches the cluster's current roots over a connection verified with the known ones.
-//@ fetch_current_root
-pub async fn present_root(
+pub async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
 ) -> Result<RootCa, JoinError> {
     let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let channel = connect::connect(&address, Protection::node(security)).await;
+    let channel = connect::connect(&address, TransportSecurity::node(security)).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     let roots = request_root(&address, channel).await?;
-    Ok(RootCa::trusting(&roots, security.clock().now())?)
+    Ok(RootCa::from_roots(&roots, security.clock().now())?)
 }
 
 async fn request_root(address: &Address, channel: Channel) -> Result<Vec<u8>, JoinError> {
@@ -311,7 +306,7 @@ async fn request_certificate(
         }
         attempt += 1;
         if let JoinCredential::Token { .. } = credential {
-            tokio::time::sleep(JOIN_PAUSE).await;
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
     }
 }
@@ -320,9 +315,9 @@ fn protection_for(
     root: &RootCa,
     credential: &JoinCredential,
     clock: &Clock,
-) -> Result<Protection, JoinError> {
+) -> Result<TransportSecurity, JoinError> {
     Ok(match credential {
-        JoinCredential::Member(security) => Protection::node(security),
+        JoinCredential::Member(security) => TransportSecurity::node(security),
         JoinCredential::Token { .. } => {
             let config = tls::anonymous_client_config(root, clock)?;
             Protection::Tls(Arc::new(config), PeerName::Ca)
@@ -333,7 +328,7 @@ fn protection_for(
 /// An in-flight certificate request.
 struct CertificateRequest<'a> {
     managers: &'a dyn Managers,
-    protection: Protection,
+    protection: TransportSecurity,
     csr: &'a [u8],
 }
 
@@ -405,7 +400,7 @@ impl CertificateRequest<'_> {
     ) -> Result<Vec<u8>, JoinError> {
         let mut polls = 0;
         loop {
-            tokio::time::sleep(POLL.wait(polls)).await;
+            tokio::time::sleep(POLL.delay(polls)).await;
             polls += 1;
             let request = with_timeout(NodeCertificateStatusRequest {
                 node_id: node_id.to_owned(),
@@ -488,15 +483,14 @@ async fn fetch_kek_once(
     };
     let channel = connect::connect(&address, protection).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    match ask_kek(channel, RPC_TIMEOUT).await {
+    match request_kek(channel, RPC_TIMEOUT).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
         response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
     }
 }
 
 /// Requests the manager KEK over `channel`.
-//@ request_kek
-pub async fn ask_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {
+pub async fn request_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {
     let mut request = Request::new(GetUnlockKeyRequest {});
     request.set_timeout(timeout);
     let response = CaClient::new(channel).get_unlock_key(request).await?;

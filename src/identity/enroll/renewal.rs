@@ -15,7 +15,7 @@ use rand::Rng;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::join::{self, Backoff, JoinCredential, JoinError, Managers, Obtained};
+use super::join::{self, Backoff, IssuedCertificate, JoinCredential, JoinError, Managers};
 use crate::api::roles::Role;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::{SecurityConfig, SecurityError};
@@ -48,14 +48,12 @@ pub enum RenewalError {
     #[error("cannot use the new certificate: {0}")]
     Use(#[from] SecurityError),
     #[error("the CA has not issued a {} certificate yet", .0.unit())]
-    //@ RolePending
-    OtherRole(Role),
+    RolePending(Role),
 }
 
 /// The status of a [`Renewer`].
 #[derive(Debug, Clone, Default)]
-//@ RenewalStatus
-pub struct Renewal {
+pub struct RenewalStatus {
     /// Successful renewals since the start.
     pub renewed: u64,
     /// Consecutive failures.
@@ -68,34 +66,31 @@ pub struct Renewal {
 pub struct Renewer {
     security: Arc<SecurityConfig>,
     managers: Arc<dyn Managers>,
-    trigger: RenewNow,
-    outcome: watch::Sender<Renewal>,
+    trigger: RenewalTrigger,
+    outcome: watch::Sender<RenewalStatus>,
 }
 
 /// A handle that requests early renewal. Pending requests are coalesced.
 #[derive(Clone, Debug, Default)]
-//@ RenewalTrigger
-pub struct RenewNow {
+pub struct RenewalTrigger {
     forced: Arc<Notify>,
     expected: Arc<Mutex<Option<Role>>>,
 }
 
-impl RenewNow {
+impl RenewalTrigger {
     pub fn request(&self) {
         self.forced.notify_one();
     }
 
     /// Requests renewals until the certificate has `role`. Idempotent.
-    //@ expect_role
-    pub fn expect(&self, role: Role) {
+    pub fn expect_role(&self, role: Role) {
         if self.expected.lock().replace(role) != Some(role) {
             self.request();
         }
     }
 
-    /// Cancels [`Self::expect`].
-    //@ clear_expected_role
-    pub fn expect_nothing(&self) {
+    /// Cancels [`Self::expect_role`].
+    pub fn clear_expected_role(&self) {
         *self.expected.lock() = None;
     }
 
@@ -118,18 +113,18 @@ impl Renewer {
         Renewer {
             security,
             managers,
-            trigger: RenewNow::default(),
-            outcome: watch::Sender::new(Renewal::default()),
+            trigger: RenewalTrigger::default(),
+            outcome: watch::Sender::new(RenewalStatus::default()),
         }
     }
 
     /// Returns a handle that requests early renewal.
-    pub fn trigger(&self) -> RenewNow {
+    pub fn trigger(&self) -> RenewalTrigger {
         self.trigger.clone()
     }
 
     /// Subscribes to the result of each renewal.
-    pub fn outcome(&self) -> watch::Receiver<Renewal> {
+    pub fn outcome(&self) -> watch::Receiver<RenewalStatus> {
         self.outcome.subscribe()
     }
 
@@ -181,10 +176,10 @@ impl Renewer {
         let failures = outcome.failures;
         if failures > 0 || !self.is_valid() {
             let retry = match outcome.error.as_deref() {
-                Some(RenewalError::OtherRole(_)) => ROLE_RETRY,
+                Some(RenewalError::RolePending(_)) => ROLE_RETRY,
                 _ => RETRY,
             };
-            return now + retry.wait(failures).as_secs() as i64;
+            return now + retry.delay(failures).as_secs() as i64;
         }
         let jitter = rand::rng().random_range(0.0..1.0);
         renewal_time(not_before, not_after, jitter)
@@ -199,7 +194,7 @@ impl Renewer {
             }
             Err(error) => {
                 match &error {
-                    RenewalError::OtherRole(_) => {
+                    RenewalError::RolePending(_) => {
                         tracing::info!(%error, "waiting for role change")
                     }
                     error => tracing::error!(%error, "failed to renew node certificate"),
@@ -215,7 +210,7 @@ impl Renewer {
         let obtained = match self.obtain().await {
             // The root was rotated while this worker was offline. Managers learn it through raft.
             Err(JoinError::UnknownAuthority { role: Role::Worker }) => {
-                let root = join::present_root(&*self.managers, &self.security).await?;
+                let root = join::fetch_current_root(&*self.managers, &self.security).await?;
                 self.security.replace_root(root)?;
                 tracing::info!("updated trusted root certificates");
                 self.obtain().await?
@@ -227,12 +222,12 @@ impl Renewer {
         if let Some(role) = unexpected
             && obtained.role != self.security.current().role()
         {
-            return Err(RenewalError::OtherRole(role));
+            return Err(RenewalError::RolePending(role));
         }
         let mut pair = obtained.pair;
         if obtained.role == Role::Manager {
             let current = self.security.current();
-            pair.certificate_pem = current.with_voucher(&pair.certificate_pem);
+            pair.certificate_pem = current.with_intermediates(&pair.certificate_pem);
         }
         self.security
             .key_file()
@@ -245,7 +240,7 @@ impl Renewer {
             "renewed the node certificate"
         );
         match unexpected {
-            Some(role) => Err(RenewalError::OtherRole(role)),
+            Some(role) => Err(RenewalError::RolePending(role)),
             None => {
                 self.trigger.role_obtained(obtained.role);
                 Ok(())
@@ -253,7 +248,7 @@ impl Renewer {
         }
     }
 
-    async fn obtain(&self) -> Result<Obtained, JoinError> {
+    async fn obtain(&self) -> Result<IssuedCertificate, JoinError> {
         let root = self.security.current().root().clone();
         let credential = JoinCredential::Member(self.security.clone());
         let clock = self.security.clock();
@@ -345,7 +340,7 @@ mod tests {
     struct Fixture {
         clock: Clock,
         managers: Arc<NoManagers>,
-        outcome: watch::Receiver<Renewal>,
+        outcome: watch::Receiver<RenewalStatus>,
         cancel: CancellationToken,
         issued: i64,
         _node: TestNode,
@@ -461,10 +456,10 @@ mod tests {
 
     #[test]
     fn backoff_is_capped_at_one_hour() {
-        assert_eq!(RETRY.wait(0), Duration::ZERO);
+        assert_eq!(RETRY.delay(0), Duration::ZERO);
         for failures in 1..100 {
             let limit = Duration::from_secs(5 + 5 * (1 << (failures - 1).min(10)));
-            assert!(RETRY.wait(failures) < limit.min(RETRY.max));
+            assert!(RETRY.delay(failures) < limit.min(RETRY.max));
         }
     }
 }

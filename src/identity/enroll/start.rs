@@ -2,7 +2,7 @@
 //!
 //! The CA key of a new cluster belongs in the replicated cluster object and is never written in
 //! plaintext. A crash before the first commit would lose it for good, so it is kept in a file
-//! sealed with the node's DEK until [`cluster_is_stored`] is called.
+//! sealed with the node's DEK until [`remove_pending_ca_key`] is called.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -198,8 +198,7 @@ async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartE
 }
 
 /// Removes the sealed copy of the CA key. Call it once the cluster object is durable.
-//@ remove_pending_ca_key
-pub fn cluster_is_stored(state_dir: &Path) -> Result<(), FileError> {
+pub fn remove_pending_ca_key(state_dir: &Path) -> Result<(), FileError> {
     files::remove(&certificates_dir(state_dir).join(PENDING_ROOT_KEY_NAME))
 }
 
@@ -220,7 +219,7 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
         Err(RootCaError::KeyMismatch) => {
             let path = key_path.display();
             tracing::warn!(%path, "ignoring CA key that does not match the root certificate");
-            RootCa::trusting(&roots, clock.now())
+            RootCa::from_roots(&roots, clock.now())
         }
         root => root,
     };
@@ -447,7 +446,7 @@ mod tests {
                 .position(|part| part == key.der.as_slice());
             assert_eq!(position, None, "the CA key is in {}", file.display());
         }
-        cluster_is_stored(&dir).unwrap();
+        remove_pending_ca_key(&dir).unwrap();
         let certificates = certificates_dir(&dir);
         let mut names: Vec<_> = files(&certificates)
             .iter()
@@ -463,7 +462,7 @@ mod tests {
             names,
             ["swarm-node.crt", "swarm-node.key", "swarm-root-ca.crt"]
         );
-        cluster_is_stored(&dir).unwrap();
+        remove_pending_ca_key(&dir).unwrap();
     }
 
     #[tokio::test]
@@ -488,7 +487,7 @@ mod tests {
                 .map(|pair| pair.1.to_vec()),
             key
         );
-        cluster_is_stored(dir.path()).unwrap();
+        remove_pending_ca_key(dir.path()).unwrap();
         let third = start(&dir).await.unwrap();
         assert!(!third.current().root().can_sign());
         assert_eq!(third.current().tls_info(), first.current().tls_info());

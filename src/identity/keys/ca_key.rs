@@ -50,8 +50,7 @@ pub enum CaKeyError {
 #[derive(Debug, thiserror::Error)]
 pub enum PassphraseError {
     #[error("{0} and {0}{FILE_SUFFIX} are both set; use one of them")]
-    //@ BothSet
-    Twice(&'static str),
+    BothSet(&'static str),
     #[error("invalid {variable}{FILE_SUFFIX}: {error}")]
     File {
         variable: &'static str,
@@ -104,7 +103,7 @@ impl Source {
     fn from_env(variable: &'static str) -> Result<Source, PassphraseError> {
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         match (set(variable), set(&format!("{variable}{FILE_SUFFIX}"))) {
-            (Some(_), Some(_)) => Err(PassphraseError::Twice(variable)),
+            (Some(_), Some(_)) => Err(PassphraseError::BothSet(variable)),
             (None, Some(path)) => Ok(Source::File {
                 variable,
                 path: path.into(),

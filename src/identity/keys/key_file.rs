@@ -100,8 +100,7 @@ pub trait KekFollower: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KekChange {
     /// The file was not written.
-    //@ Unchanged
-    Kept,
+    Unchanged,
     /// The file is now encrypted, and the DEK is marked for rotation.
     Locked,
     /// The file was re-encrypted with the new KEK.
@@ -209,7 +208,7 @@ impl KeyFile {
     pub fn read(&self) -> Result<NodePair, KeyFileError> {
         let mut state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
-        if !KeyText::of(&block).is_locked() {
+        if !ParsedKeyFile::of(&block).is_locked() {
             // An unneeded unlock key is ignored.
             state.kek = Kek::default();
         }
@@ -259,7 +258,7 @@ impl KeyFile {
             return Err(KeyFileError::KekConflict(new.version));
         }
         if new.version <= state.kek.version || is_same {
-            return Ok(KekChange::Kept);
+            return Ok(KekChange::Unchanged);
         }
         let change = match (state.kek.key(), new.key()) {
             (None, _) => KekChange::Locked,
@@ -283,8 +282,7 @@ impl KeyFile {
     }
 
     /// Drops the DEKs and decrypts the file after a demotion.
-    //@ clear_manager_keys
-    pub fn release(&self) -> Result<(), KeyFileError> {
+    pub fn clear_manager_keys(&self) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
         let deks = std::mem::take(&mut state.deks);
@@ -350,8 +348,7 @@ impl KeyFile {
 
     /// Runs `f` with writers excluded, passing the DEKs and whether the file is encrypted. `f` may
     /// read the files but must not call methods that take the lock.
-    //@ with_lock
-    pub fn while_unchanged<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
+    pub fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
         let state = self.state.lock();
         f(&state.deks, state.kek.key().is_some())
     }
@@ -487,26 +484,24 @@ fn is_pair(certificate_pem: &[u8], key: &PrivateKey) -> bool {
 }
 
 /// A read-only view of a node key file, for offline tools and locked nodes.
-//@ ParsedKeyFile
-pub struct KeyText {
+pub struct ParsedKeyFile {
     block: Block,
 }
 
 /// The error returned when none of the given unlock keys opens the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("node is locked, and needs a valid unlock key")]
-//@ NoMatchingKey
-pub struct NoKeyFits;
+pub struct NoMatchingKey;
 
-impl KeyText {
+impl ParsedKeyFile {
     /// Parses a key file. Returns `None` if it has no PEM block.
-    pub fn parse(content: &[u8]) -> Option<KeyText> {
-        pem::first(content).map(|block| KeyText { block })
+    pub fn parse(content: &[u8]) -> Option<ParsedKeyFile> {
+        pem::first(content).map(|block| ParsedKeyFile { block })
     }
 
-    pub(crate) fn of(block: &Block) -> KeyText {
+    pub(crate) fn of(block: &Block) -> ParsedKeyFile {
         let block = block.clone();
-        KeyText { block }
+        ParsedKeyFile { block }
     }
 
     /// Returns whether the private key or the DEKs are encrypted.
@@ -516,8 +511,7 @@ impl KeyText {
     }
 
     /// Returns the first of `keys` that opens the file, or an empty KEK if it is not locked.
-    //@ find_kek
-    pub fn fitting(&self, keys: &[UnlockKey]) -> Result<Kek, NoKeyFits> {
+    pub fn find_kek(&self, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
         let version = self.block.header(KEK_VERSION).map(str::parse);
         let version = version.and_then(Result::ok).unwrap_or_default();
         if !self.is_locked() {
@@ -528,7 +522,7 @@ impl KeyText {
             .find(|kek| {
                 self.deks(kek).is_ok() && key_cipher::decrypt(&self.block, kek.key()).is_ok()
             })
-            .ok_or(NoKeyFits)
+            .ok_or(NoMatchingKey)
     }
 
     /// Decrypts the DEK headers.
@@ -857,21 +851,21 @@ mod tests {
         let dek = file.ensure_dek().unwrap();
         let text = || fs::read(file.key_path()).unwrap();
         for (key, version, expected) in [
-            ("", 3, Some(KekChange::Kept)),
+            ("", 3, Some(KekChange::Unchanged)),
             ("one", 5, Some(KekChange::Locked)),
-            ("one", 5, Some(KekChange::Kept)),
+            ("one", 5, Some(KekChange::Unchanged)),
             ("two", 5, None),
             ("", 5, None),
-            ("two", 4, Some(KekChange::Kept)),
-            ("one", 9, Some(KekChange::Kept)),
+            ("two", 4, Some(KekChange::Unchanged)),
+            ("one", 9, Some(KekChange::Unchanged)),
             ("two", 6, Some(KekChange::Replaced)),
             ("", 7, Some(KekChange::Unlocked)),
-            ("one", 6, Some(KekChange::Kept)),
+            ("one", 6, Some(KekChange::Unchanged)),
         ] {
             let (before, was_due) = (text(), file.deks().needs_rotation);
             let change = file.follow_kek(Kek::new(key.as_bytes(), version)).ok();
             assert_eq!(change, expected, "{key:?} {version}");
-            let unchanged = matches!(change, None | Some(KekChange::Kept));
+            let unchanged = matches!(change, None | Some(KekChange::Unchanged));
             assert_eq!(text() == before, unchanged, "{key:?} {version}");
             // Only a DEK that was stored in plaintext needs rotation.
             let is_due = was_due || change == Some(KekChange::Locked);
@@ -898,7 +892,7 @@ mod tests {
         assert_eq!(fixture.file(Kek::new(b"old", 0)).read().unwrap(), next);
         // A worker is never locked.
         file.ensure_dek().unwrap();
-        file.release().unwrap();
+        file.clear_manager_keys().unwrap();
         let released = fixture.file(Kek::default());
         assert_eq!(released.read().unwrap(), next);
         assert_eq!((released.dek(), released.kek()), (None, Kek::default()));

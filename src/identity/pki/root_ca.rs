@@ -34,8 +34,7 @@ pub enum RootCaError {
     #[error("invalid intermediate chain: {0}")]
     Intermediates(CertError),
     #[error("must provide both a signing key and a signing cert, or neither")]
-    //@ IncompleteSigner
-    HalfSigner,
+    IncompleteSigner,
     #[error("no valid signing CA certificates found")]
     NoSigningCertificate,
     #[error("error while validating signing CA certificate against roots and intermediates: {0}")]
@@ -119,8 +118,7 @@ impl RootCa {
     }
 
     /// Creates a CA that can verify but not sign.
-    //@ from_roots
-    pub fn trusting(roots_pem: &[u8], now: SystemTime) -> Result<RootCa, RootCaError> {
+    pub fn from_roots(roots_pem: &[u8], now: SystemTime) -> Result<RootCa, RootCaError> {
         let parts = RootCaParts {
             roots: roots_pem,
             ..RootCaParts::default()
@@ -307,7 +305,7 @@ fn check_signer(
     now: SystemTime,
 ) -> Result<Signer, RootCaError> {
     if certificate_pem.is_empty() || key_pem.is_empty() {
-        return Err(RootCaError::HalfSigner);
+        return Err(RootCaError::IncompleteSigner);
     }
     let mut certificates = Certificate::parse_bundle(certificate_pem)
         .map_err(|_| RootCaError::NoSigningCertificate)?;
@@ -566,7 +564,7 @@ mod tests {
         let one = RootCa::generate(now()).unwrap();
         let two = RootCa::generate(now()).unwrap();
         let both = [one.roots_pem(), two.roots_pem()].concat();
-        let together = RootCa::trusting(&both, now()).unwrap();
+        let together = RootCa::from_roots(&both, now()).unwrap();
         assert_ne!(together.digest(), one.digest());
         assert_eq!(*together.digest(), sha256(&both));
         assert_eq!(together.roots().certificates().len(), 2);
@@ -650,7 +648,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let curve = ["-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-521"];
         let (certificate, _) = openssl_ca(dir.path(), &curve, "400");
-        let error = RootCa::trusting(&certificate, now())
+        let error = RootCa::from_roots(&certificate, now())
             .unwrap_err()
             .to_string();
         assert!(
@@ -665,12 +663,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let weak = ["-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:1024"];
         let (certificate, _) = openssl_ca(dir.path(), &weak, "400");
-        let error = RootCa::trusting(&certificate, now())
+        let error = RootCa::from_roots(&certificate, now())
             .unwrap_err()
             .to_string();
         assert!(error.contains("unsupported RSA key parameters"), "{error}");
         let (certificate, _) = openssl_ca(dir.path(), &["-algorithm", "ed25519"], "400");
-        let error = RootCa::trusting(&certificate, now())
+        let error = RootCa::from_roots(&certificate, now())
             .unwrap_err()
             .to_string();
         assert!(error.contains("unsupported signature algorithm"), "{error}");
@@ -699,7 +697,10 @@ mod tests {
             make(roots, (one_certificate, b"garbage"), now()),
             RootCaError::MalformedKey
         );
-        assert_eq!(make(roots, (b"", one_key), now()), RootCaError::HalfSigner);
+        assert_eq!(
+            make(roots, (b"", one_key), now()),
+            RootCaError::IncompleteSigner
+        );
         assert_eq!(
             make(roots, (b"garbage", one_key), now()),
             RootCaError::NoSigningCertificate

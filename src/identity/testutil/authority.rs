@@ -29,18 +29,15 @@ use crate::identity::pki::private_key::PrivateKey;
 
 /// The server's response behavior.
 #[derive(Clone, Debug, PartialEq)]
-//@ Behavior
-pub enum Mood {
+pub enum Behavior {
     /// Signs the request.
     Signs,
     /// Returns this HTTP status.
     Fails(u16),
     /// Returns this body with status 200.
-    //@ Returns
-    Says(String),
+    Returns(String),
     /// Streams an endless body.
-    //@ StreamsForever
-    Babbles,
+    StreamsForever,
     /// Never responds.
     Hangs,
 }
@@ -54,7 +51,7 @@ pub struct TestAuthority {
 
 struct Shared {
     root: RootCa,
-    behavior: Mutex<Mood>,
+    behavior: Mutex<Behavior>,
     requests: Mutex<Vec<Value>>,
 }
 
@@ -90,7 +87,7 @@ impl TestAuthority {
         }
     }
 
-    pub fn set(&self, behavior: Mood) {
+    pub fn set(&self, behavior: Behavior) {
         *self.shared.behavior.lock() = behavior;
     }
 
@@ -162,8 +159,8 @@ async fn handle(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
             let code = StatusCode::from_u16(code).unwrap();
             (code, "out of order").into_response()
         }
-        Mood::Says(text) => text.into_response(),
-        Mood::Babbles => {
+        Mood::Returns(text) => text.into_response(),
+        Mood::StreamsForever => {
             let chunk = || Ok::<_, io::Error>(Bytes::from_static(&[b' '; 4096]));
             Body::from_stream(futures::stream::repeat_with(chunk)).into_response()
         }

@@ -88,21 +88,20 @@ impl PeerName {
 
 /// The transport security of a connection.
 #[derive(Clone, Debug)]
-//@ TransportSecurity
-pub enum Protection {
+pub enum TransportSecurity {
     /// No TLS, for the local control socket.
     Plain,
     Tls(Arc<ClientConfig>, PeerName),
 }
 
-impl Protection {
+impl TransportSecurity {
     /// Returns mutual TLS with this node's credentials.
-    pub fn node(security: &SecurityConfig) -> Protection {
+    pub fn node(security: &SecurityConfig) -> TransportSecurity {
         Protection::Tls(security.client_config(), PeerName::Manager)
     }
 
     /// Returns TLS without server verification, for root downloads and Engine control sockets.
-    pub fn unverified(clock: &Clock) -> Result<Protection, TlsError> {
+    pub fn unverified(clock: &Clock) -> Result<TransportSecurity, TlsError> {
         let config = tls::unverified_client_config(clock)?;
         Ok(Protection::Tls(Arc::new(config), PeerName::Manager))
     }
@@ -144,7 +143,10 @@ impl ConnectError {
 }
 
 /// Connects to `address`.
-pub async fn connect(address: &Address, protection: Protection) -> Result<Channel, ConnectError> {
+pub async fn connect(
+    address: &Address,
+    protection: TransportSecurity,
+) -> Result<Channel, ConnectError> {
     let dialer = dialer(address.clone(), protection.clone());
     endpoint(&protection)
         .connect_with_connector(dialer)
@@ -153,7 +155,7 @@ pub async fn connect(address: &Address, protection: Protection) -> Result<Channe
 }
 
 /// Returns a channel that connects on first use.
-pub fn connect_lazy(address: &Address, protection: Protection) -> Channel {
+pub fn connect_lazy(address: &Address, protection: TransportSecurity) -> Channel {
     let dialer = dialer(address.clone(), protection.clone());
     endpoint(&protection).connect_with_connector_lazy(dialer)
 }
@@ -163,7 +165,7 @@ pub async fn connect_manager(
     security: &SecurityConfig,
     address: &str,
 ) -> Result<Channel, ConnectError> {
-    connect(&Address::tcp(address), Protection::node(security)).await
+    connect(&Address::tcp(address), TransportSecurity::node(security)).await
 }
 
 /// Connects like [`connect_manager`] and calls `closed` whenever a connection ends. That is the
@@ -173,7 +175,7 @@ pub async fn connect_watched(
     address: &str,
     closed: OnClose,
 ) -> Result<Channel, ConnectError> {
-    let (address, protection) = (Address::tcp(address), Protection::node(security));
+    let (address, protection) = (Address::tcp(address), TransportSecurity::node(security));
     let dialer = dialer(address.clone(), protection.clone());
     let watched = dialer.map_response(move |io: DialedIo| {
         let inner = io.into_inner();
@@ -198,7 +200,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
 /// Builds the endpoint. Servers ignore the authority, and the scheme is `http` because the dialer
 /// adds TLS.
-fn endpoint(protection: &Protection) -> Endpoint {
+fn endpoint(protection: &TransportSecurity) -> Endpoint {
     let origin = match protection {
         Protection::Tls(_, PeerName::Ca) => "http://swarm-ca",
         _ => "http://swarm-manager",
@@ -256,7 +258,7 @@ impl AsyncWrite for Watched {
 
 fn dialer(
     address: Address,
-    protection: Protection,
+    protection: TransportSecurity,
 ) -> impl tower::Service<
     http::Uri,
     Response = DialedIo,
@@ -275,7 +277,7 @@ fn dialer(
     })
 }
 
-async fn dial(address: Address, protection: Protection) -> io::Result<DialedIo> {
+async fn dial(address: Address, protection: TransportSecurity) -> io::Result<DialedIo> {
     let stream: Box<dyn Io> = match address {
         Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, protection).await?,
         Address::Tcp(address) => {
@@ -288,7 +290,10 @@ async fn dial(address: Address, protection: Protection) -> io::Result<DialedIo> 
     Ok(TokioIo::new(stream))
 }
 
-async fn wrap_tls(stream: impl Io + 'static, protection: Protection) -> io::Result<Box<dyn Io>> {
+async fn wrap_tls(
+    stream: impl Io + 'static,
+    protection: TransportSecurity,
+) -> io::Result<Box<dyn Io>> {
     match protection {
         Protection::Plain => Ok(Box::new(stream)),
         Protection::Tls(config, name) => {
@@ -447,7 +452,7 @@ mod tests {
         let clock = Clock::system();
         let address = Address::tcp(&address);
         for refused in [false, true] {
-            let protection = Protection::unverified(&clock).unwrap();
+            let protection = TransportSecurity::unverified(&clock).unwrap();
             let error = connect(&address, protection).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
             // The first connection was closed during the handshake.

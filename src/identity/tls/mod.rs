@@ -311,8 +311,7 @@ pub(super) fn node_client_config(
 }
 
 /// Builds a client configuration that verifies an external CA's host name against `roots`.
-//@ external_ca_client_config
-pub(super) fn outside_client_config(
+pub(super) fn external_ca_client_config(
     credentials: Arc<ArcSwap<Credentials>>,
     roots: &Roots,
     clock: &Clock,
@@ -460,8 +459,7 @@ impl Credentials {
 
     /// Appends the current intermediates to a renewed PEM certificate that has the same issuer but
     /// lacks them. Nodes that missed the end of a root rotation can then still verify this node.
-    //@ with_intermediates
-    pub fn with_voucher(&self, renewed_pem: &[u8]) -> Vec<u8> {
+    pub fn with_intermediates(&self, renewed_pem: &[u8]) -> Vec<u8> {
         let mut bundle = pem::normalize_bundle(renewed_pem);
         if let Ok([leaf]) = Certificate::parse_bundle(&bundle).as_deref()
             && let Some(issuer) = self.verified.bundle.get(1)
@@ -592,9 +590,11 @@ impl SecurityConfig {
     }
 
     /// Returns a TLS configuration for dialing an external CA with these roots.
-    //@ external_ca_client_config
-    pub fn outside_client_config(&self, roots: &Roots) -> Result<rustls::ClientConfig, TlsError> {
-        outside_client_config(self.current.clone(), roots, &self.clock)
+    pub fn external_ca_client_config(
+        &self,
+        roots: &Roots,
+    ) -> Result<rustls::ClientConfig, TlsError> {
+        external_ca_client_config(self.current.clone(), roots, &self.clock)
     }
 
     /// Persists and switches to new roots. Fails if they do not verify the node certificate.

@@ -18,7 +18,7 @@ async fn subscribers_see_replacements() {
     // Another root, under which the certificate still verifies.
     let other = TestCluster::new();
     let both = [cluster.root.roots_pem(), other.root.roots_pem()].concat();
-    let both = RootCa::trusting(&both, node.security.clock().now()).unwrap();
+    let both = RootCa::from_roots(&both, node.security.clock().now()).unwrap();
     node.security.replace_root(both.clone()).unwrap();
     changes.changed().await.unwrap();
     let now = changes.borrow_and_update().clone();

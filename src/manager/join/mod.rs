@@ -23,7 +23,7 @@ use crate::api::types::{
     StreamRaftMessageResponse,
 };
 use crate::identity::auth::authorize::Authorizer;
-use crate::identity::enroll::join::{JoinStage, ask_kek};
+use crate::identity::enroll::join::{JoinStage, request_kek};
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
@@ -151,7 +151,7 @@ pub async fn join(
         rounds,
     );
     let result = stopping.run_until_cancelled(request).await;
-    server::end(stub, &stop, STUB_SHUTDOWN_TIMEOUT).await;
+    server::shutdown(stub, &stop, STUB_SHUTDOWN_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
 }
 
@@ -166,7 +166,7 @@ pub async fn update_address(
 ) -> Result<(), JoinGroupError> {
     let addr = advertise.to_string();
     loop {
-        let book = member.book();
+        let book = member.configuration();
         let own = book.member(member.raft_id()).cloned();
         match own {
             Some(own) if own.addr == addr => return Ok(()),
@@ -382,7 +382,7 @@ async fn request_unlock_key(
     address: &str,
 ) -> Result<Kek, JoinGroupError> {
     let channel = connect_manager(security, address).await?;
-    let kek = ask_kek(channel, JOIN_TIMEOUT).await;
+    let kek = request_kek(channel, JOIN_TIMEOUT).await;
     kek.map_err(|status| JoinGroupError::UnlockKey {
         address: address.to_owned(),
         status: Box::new(status),

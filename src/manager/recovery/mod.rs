@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::error::ManagerError;
 use crate::api::types::{Node, RaftMember};
-use crate::identity::{Kek, KeyFile, KeyText, UnlockKey};
+use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::FORCED_MARKER;
@@ -49,7 +49,7 @@ pub fn preview(
     let ring = data_keys(&dir, keys)?;
     let engines = ReadOnlyEngines::open(&dir, &ring, &EngineOptions::default())?;
     let (log, db) = (engines.log?, engines.db?);
-    let applied = engines.verdict?.index;
+    let applied = engines.status?.index;
     let store = Store::open(db)?;
     let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
     let hostname = |member: &RaftMember| -> Option<String> {
@@ -92,14 +92,14 @@ fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError
 pub(super) fn read_node_key(
     dir: &StateDir,
     keys: &[UnlockKey],
-) -> Result<(KeyText, Kek), ManagerError> {
+) -> Result<(ParsedKeyFile, Kek), ManagerError> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
     let key_error = |reason: String| ManagerError::Key(format!("{}: {reason}", path.display()));
     let content = std::fs::read(&path).map(Zeroizing::new);
     let content = content.map_err(|error| key_error(error.to_string()))?;
-    let text = KeyText::parse(&content);
+    let text = ParsedKeyFile::parse(&content);
     let text = text.ok_or_else(|| key_error("invalid node key".to_owned()))?;
-    let kek = text.fitting(keys);
+    let kek = text.find_kek(keys);
     let kek = kek.map_err(|error| key_error(format!("{error}; give it with --unlock-key-file")))?;
     Ok((text, kek))
 }

@@ -235,7 +235,7 @@ mod tests {
             &entries,
         )
         .unwrap();
-        log.mark().unwrap();
+        log.update_watermark().unwrap();
         log
     }
 

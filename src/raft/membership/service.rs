@@ -222,7 +222,7 @@ impl MembershipService {
 
     /// Returns the members with this node ID; normally at most one.
     fn known(&self, node_id: &str) -> Vec<RaftMember> {
-        let book = self.member.book();
+        let book = self.member.configuration();
         let known = book.members().filter(|member| member.node_id == node_id);
         known.cloned().collect()
     }
@@ -331,7 +331,7 @@ impl RaftMembership for MembershipService {
             status: None,
         };
         let JoinPlan { raft_id, changes } = plan_join(
-            &self.member.book(),
+            &self.member.configuration(),
             &before.members,
             joiner,
             found.last_index,
@@ -359,7 +359,7 @@ impl RaftMembership for MembershipService {
         );
         Ok(Response::new(JoinResponse {
             raft_id,
-            members: self.member.book().members().cloned().collect(),
+            members: self.member.configuration().members().cloned().collect(),
             ..Default::default()
         }))
     }

@@ -5,7 +5,7 @@
 //! applied later. Reads continue in both cases, and a leader transfers leadership.
 
 use super::inbox::{Progress, Restriction};
-use super::watchdog::HAND_OVER_PAUSE;
+use super::watchdog::TRANSFER_BACKOFF;
 use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -142,7 +142,7 @@ impl DiskSpace {
     pub fn should_transfer_leadership(&mut self, now: Instant) -> bool {
         let is_due = now >= self.next_transfer && self.restriction().is_some();
         if is_due {
-            self.next_transfer = now + HAND_OVER_PAUSE;
+            self.next_transfer = now + TRANSFER_BACKOFF;
         }
         is_due
     }

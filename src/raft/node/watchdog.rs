@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 /// The minimum interval between leadership transfers caused by a local fault, which the next leader
 /// may share.
-//@ TRANSFER_BACKOFF
-pub const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
+pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather
 /// than timed, so that a pause of the whole process is not mistaken for a stall.
@@ -78,7 +77,7 @@ impl ApplyWatchdog {
         self.wedged = now.duration_since(self.last_progress) >= self.threshold;
         let is_due = self.wedged && can_transfer && now >= self.next_transfer;
         if is_due {
-            self.next_transfer = now + HAND_OVER_PAUSE;
+            self.next_transfer = now + TRANSFER_BACKOFF;
         }
         is_due
     }

@@ -243,7 +243,7 @@ fn stalled_leader_steps_down() {
     block_on(async {
         let over = leadership.wait_for(|now| now.term().is_none());
         tokio::select! {
-            () = leader.member.watch_turns() => {}
+            () = leader.member.detect_stalls() => {}
             over = over => drop(over.unwrap()),
         }
     });

@@ -7,7 +7,7 @@ use crate::raft::error::RaftError;
 use crate::raft::metrics::LEADERS;
 
 fn ids(member: &Handle) -> Vec<u64> {
-    member.book().voters().collect()
+    member.configuration().voters().collect()
 }
 
 /// Waits until all members have these voters.
@@ -77,7 +77,7 @@ fn removal_requires_a_remaining_quorum() {
     let mut rest = vec![own, others[1]];
     rest.sort_unstable();
     wait_members(&lab, &rest);
-    assert!(leader.book().is_removed(others[0]));
+    assert!(leader.configuration().is_removed(others[0]));
 
     // The leader removes itself, and the last member takes over.
     block_on(leader.remove_member(own)).unwrap();
@@ -101,8 +101,8 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     let (leader, _, _) = lab.leader(|_| true);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader.raft_id()).collect();
     let left = lab.crash(others[0]);
-    leader.insist_on_removal(others[1], true);
-    assert!(leader.is_removal_insisted(others[1]));
+    leader.set_force_removal(others[1], true);
+    assert!(leader.is_removal_forced(others[1]));
     block_on(leader.remove_member(others[1])).unwrap();
     assert_eq!(ids(&leader).len(), 2);
     lab.restart(others[0], left, true);
@@ -115,7 +115,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
 
     let lab = Lab::of(1, 7);
     let (leader, _, _) = lab.leader(|_| true);
-    leader.insist_on_removal(leader.raft_id(), true);
+    leader.set_force_removal(leader.raft_id(), true);
     let refused = block_on(leader.remove_member(leader.raft_id()));
     assert_eq!(refused, Err(RaftError::CannotRemoveMember));
     lab.stop();
@@ -142,7 +142,10 @@ fn learner_is_promoted_after_catching_up() {
     let (marker, _) = lab.write("moved");
     for subject in lab.subjects.values() {
         subject.machine.wait_for(&marker);
-        assert_eq!(subject.member.book().member(4).unwrap().addr, "10.9.9.9:1");
+        assert_eq!(
+            subject.member.configuration().member(4).unwrap().addr,
+            "10.9.9.9:1"
+        );
     }
     let old = leader.raft_id();
     block_on(leader.transfer_leadership()).unwrap();

@@ -488,7 +488,7 @@ async fn addresses_and_membership() {
     let refused = membership.join(removed).await.unwrap_err();
     assert!(refused.metadata().contains_key(METADATA_NO_RETRY));
     assert!(refused.message().contains("it was removed"), "{refused}");
-    assert_eq!(served.subject.member.book().len(), 1);
+    assert_eq!(served.subject.member.configuration().len(), 1);
 
     let missing = membership
         .leave(LeaveRequest { node: None })

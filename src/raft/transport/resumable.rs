@@ -110,7 +110,7 @@ impl Sender<'_> {
             let member = self.shared.member.get().filter(|member| {
                 member.is_member()
                     && member.status().term == self.term
-                    && !member.book().is_removed(self.peer)
+                    && !member.configuration().is_removed(self.peer)
             });
             let member =
                 member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))?;

@@ -93,7 +93,7 @@ impl RaftRpc {
         let caller = Caller::of(request)?;
         let hello = Hello::of(request)?.unwrap_or_default();
         self.directory
-            .accept(&self.member.book(), &hello, &caller.node_id)?;
+            .accept(&self.member.configuration(), &hello, &caller.node_id)?;
         Ok(caller)
     }
 
@@ -178,7 +178,7 @@ impl RaftRpc {
         let Some(message) = message else {
             return Ok(());
         };
-        let members = self.member.book();
+        let members = self.member.configuration();
         let from = message.from();
         if members.is_removed(from) {
             return Err(Status::not_found(RaftError::MemberRemoved.to_string()));
@@ -271,7 +271,7 @@ impl RaftRpc {
                 && let Some(incoming) = &self.incoming
                 && let Some(first) = chunk.message.as_ref().filter(|m| is_snapshot(m))
             {
-                let members = self.member.book();
+                let members = self.member.configuration();
                 if self.reason_to_drop(&members, caller, first).is_some() {
                     return Ok(without_data(first));
                 }
@@ -336,7 +336,7 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|_| Status::internal("receiving a snapshot was interrupted"))?
         .map_err(|error| match error {
             SnapshotError::Full => Status::resource_exhausted(error.to_string()),
-            SnapshotError::Damaged(_) => Status::invalid_argument(error.to_string()),
+            SnapshotError::Corrupt(_) => Status::invalid_argument(error.to_string()),
             _ => Status::internal(error.to_string()),
         })
 }
@@ -394,7 +394,7 @@ impl Raft for RaftRpc {
             return Err(plain(RaftError::NoRaftMember));
         }
         let raft_id = request.into_inner().raft_id;
-        match self.member.book().member(raft_id) {
+        match self.member.configuration().member(raft_id) {
             Some(member) => Ok(Response::new(ResolveAddressResponse {
                 addr: member.addr.clone(),
             })),
@@ -457,7 +457,9 @@ impl Peer for PeerService {
             capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::of(&request)? {
                 let node_id = Caller::of(&request)?.node_id;
-                let accepted = raft.directory.accept(&raft.member.book(), &hello, &node_id);
+                let accepted =
+                    raft.directory
+                        .accept(&raft.member.configuration(), &hello, &node_id);
                 capabilities.caller_removed = accepted == Err(Rejection::Removed);
             }
         }
@@ -475,7 +477,7 @@ impl Peer for PeerService {
         let chunk = request.into_inner();
         let message = chunk.message.clone().filter(is_snapshot);
         let message = message.ok_or_else(|| chunk_status(ChunkError::NotSnapshot))?;
-        if let Some(reason) = raft.reason_to_drop(&raft.member.book(), &caller, &message) {
+        if let Some(reason) = raft.reason_to_drop(&raft.member.configuration(), &caller, &message) {
             return Err(Status::aborted(reason));
         }
         let complete = chunk.last.then_some(message);

@@ -28,7 +28,7 @@ use crate::services::control::Member;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
-use crate::storage::inspect::state_hash::{Fingerprints, StateHash};
+use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
 /// Delay before a term's first check. It avoids the busy start of the term but still reports a
 /// corrupt predecessor promptly.
@@ -47,16 +47,14 @@ pub trait Peers: Send + Sync + 'static {
     /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
     /// Requests a member's state hash at `index`.
-    //@ request_hash
-    fn ask(&self, member: &Member, index: u64) -> BoxFuture<'static, Answer>;
+    fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState>;
     /// Transfers leadership. Completes when another leader is known.
     fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
 /// The state reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-//@ MemberState
-pub enum Answer {
+pub enum MemberState {
     Hash(StateHash),
     /// The member cannot read its objects.
     Corrupt(String),
@@ -85,7 +83,7 @@ impl Comparison {
     }
 
     /// Compares the states of all members.
-    pub fn of<'a>(states: impl IntoIterator<Item = &'a Answer>) -> Comparison {
+    pub fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
         let (mut members, mut corrupt) = (0, false);
         let mut counts = BTreeMap::<StateHash, usize>::new();
         for state in states {
@@ -111,7 +109,7 @@ impl Comparison {
     }
 
     /// Returns whether `state` is known to differ from the majority.
-    fn contradicts(self, state: &Answer) -> bool {
+    fn contradicts(self, state: &MemberState) -> bool {
         match (self, state) {
             (Comparison::Different(majority), Answer::Hash(held)) => *held != majority,
             (Comparison::Different(_), Answer::Corrupt(_)) => true,
@@ -124,12 +122,12 @@ impl Comparison {
 #[derive(Clone)]
 pub struct ConsistencyCheck {
     group: Arc<dyn Peers>,
-    own: Fingerprints,
+    own: StateHashes,
     report: Arc<watch::Sender<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
-    pub fn new(group: Arc<dyn Peers>, own: Fingerprints) -> ConsistencyCheck {
+    pub fn new(group: Arc<dyn Peers>, own: StateHashes) -> ConsistencyCheck {
         ConsistencyCheck {
             group,
             own,
@@ -153,15 +151,17 @@ impl ConsistencyCheck {
             return Ok(true);
         }
         let before = store.applied();
-        store.mark().map_err(|error| error.to_string())?;
+        store
+            .propose_hash_marker()
+            .map_err(|error| error.to_string())?;
         let own = self.own.after(before, READ_TIMEOUT).await;
         let own = own.ok_or("timed out hashing the local state")?;
         let found = &own;
         let requests = members.iter().map(|member| async move {
             if member.raft_id != self.group.raft_id() {
-                return self.group.ask(member, found.index).await;
+                return self.group.request_hash(member, found.index).await;
             }
-            match &found.fingerprint {
+            match &found.hash {
                 Ok(fingerprint) => Answer::Hash(*fingerprint),
                 Err(error) => Answer::Corrupt(error.clone()),
             }
@@ -226,7 +226,7 @@ impl LeaderService for ConsistencyCheck {
 fn report(
     index: u64,
     comparison: Comparison,
-    by_member: &[(&Member, &Answer)],
+    by_member: &[(&Member, &MemberState)],
 ) -> ConsistencyReport {
     let members = by_member.iter().map(|(member, state)| {
         let (fingerprint, error) = match state {
@@ -250,7 +250,7 @@ fn report(
 }
 
 fn update_metric(differ: bool) {
-    if let Ok(metrics) = Metrics::of_process() {
+    if let Ok(metrics) = Metrics::global() {
         metrics.states_differ.set(differ.into());
     }
 }
@@ -297,7 +297,7 @@ impl Consistency for ConsistencyCheck {
         let found = self.own.at(index, READ_TIMEOUT).await;
         let found =
             found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
-        Ok(Response::new(match found.fingerprint {
+        Ok(Response::new(match found.hash {
             Ok(fingerprint) => FingerprintResponse {
                 fingerprint: fingerprint.0.to_vec(),
                 error: String::new(),
@@ -311,8 +311,7 @@ impl Consistency for ConsistencyCheck {
 }
 
 /// Requests the state hash at `index` from the manager at `addr`.
-//@ request_hash
-pub async fn ask(security: Arc<SecurityConfig>, addr: String, index: u64) -> Answer {
+pub async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u64) -> MemberState {
     let request = async {
         let channel = connect_manager(&security, &addr).await;
         let channel = channel.map_err(|error| error.to_string())?;
@@ -327,7 +326,7 @@ pub async fn ask(security: Arc<SecurityConfig>, addr: String, index: u64) -> Ans
     member_state(response.unwrap_or_else(|_| Err("request timed out".to_owned())))
 }
 
-fn member_state(result: Result<FingerprintResponse, String>) -> Answer {
+fn member_state(result: Result<FingerprintResponse, String>) -> MemberState {
     let response = match result {
         Ok(response) => response,
         Err(error) => return Answer::Unknown(error),
@@ -352,12 +351,12 @@ mod tests {
     use crate::identity::auth::authorize::Authorizer;
     use crate::identity::testutil::TestCluster;
     use crate::services::server::{bind_remote, serve};
-    use crate::storage::inspect::state_hash::FingerprintTaker;
+    use crate::storage::inspect::state_hash::StateHasher;
     use crate::storage::inspect::state_hash::tests::overwrite;
     use crate::storage::testutil::TestStore;
     use crate::storage::{CommittedEntry, Payload, StoreError};
 
-    fn hash(number: u8) -> Answer {
+    fn hash(number: u8) -> MemberState {
         Answer::Hash(StateHash([number; 32]))
     }
 
@@ -392,13 +391,13 @@ mod tests {
     /// One manager's state.
     struct Replica {
         store: TestStore,
-        own: Fingerprints,
-        taker: FingerprintTaker,
+        own: StateHashes,
+        taker: StateHasher,
     }
 
     impl Replica {
         fn new(store: TestStore) -> Replica {
-            let (own, taker) = Fingerprints::start(&store);
+            let (own, taker) = StateHashes::start(&store);
             Replica { store, own, taker }
         }
     }
@@ -485,7 +484,7 @@ mod tests {
         }
 
         /// Calls the gRPC handler directly.
-        fn ask(&self, member: &Member, index: u64) -> BoxFuture<'static, Answer> {
+        fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState> {
             self.0.follow();
             let own = self.0.replicas[member.raft_id as usize - 1].own.clone();
             let server = ConsistencyCheck::new(Arc::new(Shared(self.0.clone())), own);
@@ -552,7 +551,7 @@ mod tests {
         );
         check.compare(&group.replicas[0].store).await.unwrap();
         let index = check.report().unwrap().index;
-        let found = check.own.newest().unwrap().fingerprint.unwrap();
+        let found = check.own.newest().unwrap().hash.unwrap();
 
         let cluster = TestCluster::new();
         let node = cluster.node("answers", Role::Manager);
@@ -573,13 +572,13 @@ mod tests {
         let manager = cluster.node("asks", Role::Manager).security;
         let worker = cluster.node("works", Role::Worker).security;
         assert_eq!(
-            ask(manager.clone(), addr.clone(), index).await,
+            request_hash(manager.clone(), addr.clone(), index).await,
             Answer::Hash(found)
         );
         // A past index without a marker.
-        let unmarked = ask(manager, addr.clone(), index - 1).await;
+        let unmarked = request_hash(manager, addr.clone(), index - 1).await;
         assert!(matches!(unmarked, Answer::Unknown(_)), "{unmarked:?}");
-        let denied = ask(worker, addr, index).await;
+        let denied = request_hash(worker, addr, index).await;
         assert!(matches!(denied, Answer::Unknown(_)), "{denied:?}");
         stop.cancel();
         serving.await.unwrap().unwrap();

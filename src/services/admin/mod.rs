@@ -34,7 +34,9 @@ use crate::api::admin::{
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::raft::{Handle, MemberView};
-use crate::storage::backup::{BackupError, Label, Listed, Manifest, Passphrase, Seen};
+use crate::storage::backup::{
+    BackupError, BackupStatus, Label, ListedBackup, Manifest, Passphrase,
+};
 use crate::storage::rotation::RotationProgress;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
@@ -240,8 +242,8 @@ fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> Backu
 }
 
 /// Converts a backup directory entry to its API form. Also used for offline listing.
-pub fn listed_info(listed: &Listed) -> BackupInfo {
-    let (state, reason) = match &listed.seen {
+pub fn listed_info(listed: &ListedBackup) -> BackupInfo {
+    let (state, reason) = match &listed.status {
         Seen::Complete { label, manifest } => {
             return backup_info(&listed.path, label, manifest.as_deref());
         }
@@ -253,7 +255,7 @@ pub fn listed_info(listed: &Listed) -> BackupInfo {
         state: state.to_owned(),
         reason,
         node_id: listed.name.node_id.clone(),
-        created_unix_seconds: listed.name.begun.unix_timestamp(),
+        created_unix_seconds: listed.name.started_at.unix_timestamp(),
         ..BackupInfo::default()
     }
 }
@@ -362,7 +364,7 @@ impl AdminParts {
 
 fn part(found: Unhealthy) -> UnhealthyPart {
     UnhealthyPart {
-        name: found.part.to_owned(),
+        name: found.component.to_owned(),
         reason: found.reason,
     }
 }
@@ -375,7 +377,7 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
         rows_seen: progress.rows_seen,
         rows_resealed: progress.rows_resealed,
         entries: progress.entries,
-        damaged: progress.damaged,
+        damaged: progress.corrupt,
         corrupt_objects: progress.corrupt_objects.clone(),
     }
 }

@@ -55,8 +55,7 @@ impl Attempts {
     }
 
     /// Records an invalid token.
-    //@ record_failure
-    pub fn failed(&mut self, address: Option<IpAddr>, now: Instant) {
+    pub fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {
         let fresh = || Failures {
             first: now,
             count: 0,
@@ -86,14 +85,14 @@ mod tests {
         let guesser = address("192.0.2.1");
         for _ in 0..FAILURES_MAX {
             assert!(attempts.allowed(guesser, start));
-            attempts.failed(guesser, start);
+            attempts.record_failure(guesser, start);
         }
         let almost = start + WINDOW - Duration::from_millis(1);
         assert!(!attempts.allowed(guesser, almost));
         assert!(attempts.allowed(address("192.0.2.2"), almost));
         assert!(attempts.allowed(None, almost));
         assert!(attempts.allowed(guesser, start + WINDOW));
-        attempts.failed(guesser, start + WINDOW);
+        attempts.record_failure(guesser, start + WINDOW);
         assert!(attempts.allowed(guesser, start + WINDOW));
     }
 
@@ -102,8 +101,8 @@ mod tests {
         let start = Instant::now();
         let mut attempts = Attempts::new();
         for host in 0..FAILURES_MAX {
-            attempts.failed(address(&format!("2001:db8::{host:x}")), start);
-            attempts.failed(address(&format!("::ffff:192.0.2.{host}")), start);
+            attempts.record_failure(address(&format!("2001:db8::{host:x}")), start);
+            attempts.record_failure(address(&format!("::ffff:192.0.2.{host}")), start);
         }
         assert!(!attempts.allowed(address("2001:db8::ffff"), start));
         assert!(attempts.allowed(address("2001:db8:0:1::1"), start));

@@ -1,6 +1,6 @@
 //! Validation of CA configuration changes.
 //!
-//! [`decide`] compares the requested configuration with the stored root. The result is no change, a
+//! [`plan_root_change`] compares the requested configuration with the stored root. The result is no change, a
 //! different key for the current root, or a rotation to a new root. It may contact external CAs, so
 //! it runs before the transaction that stores the result, which must check that the cluster object
 //! has not changed meanwhile.
@@ -84,8 +84,7 @@ fn reasons(failures: &[ExternalError]) -> String {
 }
 
 /// Returns the root object that `config` results in, or `None` if it is unchanged.
-//@ plan_root_change
-pub async fn decide(
+pub async fn plan_root_change(
     cluster: &Cluster,
     config: &CaConfig,
     security: &SecurityConfig,
@@ -248,7 +247,7 @@ impl Decision<'_> {
             return Err(unreachable(Vec::new()));
         }
         let authority = external_ca(&[root], urls, self.security).map_err(ChangeError::Desired)?;
-        authority.reach().await.map_err(unreachable)
+        authority.probe().await.map_err(unreachable)
     }
 
     /// Starts a rotation to `root`, replacing any rotation in progress.

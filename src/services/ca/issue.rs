@@ -71,7 +71,7 @@ impl Shared {
             Err(error) => {
                 match &error {
                     AdmissionError::InvalidToken => {
-                        self.attempts.lock().failed(address, Instant::now());
+                        self.attempts.lock().record_failure(address, Instant::now());
                         tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
                     }
                     // The caller knew a real secret, so this does not count as guessing.
@@ -141,7 +141,7 @@ fn admit(
         }
     };
     let spec = NodeSpec {
-        annotations: token.as_ref().map(tokens::Found::annotations),
+        annotations: token.as_ref().map(tokens::ValidToken::annotations),
         desired_role: role as i32,
         membership: Membership::Accepted as i32,
         availability: request.availability,
@@ -172,7 +172,7 @@ fn admit(
             Err(error) => return Err(error.into()),
         }
     }
-    let token = token.map(|token| token.take(tx, &node.id, now_unix_s));
+    let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));
     Ok((node.id, token.transpose()?))
 }
 

@@ -11,14 +11,12 @@ pub struct Progress {
     /// Total number of nodes.
     pub nodes: usize,
     /// Nodes whose certificate is not from the new root. The rotation ends when none remain.
-    //@ pending
-    pub left: Vec<Left>,
+    pub pending: Vec<PendingNode>,
 }
 
 /// A node that has not switched to the new root.
 #[derive(Debug, Clone, PartialEq, Eq)]
-//@ PendingNode
-pub struct Left {
+pub struct PendingNode {
     pub node_id: String,
     pub hostname: String,
     pub reason: String,
@@ -29,32 +27,30 @@ impl Progress {
     pub fn of(cluster: &Cluster, nodes: &[Node]) -> Option<Progress> {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
-        let wanted = Issuer::wanted(root);
+        let wanted = Issuer::desired(root);
         let left = nodes.iter().filter(|node| Issuer::of(node) != wanted);
         Some(Progress {
             nodes: nodes.len(),
-            left: left.map(Left::new).collect(),
+            pending: left.map(PendingNode::new).collect(),
         })
     }
 
-    //@ rotated
-    pub fn gone_over(&self) -> usize {
-        self.nodes - self.left.len()
+    pub fn rotated(&self) -> usize {
+        self.nodes - self.pending.len()
     }
 }
 
 /// Returns whether the node's Engine predates root rotation. Such a node never reports its issuer
 /// and loses access when a rotation ends.
-//@ lacks_rotation_support
-pub fn cannot_follow(node: &Node) -> bool {
+pub fn lacks_rotation_support(node: &Node) -> bool {
     let description = node.description.as_ref();
     description.is_some_and(|description| description.tls_info.is_none())
 }
 
-impl Left {
-    fn new(node: &Node) -> Left {
+impl PendingNode {
+    fn new(node: &Node) -> PendingNode {
         let description = node.description.as_ref();
-        Left {
+        PendingNode {
             node_id: node.id.clone(),
             hostname: description.map_or_else(String::new, |found| found.hostname.clone()),
             reason: reason(node),
@@ -73,7 +69,7 @@ fn reason(node: &Node) -> String {
         let state = state.as_str_name();
         return format!("is {state}; start it, or remove it if it will not come back");
     }
-    if cannot_follow(node) {
+    if lacks_rotation_support(node) {
         return "does not report its certificate issuer: its engine is too old".to_owned();
     }
     let certificate = node.certificate.as_ref();

@@ -16,8 +16,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::signer::{wanted_root, without_tokens};
-use super::tokens::forget_outlived;
+use super::signer::{desired_root, without_tokens};
+use super::tokens::delete_stale;
 use crate::api::types::issuance_status::State;
 use crate::api::types::{Cluster, IssuanceStatus, JoinTokens, Node, RootCa as StoredRoot};
 use crate::identity::pki::cert::Certificate;
@@ -64,9 +64,8 @@ impl Issuer {
     }
 
     /// Returns the issuer that nodes should have, or `None` if its certificate is invalid.
-    //@ desired
-    pub fn wanted(root: &StoredRoot) -> Option<Issuer> {
-        let bundle = Certificate::parse_bundle(wanted_root(root)).ok()?;
+    pub fn desired(root: &StoredRoot) -> Option<Issuer> {
+        let bundle = Certificate::parse_bundle(desired_root(root)).ok()?;
         let root = bundle.first()?;
         Some(Issuer::new(&root.subject, &root.public_key_info))
     }
@@ -153,7 +152,7 @@ impl Rotation {
         {
             return;
         }
-        let Some(issuer) = Issuer::wanted(&root) else {
+        let Some(issuer) = Issuer::desired(&root) else {
             tracing::error!("cannot parse the new root CA; abort the rotation");
             self.target = None;
             return;
@@ -216,7 +215,7 @@ impl Rotation {
 impl Reconciler for Rotation {
     type Work = Work;
     type Outcome = ();
-    const WAITS_OUTSIDE: bool = true;
+    const WAITS_ON_NETWORK: bool = true;
 
     fn name(&self) -> &'static str {
         "root-rotation"
@@ -316,14 +315,13 @@ fn is_idle(node: &Node) -> bool {
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
     let requested = each_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
-        ask_for_certificate(tx, id)
+        request_renewal(tx, id)
     });
     requested.await.map(drop)
 }
 
 /// Asks a node to renew its certificate unless it already is. Returns whether the node exists.
-//@ request_renewal
-pub fn ask_for_certificate(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
+pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(false);
     };
@@ -347,11 +345,11 @@ async fn finish(
         return Ok(());
     };
     // A root that has expired since the rotation began would lock out every node.
-    let next = RootCa::trusting(&next.ca_cert, clock.now()).map_err(|error| {
+    let next = RootCa::from_roots(&next.ca_cert, clock.now()).map_err(|error| {
         tracing::error!(%error, "new root CA is unusable; rotate to another one or abort");
         StoreError::Rule("the new root CA is unusable")
     })?;
-    forget_outlived(&store, &root.ca_cert_hash).await?;
+    delete_stale(&store, &root.ca_cert_hash).await?;
     let finishing = |tx: &mut Tx| finish_in_tx(tx, &cluster_id, &root, &next);
     store.update(finishing).await
 }
@@ -366,7 +364,7 @@ fn finish_in_tx(
     let (Some(stored), Some(next)) = (tx.get::<Cluster>(cluster_id)?, &root.root_rotation) else {
         return Ok(());
     };
-    let desired = Issuer::wanted(root);
+    let desired = Issuer::desired(root);
     if without_tokens(stored.root_ca.as_ref()) != *root
         || tx
             .find::<Node>(By::All)?

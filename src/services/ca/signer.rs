@@ -62,8 +62,7 @@ pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
 }
 
 /// Returns the PEM root that should issue node certificates: the new one during a rotation.
-//@ desired_root
-pub fn wanted_root(root: &StoredRoot) -> &[u8] {
+pub fn desired_root(root: &StoredRoot) -> &[u8] {
     match &root.root_rotation {
         Some(next) => &next.ca_cert,
         None => &root.ca_cert,
@@ -96,11 +95,9 @@ pub struct Signer {
 pub enum SignError {
     /// The request may succeed on retry.
     #[error("{0}")]
-    //@ Transient
-    Later(String),
+    Transient(String),
     #[error("{0}")]
-    //@ Rejected
-    Refused(String),
+    Rejected(String),
 }
 
 impl Signer {
@@ -112,7 +109,7 @@ impl Signer {
             config.node_lifetime,
             now,
         )?;
-        let desired = wanted_root(&config.root);
+        let desired = desired_root(&config.root);
         let urls = external_urls(&config.external, &config.root.ca_cert, desired);
         let external = match urls.is_empty() {
             true => None,
@@ -143,26 +140,26 @@ impl Signer {
                 .root
                 .issue(&request.csr, names, now)
                 .map_err(|error| match error {
-                    RootCaError::NoSigner => SignError::Later(error.to_string()),
-                    error => SignError::Refused(error.to_string()),
+                    RootCaError::NoSigner => SignError::Transient(error.to_string()),
+                    error => SignError::Rejected(error.to_string()),
                 });
         };
         // Reject a malformed CSR locally, where the reason is known.
         let public_key = issue::public_key_of_request(&request.csr)
-            .map_err(|error| SignError::Refused(error.to_string()))?;
+            .map_err(|error| SignError::Rejected(error.to_string()))?;
         let start = Instant::now();
         let issued = external
             .sign(&request.csr, names)
             .await
-            .map_err(|failure| match failure.problem.may_pass() {
-                true => SignError::Later(failure.to_string()),
-                false => SignError::Refused(failure.to_string()),
+            .map_err(|failure| match failure.kind.is_retryable() {
+                true => SignError::Transient(failure.to_string()),
+                false => SignError::Rejected(failure.to_string()),
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
         // The certificate's validity may start after `now`.
         self.check(&bundle, &public_key, names, now + start.elapsed())
             .map_err(|reason| {
-                SignError::Later(format!(
+                SignError::Transient(format!(
                     "external CA issued an invalid certificate for node {}: {reason}; fix \
                      its signing profile",
                     names.node_id

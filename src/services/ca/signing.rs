@@ -22,7 +22,7 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::{Certificate, Cluster, IssuanceStatus, Node, NodeRole};
 use crate::identity::Clock;
 use crate::identity::pki::issue::NodeNames;
-use crate::services::leader::reconcile::{Now, Reconciler, item, read};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_item};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -147,7 +147,7 @@ impl SigningLoop {
 impl Reconciler for SigningLoop {
     type Work = Work;
     type Outcome = Postponed;
-    const WAITS_OUTSIDE: bool = true;
+    const WAITS_ON_NETWORK: bool = true;
 
     fn name(&self) -> &'static str {
         NAME
@@ -290,7 +290,7 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
             (Signed::Done(issued), Some(request)) => {
                 done += 1;
                 let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, issued);
-                item(&mut batch, "store the certificate", &node.id, change).await?;
+                update_item(&mut batch, "store the certificate", &node.id, change).await?;
             }
             (Signed::Later, _) => {
                 postponed.insert(node.id.clone());
@@ -333,11 +333,11 @@ async fn sign_request(request: &Certificate, work: &Work) -> Signed {
     let signing = work.signer.sign(request, names, work.clock.now());
     let (state, err, certificate) = match signing.await {
         Ok(certificate) => (State::Issued, String::new(), certificate),
-        Err(SignError::Later(reason)) => {
+        Err(SignError::Transient(reason)) => {
             tracing::warn!(node_id, reason, "certificate request deferred");
             return Signed::Later;
         }
-        Err(SignError::Refused(err)) => {
+        Err(SignError::Rejected(err)) => {
             tracing::warn!(node_id, reason = err, "certificate request rejected");
             (State::Failed, err, Vec::new())
         }

@@ -57,8 +57,7 @@ pub enum State {
     Expired,
     Revoked,
     /// The root CA has been rotated since the token was created.
-    //@ RootRotated
-    Outlived,
+    RootRotated,
 }
 
 impl State {
@@ -68,7 +67,7 @@ impl State {
         if info.revoked_unix_seconds != 0 {
             State::Revoked
         } else if stored.root != root {
-            State::Outlived
+            State::RootRotated
         } else if now_unix_s >= info.expires_unix_seconds {
             State::Expired
         } else if info.uses_max != 0 && info.uses >= info.uses_max {
@@ -83,7 +82,7 @@ impl State {
             State::Usable => "usable",
             State::UsedUp => "used up",
             State::Expired => "expired",
-            State::Revoked | State::Outlived => "revoked",
+            State::Revoked | State::RootRotated => "revoked",
         }
     }
 
@@ -95,7 +94,7 @@ impl State {
             State::UsedUp => format!("is used up: {} nodes have joined with it", info.uses),
             State::Expired => format!("expired at {}", at(info.expires_unix_seconds)),
             State::Revoked => format!("was revoked at {}", at(info.revoked_unix_seconds)),
-            State::Outlived => "was invalidated by a root CA rotation".to_owned(),
+            State::RootRotated => "was invalidated by a root CA rotation".to_owned(),
         };
         format!("the join token {reason}; create a new one with `swarmctl token create`")
     }
@@ -124,13 +123,12 @@ pub fn root_of(cluster: &Cluster) -> &str {
 }
 
 /// A presented token that is currently valid.
-//@ ValidToken
-pub(super) struct Found {
+pub(super) struct ValidToken {
     resource: Arc<Resource>,
     stored: StoredJoinToken,
 }
 
-impl Found {
+impl ValidToken {
     pub fn role(&self) -> NodeRole {
         match self.info().role.as_str() {
             "manager" => NodeRole::Manager,
@@ -151,8 +149,7 @@ impl Found {
     }
 
     /// Records one use by `node_id` and returns the token's ID.
-    //@ consume
-    pub fn take(
+    pub fn consume(
         mut self,
         tx: &mut Tx,
         node_id: &str,
@@ -179,7 +176,7 @@ pub(super) fn find(
     cluster: &Cluster,
     text: &str,
     now_unix_s: i64,
-) -> Result<Found, AdmissionError> {
+) -> Result<ValidToken, AdmissionError> {
     let token = JoinToken::parse(text).map_err(|_| AdmissionError::InvalidToken)?;
     let digest = token.secret_digest();
     let resource = tx.get::<Resource>(&id_of(&digest))?;
@@ -190,7 +187,7 @@ pub(super) fn find(
         return Err(AdmissionError::InvalidToken);
     };
     match State::of(&stored, root_of(cluster), now_unix_s) {
-        State::Usable => Ok(Found { resource, stored }),
+        State::Usable => Ok(ValidToken { resource, stored }),
         state => {
             let info = stored.token.unwrap_or_default();
             Err(AdmissionError::UnusableToken(state.error_message(&info)))
@@ -199,8 +196,7 @@ pub(super) fn find(
 }
 
 /// Deletes the tokens of earlier roots, so that rotating back to one cannot revive them.
-//@ delete_stale
-pub(super) async fn forget_outlived(store: &Store, root: &str) -> Result<(), StoreError> {
+pub(super) async fn delete_stale(store: &Store, root: &str) -> Result<(), StoreError> {
     let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     let is_stale =
         |resource: &&Arc<Resource>| read(resource).is_none_or(|token| token.root != root);

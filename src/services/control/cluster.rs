@@ -23,7 +23,7 @@ use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
-use crate::services::ca::progress::cannot_follow;
+use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
 use crate::storage::{By, StoreObject as _, Tx};
@@ -95,7 +95,7 @@ impl ControlService {
                 let seen = store.update(look).await?;
                 load_root_ca(&seen)?;
                 let new_root = match seen.version() == version.index && !aborts {
-                    true => change::decide(&seen, &ca_config(&spec), &security).await?,
+                    true => change::plan_root_change(&seen, &ca_config(&spec), &security).await?,
                     false => None,
                 };
                 let begins = begins_rotation(&seen, new_root.as_ref()) && !insists;
@@ -150,7 +150,10 @@ fn begins_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
 /// Refuses a rotation that some nodes could not follow.
 fn check_engines(tx: &Tx) -> ControlResult<()> {
     let nodes = tx.find::<Node>(By::All)?;
-    let old: Vec<&Arc<Node>> = nodes.iter().filter(|node| cannot_follow(node)).collect();
+    let old: Vec<&Arc<Node>> = nodes
+        .iter()
+        .filter(|node| lacks_rotation_support(node))
+        .collect();
     if old.is_empty() {
         return Ok(());
     }
@@ -197,7 +200,7 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<LoadedRootCa> {
         .root_ca
         .as_ref()
         .map_or(&[][..], |root_ca| &root_ca.ca_cert);
-    LoadedRootCa::trusting(stored, time::system()).map_err(|error| {
+    LoadedRootCa::from_roots(stored, time::system()).map_err(|error| {
         ControlError::Internal(format!(
             "the cluster's root certificate cannot be loaded: {error}"
         ))

@@ -116,7 +116,7 @@ impl ControlService {
                 let labels = resource.annotations.as_ref().map(|a| &a.labels);
                 // Reserved kinds are listed only when requested explicitly.
                 let kind_matches = match filters.kind.as_str() {
-                    "" => !records::is_ours(&resource.kind),
+                    "" => !records::is_reserved(&resource.kind),
                     kind => kind == resource.kind,
                 };
                 if kind_matches && labels_match(&filters.labels, labels) {
@@ -196,7 +196,7 @@ fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
 
 /// Rejects a reserved kind or name. Ignores case, as the store does.
 fn reject_reserved(name: &str) -> ControlResult<()> {
-    if records::is_ours(&naming::lower(name)) {
+    if records::is_reserved(&naming::lower(name)) {
         return Err(ControlError::PermissionDenied(format!(
             "{name} is reserved for the manager's own records"
         )));

@@ -112,7 +112,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
 pub fn patience(node: &Node) -> Duration {
     let spec = node.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    time::labelled(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
+    time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 
 /// The shortest period that a node may still go by. It hears of another one only with its next beat.

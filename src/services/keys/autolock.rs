@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::rekey::Rekey;
 use crate::api::roles::Role;
 use crate::api::types::{Cluster, EncryptionKey};
-use crate::identity::enroll::renewal::RenewNow;
+use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::keys::key_file::{KekChange, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKeyError;
 use crate::identity::{Kek, KeyFile, SecurityConfig, UnlockKey};
@@ -29,7 +29,7 @@ pub struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub rekey: Rekey,
-    pub renew: RenewNow,
+    pub renew: RenewalTrigger,
 }
 
 impl Autolock {
@@ -76,7 +76,7 @@ impl Autolock {
         );
         let keys = self.security.key_file().clone();
         match apply_kek(keys, kek).await {
-            Ok(KekChange::Kept) => {}
+            Ok(KekChange::Unchanged) => {}
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
                 self.rekey.wake();
@@ -106,7 +106,7 @@ async fn apply_kek(keys: Arc<KeyFile>, kek: Kek) -> Result<KekChange, KeyFileErr
     match tokio::task::spawn_blocking(move || keys.follow_kek(kek)).await {
         Ok(result) => result,
         // The process is shutting down. The next start applies the key.
-        Err(_) => Ok(KekChange::Kept),
+        Err(_) => Ok(KekChange::Unchanged),
     }
 }
 

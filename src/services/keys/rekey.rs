@@ -148,7 +148,7 @@ impl Shared {
             key = done.key.map(tracing::field::display),
             rows = done.rows_resealed,
             entries = done.entries,
-            corrupt = done.damaged,
+            corrupt = done.corrupt,
             seconds = started.elapsed().as_secs_f32(),
             "data key rotated"
         );

@@ -57,8 +57,7 @@ pub trait Reconciler: Send + 'static {
     /// The result of one pass.
     type Outcome: Send + 'static;
     /// Whether work may wait on other managers or an external CA. Disables stall detection.
-    //@ WAITS_ON_NETWORK
-    const WAITS_OUTSIDE: bool = false;
+    const WAITS_ON_NETWORK: bool = false;
 
     /// Returns a short name for logs.
     fn name(&self) -> &'static str;
@@ -310,7 +309,7 @@ async fn event_loop<R: Reconciler>(
                     Err(failure) => return Ok(LoopExit::Failed(failure)),
                 }
             }
-            () = stalled(&term.store), if in_flight.is_some() && !R::WAITS_OUTSIDE => {
+            () = stalled(&term.store), if in_flight.is_some() && !R::WAITS_ON_NETWORK => {
                 bail!("{}: work is stalled and no entries are being applied", reconciler.name());
             }
             () = sleep_until(due) => {}
@@ -406,8 +405,7 @@ pub async fn read<R: Send + 'static>(
 
 /// Adds one change to a batch. An error specific to the object is logged and yields `Ok(None)`.
 /// Other errors fail the batch.
-//@ update_item
-pub async fn item<R: Send>(
+pub async fn update_item<R: Send>(
     batch: &mut Batch,
     what: &'static str,
     id: &str,
@@ -416,9 +414,8 @@ pub async fn item<R: Send>(
     skip_object_error(batch.update(change).await, what, id)
 }
 
-/// Applies [`item`] to many items with fewer acquisitions of the writer lock.
-//@ update_items
-pub async fn items<I, R>(
+/// Applies [`update_item`] to many items with fewer acquisitions of the writer lock.
+pub async fn update_items<I, R>(
     batch: &mut Batch,
     what: &'static str,
     items: &[I],
@@ -490,7 +487,7 @@ where
     I: AsRef<str> + Send + Sync,
     R: Send,
 {
-    let results = self::items(&mut batch, what, &items, apply).await?;
+    let results = self::update_items(&mut batch, what, &items, apply).await?;
     batch.commit().await?;
     Ok(items.into_iter().zip(results).collect())
 }
@@ -524,7 +521,7 @@ mod tests {
     use tokio::time::Instant;
     use tokio_util::sync::CancellationToken;
 
-    use super::{Now, Reconciler, drive, each_in_batches, item};
+    use super::{Now, Reconciler, drive, each_in_batches, update_item};
     use crate::api::types::{Annotations, Service, ServiceSpec};
     use crate::services::leader::{Ready, Term};
     use crate::storage::testutil::TestStore;
@@ -793,7 +790,7 @@ mod tests {
 
         let mut batch = store.batch();
         store.proposer().refuse(Some(ProposeError::Busy));
-        let created = item(&mut batch, "create a service", "d", |tx| {
+        let created = update_item(&mut batch, "create a service", "d", |tx| {
             tx.create(service("d"))
         })
         .await;

@@ -46,8 +46,7 @@ pub trait GroupControl: Send + Sync + 'static {
     /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
     /// Returns whether an operator has forced the member's removal regardless of quorum.
-    //@ is_removal_forced
-    fn is_insisted(&self, raft_id: u64) -> bool;
+    fn is_removal_forced(&self, raft_id: u64) -> bool;
     /// Removes a member. Completes when the change is applied locally.
     fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>>;
     /// Transfers leadership. Completes when another leader is known.
@@ -104,7 +103,7 @@ impl Reconciler for Roles {
     type Work = Pass;
     /// The nodes to retry.
     type Outcome = Vec<String>;
-    const WAITS_OUTSIDE: bool = true;
+    const WAITS_ON_NETWORK: bool = true;
 
     fn name(&self) -> &'static str {
         NAME
@@ -277,7 +276,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
 /// Removes a member from the raft group. Returns whether it is gone.
 async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
     let id = format!("{raft_id:x}");
-    if !group.is_insisted(raft_id)
+    if !group.is_removal_forced(raft_id)
         && let Err(shortage) = check_removal(members, raft_id)
     {
         tracing::warn!(
@@ -380,7 +379,7 @@ mod tests {
             Some(self.0.members.lock().clone())
         }
 
-        fn is_insisted(&self, _raft_id: u64) -> bool {
+        fn is_removal_forced(&self, _raft_id: u64) -> bool {
             false
         }
 

@@ -16,7 +16,7 @@ use super::start::{self, DelayedStart, Until};
 use super::stop::StopReason;
 use super::task::{self, REMOVE, TaskMaker};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{items, read};
+use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
@@ -86,7 +86,7 @@ async fn remove_ownerless_tasks<F: ServiceMode>(
     for service_id in &pass.pending.removed_services {
         let by = By::ServiceId(service_id.clone());
         let ids = read(store, move |view| ids_of(view, by)).await?;
-        items(
+        update_items(
             &mut batch,
             "mark a removed service's task",
             &ids,
@@ -98,7 +98,7 @@ async fn remove_ownerless_tasks<F: ServiceMode>(
     }
     let ownerless: Vec<&String> = pass.pending.ownerless.iter().collect();
     let what = "clear a task without a service";
-    items(&mut batch, what, &ownerless, |tx, id| {
+    update_items(&mut batch, what, &ownerless, |tx, id| {
         clear_ownerless(tx, id)
     })
     .await?;
@@ -113,7 +113,7 @@ async fn start_tasks<F>(
     let mut batch = store.batch();
     let now = pass.maker.now;
     let ids: Vec<&String> = pass.starts.iter().map(|due| &due.task_id).collect();
-    let blocked = items(&mut batch, "start a task", &ids, |tx, id| {
+    let blocked = update_items(&mut batch, "start a task", &ids, |tx, id| {
         start::try_start(tx, id, now)
     })
     .await?;
@@ -163,7 +163,7 @@ async fn repair_tasks<F: ServiceMode>(
     };
     let mut batch = store.batch();
     let ids: Vec<&String> = pass.pending.tasks.iter().collect();
-    let started = items(&mut batch, "replace a task", &ids, |tx, id| {
+    let started = update_items(&mut batch, "replace a task", &ids, |tx, id| {
         repair_if_needed::<F>(tx, id, &mut context)
     });
     let started = started.await?;

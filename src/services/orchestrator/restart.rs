@@ -104,7 +104,7 @@ fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task
 /// once a task has run for the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let annotations = service.spec.as_ref()?.annotations.as_ref();
-    let longest = time::labelled(annotations, DELAY_MAX_LABEL)?;
+    let longest = time::duration_label(annotations, DELAY_MAX_LABEL)?;
     if !has_exited(task) || task::observed(task) == COMPLETE {
         return None;
     }

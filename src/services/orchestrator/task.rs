@@ -227,7 +227,7 @@ pub fn own_delay(task: &Task) -> Duration {
 
 /// Returns the value of [`DELAY_LABEL`].
 pub fn backoff(task: &Task) -> Option<Duration> {
-    time::labelled(task.annotations.as_ref(), DELAY_LABEL)
+    time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
 }
 
 /// Returns the maximum number of restarts per slot; 0 is unlimited.

@@ -183,7 +183,7 @@ impl Acceptor {
         match established {
             // If tonic has stopped, dropping the stream closes it.
             Ok(stream) => drop(self.established.send(Ok(stream)).await),
-            Err(error) if handshake_error::note(&error, from) => {}
+            Err(error) if handshake_error::record(&error, from) => {}
             Err(error) => tracing::debug!(%from, %error, "handshake failed"),
         }
     }
@@ -226,6 +226,6 @@ impl Acceptor {
 }
 
 fn acquire(quota: &Arc<Quota>, holder: Option<Holder>) -> io::Result<Permit> {
-    let permit = quota.take(holder, 1);
+    let permit = quota.try_acquire(holder, 1);
     permit.ok_or_else(|| io::Error::other("too many open connections"))
 }

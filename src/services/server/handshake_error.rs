@@ -61,12 +61,11 @@ impl Cause {
 }
 
 /// Counts and logs `error` if it is a verification failure, and returns whether it was.
-//@ record
-pub fn note(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
+pub fn record(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
     let Some(cause) = Cause::of(error) else {
         return false;
     };
-    if let Ok(metrics) = Metrics::of_process() {
+    if let Ok(metrics) = Metrics::global() {
         let reason = metrics.join_failures.with_label_values(&[cause.label()]);
         reason.inc();
     }

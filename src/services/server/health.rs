@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_server::{Health, HealthServer};
 use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
-use crate::raft::{HAND_OVER_PAUSE, Handle, wedged_after};
+use crate::raft::{Handle, TRANSFER_BACKOFF, wedged_after};
 use crate::storage::Store;
 
 /// The service name that other managers check.
@@ -39,8 +39,7 @@ pub struct HealthService {
 
 impl HealthService {
     /// Creates a health service that also reflects `liveness`.
-    //@ with_liveness
-    pub fn of(liveness: Liveness) -> HealthService {
+    pub fn with_liveness(liveness: Liveness) -> HealthService {
         HealthService {
             services: Arc::default(),
             liveness: Some(liveness),
@@ -102,8 +101,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An unhealthy component and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unhealthy {
-    //@ component
-    pub part: &'static str,
+    pub component: &'static str,
     pub reason: String,
 }
 
@@ -133,7 +131,7 @@ impl Liveness {
     /// Returns the unhealthy components.
     pub fn unhealthy(&self) -> Vec<Unhealthy> {
         let apply = self.member.status().wedged.then(|| Unhealthy {
-            part: "apply",
+            component: "apply",
             reason:
                 "committed entries are not being applied: the disk or the object store is stalled"
                     .to_owned(),
@@ -146,8 +144,7 @@ impl Liveness {
     }
 
     /// Records or clears a leader service failure.
-    //@ set_service_failure
-    pub fn set_service(&self, failed: Option<Unhealthy>) {
+    pub fn set_service_failure(&self, failed: Option<Unhealthy>) {
         *self.service.lock() = failed;
     }
 
@@ -166,7 +163,7 @@ impl Liveness {
                     continue;
                 }
                 self.report_stuck_writer();
-                if last_transfer.is_none_or(|at| at.elapsed() >= HAND_OVER_PAUSE) {
+                if last_transfer.is_none_or(|at| at.elapsed() >= TRANSFER_BACKOFF) {
                     last_transfer = Some(Instant::now());
                     self.step_down().await;
                 }
@@ -179,7 +176,7 @@ impl Liveness {
 
     fn report_stuck_writer(&self) {
         let held = Unhealthy {
-            part: "store",
+            component: "store",
             reason: "a stuck transaction holds the writer lock".to_owned(),
         };
         let before = self.writer.lock().replace(held);

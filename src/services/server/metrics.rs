@@ -57,8 +57,7 @@ static GLOBAL: Mutex<Option<Arc<Metrics>>> = Mutex::new(None);
 
 impl Metrics {
     /// Returns the process-wide metrics, registering them on first use.
-    //@ global
-    pub fn of_process() -> Result<Arc<Metrics>, prometheus::Error> {
+    pub fn global() -> Result<Arc<Metrics>, prometheus::Error> {
         let mut slot = GLOBAL.lock();
         if let Some(metrics) = &*slot {
             return Ok(metrics.clone());
@@ -154,8 +153,7 @@ impl Metrics {
     }
 
     /// Refreshes object counts and disk usage, and encodes all metrics in the text format.
-    //@ render
-    pub fn page(
+    pub fn render(
         &self,
         store: Option<&Store>,
         state_dir: Option<&Path>,
@@ -220,7 +218,7 @@ async fn scrape(State(shared): State<Shared>) -> Response {
     let running = shared.1.load_full();
     let store = running.as_ref().map(|running| &running.store);
     let state_dir = running.as_ref().map(|running| running.state_dir.as_path());
-    match shared.0.page(store, state_dir) {
+    match shared.0.render(store, state_dir) {
         Ok(page) => {
             let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
             (kind, page).into_response()
@@ -241,7 +239,7 @@ async fn health(State(shared): State<Shared>) -> Response {
     };
     let lines = running.liveness.unhealthy().into_iter();
     let text: String = lines
-        .map(|found| format!("{}: {}\n", found.part, found.reason))
+        .map(|found| format!("{}: {}\n", found.component, found.reason))
         .collect();
     if text.is_empty() {
         "ok\n".into_response()
@@ -277,7 +275,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let metrics = Metrics::register(&Registry::new()).unwrap();
         let state_bytes = || {
-            let page = metrics.page(None, Some(dir.path())).unwrap();
+            let page = metrics.render(None, Some(dir.path())).unwrap();
             let page = String::from_utf8(page).unwrap();
             let mut lines = page.lines();
             let found = lines.find_map(|line| line.strip_prefix("swarm_manager_state_bytes "));

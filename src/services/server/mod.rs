@@ -132,8 +132,7 @@ impl Listener {
 }
 
 /// Stops a server, aborting it after `timeout`.
-//@ shutdown
-pub async fn end(
+pub async fn shutdown(
     serving: JoinHandle<Result<(), ServeError>>,
     stop: &CancellationToken,
     timeout: Duration,

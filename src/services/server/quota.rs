@@ -69,8 +69,7 @@ impl Quota {
     }
 
     /// Acquires `amount` for `holder`, or returns `None` if that would exceed a limit.
-    //@ try_acquire
-    pub fn take(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
+    pub fn try_acquire(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
         let mut permit = Permit {
             quota: self.clone(),
             holder,
@@ -80,8 +79,7 @@ impl Quota {
     }
 
     #[cfg(test)]
-    //@ available
-    pub fn left(&self) -> usize {
+    pub fn available(&self) -> usize {
         self.max - self.usage.lock().total
     }
 }
@@ -150,15 +148,15 @@ mod tests {
     #[test]
     fn caller_is_capped_at_a_quarter() {
         let quota = Quota::new(100);
-        let mut permit = quota.take(anonymous("192.0.2.1"), 20).unwrap();
-        assert!(quota.take(anonymous("192.0.2.1"), 6).is_none());
+        let mut permit = quota.try_acquire(anonymous("192.0.2.1"), 20).unwrap();
+        assert!(quota.try_acquire(anonymous("192.0.2.1"), 6).is_none());
         assert!(permit.grow_to(25) && !permit.grow_to(26));
-        assert!(quota.take(anonymous("192.0.2.1"), 1).is_none());
-        let other = quota.take(anonymous("192.0.2.2"), 25).unwrap();
-        assert_eq!(quota.left(), 50);
+        assert!(quota.try_acquire(anonymous("192.0.2.1"), 1).is_none());
+        let other = quota.try_acquire(anonymous("192.0.2.2"), 25).unwrap();
+        assert_eq!(quota.available(), 50);
         drop(permit);
-        assert_eq!(quota.left(), 75);
-        let again = quota.take(anonymous("192.0.2.1"), 25).unwrap();
+        assert_eq!(quota.available(), 75);
+        let again = quota.try_acquire(anonymous("192.0.2.1"), 25).unwrap();
         drop((other, again));
         assert!(quota.usage.lock().by_holder.is_empty());
     }
@@ -179,10 +177,10 @@ mod tests {
     #[test]
     fn control_socket_has_no_per_caller_cap() {
         let quota = Quota::new(100);
-        let permit = quota.take(None, 99).unwrap();
-        assert!(quota.take(anonymous("192.0.2.1"), 2).is_none());
-        assert!(quota.take(None, 2).is_none());
+        let permit = quota.try_acquire(None, 99).unwrap();
+        assert!(quota.try_acquire(anonymous("192.0.2.1"), 2).is_none());
+        assert!(quota.try_acquire(None, 2).is_none());
         drop(permit);
-        assert_eq!(quota.left(), 100);
+        assert_eq!(quota.available(), 100);
     }
 }

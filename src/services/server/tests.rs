@@ -28,7 +28,7 @@ use crate::api::types::{
     ListNodesRequest,
 };
 use crate::identity::testutil::{TestCluster, TestNode, openssl};
-use crate::identity::tls::connect::{self, Address, Connection, PeerName, Protection};
+use crate::identity::tls::connect::{self, Address, Connection, PeerName, TransportSecurity};
 use crate::identity::tls::{self};
 use crate::identity::{Caller, Clock, NodePair};
 
@@ -164,7 +164,7 @@ const NO_CERTIFICATE: &str = "Permission denied: unauthorized peer role: rpc err
 #[tokio::test]
 async fn anonymous_callers_reach_only_open_methods() {
     let mut server = server().await;
-    let unverified = Protection::unverified(&Clock::system()).unwrap();
+    let unverified = TransportSecurity::unverified(&Clock::system()).unwrap();
     let address = Address::tcp(&server.address);
     let unverified = connect::connect(&address, unverified).await.unwrap();
     for channel in [server.dial_anonymously().await, unverified] {
@@ -244,7 +244,7 @@ async fn foreign_certificates_are_rejected() {
 async fn verification_failures_are_counted() {
     let server = server().await;
     let count = |reason: &str| {
-        let metrics = super::metrics::Metrics::of_process().unwrap();
+        let metrics = super::metrics::Metrics::global().unwrap();
         metrics.join_failures.with_label_values(&[reason]).get()
     };
     const DAY: i64 = 24 * 3600;
@@ -484,7 +484,7 @@ async fn control_socket_accepts_plaintext_and_tls() {
     let mut server = control_server(&path);
     assert_eq!(mode(&path), 0o600);
     assert_eq!(mode(path.parent().unwrap()), 0o700);
-    let unverified = Protection::unverified(&Clock::system()).unwrap();
+    let unverified = TransportSecurity::unverified(&Clock::system()).unwrap();
     for protection in [Protection::Plain, unverified] {
         let address = Address::Unix(path.clone());
         let channel = connect::connect(&address, protection).await.unwrap();

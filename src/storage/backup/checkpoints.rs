@@ -246,7 +246,7 @@ mod tests {
     fn read(path: &Path) -> Vec<String> {
         let dir = StateDir::open_shared(path).unwrap();
         let engines = ReadOnlyEngines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
-        assert!(engines.verdict.is_ok());
+        assert!(engines.status.is_ok());
         let store = Store::open(engines.db.unwrap()).unwrap();
         crate::storage::tests::support::ids::<Service>(&store, crate::storage::By::All)
     }

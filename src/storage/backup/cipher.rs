@@ -264,7 +264,7 @@ mod tests {
             };
             assert!(matches!(
                 Cipher::open(Path::new("b"), &other, &passphrase),
-                Err(BackupError::Damaged { .. })
+                Err(BackupError::Corrupt { .. })
             ));
         }
         assert_eq!(

@@ -44,11 +44,13 @@ pub use cipher::{Passphrase, PassphraseError};
 pub use files::require_reserve;
 pub use manifest::{FileEntry, Label, Manifest, ManifestMember};
 pub use name::{BackupName, PARTIAL_SUFFIX};
-pub use read::{Backup, Listed, Seen, list};
+pub use read::{Backup, BackupStatus, ListedBackup, list};
 pub use restore::{Restored, restore};
 pub use retention::{Claim, Pruned, prune, remove_partials};
 pub(super) use write::read_checkpoint_info;
-pub use write::{Facts, Plan, SmallFile, Written, prepare_directory, read_small_files, write};
+pub use write::{
+    CompletedBackup, Plan, SmallFile, SourceInfo, prepare_directory, read_small_files, write,
+};
 
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
@@ -78,8 +80,7 @@ pub enum BackupError {
          backup ls`",
         path = path.display()
     )]
-    //@ Corrupt
-    Damaged {
+    Corrupt {
         path: PathBuf,
         file: String,
         reason: String,
@@ -146,7 +147,7 @@ impl BackupError {
     }
 
     fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
-        BackupError::Damaged {
+        BackupError::Corrupt {
             path: backup.to_owned(),
             file: file.to_owned(),
             reason: reason.to_string(),

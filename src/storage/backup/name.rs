@@ -22,8 +22,7 @@ const NODE_ID_BYTES_MAX: usize = 64;
 pub struct BackupName {
     pub node_id: String,
     /// The start time, to the millisecond.
-    //@ started_at
-    pub begun: OffsetDateTime,
+    pub started_at: OffsetDateTime,
     /// True if the backup is unfinished.
     pub partial: bool,
 }
@@ -33,7 +32,7 @@ impl BackupName {
     pub fn begin(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
         let name = BackupName {
             node_id: node_id.to_owned(),
-            begun: now.replace_millisecond(now.millisecond()).unwrap_or(now),
+            started_at: now.replace_millisecond(now.millisecond()).unwrap_or(now),
             partial: false,
         };
         if is_node_id(node_id) {
@@ -56,7 +55,7 @@ impl BackupName {
         let begun = PrimitiveDateTime::parse(stamp, STAMP).ok()?.assume_utc();
         is_node_id(node_id).then(|| BackupName {
             node_id: node_id.to_owned(),
-            begun,
+            started_at: begun,
             partial,
         })
     }
@@ -72,7 +71,7 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stamp = self.begun.format(STAMP).map_err(|_| fmt::Error)?;
+        let stamp = self.started_at.format(STAMP).map_err(|_| fmt::Error)?;
         let suffix = if self.partial { PARTIAL_SUFFIX } else { "" };
         write!(f, "{PREFIX}{}-{stamp}{suffix}", self.node_id)
     }

@@ -122,18 +122,15 @@ impl Backup {
 
 /// An entry in a backup listing.
 #[derive(Debug, Clone)]
-//@ ListedBackup
-pub struct Listed {
+pub struct ListedBackup {
     pub path: PathBuf,
     pub name: BackupName,
-    //@ status
-    pub seen: Seen,
+    pub status: BackupStatus,
 }
 
 /// A backup's status, judging by its name and `BACKUP` file.
 #[derive(Debug, Clone)]
-//@ BackupStatus
-pub enum Seen {
+pub enum BackupStatus {
     /// Finished. `manifest` is `None` for a sealed backup.
     Complete {
         label: Box<Label>,
@@ -145,14 +142,14 @@ pub enum Seen {
     Unusable(String),
 }
 
-impl Listed {
+impl ListedBackup {
     pub fn is_complete(&self) -> bool {
-        matches!(self.seen, Seen::Complete { .. })
+        matches!(self.status, Seen::Complete { .. })
     }
 }
 
 /// Lists the backups in a directory, oldest first. Ignores other names and a missing directory.
-pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
+pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other.map_err(BackupError::io("list", directory))?,
@@ -172,11 +169,11 @@ pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
             });
         }
     }
-    names.sort_by(|(a, _), (b, _)| (a.begun, &a.node_id).cmp(&(b.begun, &b.node_id)));
+    names.sort_by(|(a, _), (b, _)| (a.started_at, &a.node_id).cmp(&(b.started_at, &b.node_id)));
     Ok(names
         .into_iter()
-        .map(|(name, path)| Listed {
-            seen: if name.partial {
+        .map(|(name, path)| ListedBackup {
+            status: if name.partial {
                 Seen::Partial
             } else {
                 read_status(&path)
@@ -187,7 +184,7 @@ pub fn list(directory: &Path) -> Result<Vec<Listed>, BackupError> {
         .collect())
 }
 
-fn read_status(path: &Path) -> Seen {
+fn read_status(path: &Path) -> BackupStatus {
     match ManifestFile::read(path) {
         Ok(head) => Seen::Complete {
             manifest: head.plain_manifest().cloned().map(Box::new),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::read::{Listed, list};
+use super::read::{ListedBackup, list};
 use super::{BackupError, PARTIAL_SUFFIX};
 use crate::storage::{files, state_dir};
 
@@ -70,7 +70,12 @@ pub fn prune(
 }
 
 /// Selects the backups to remove, oldest first.
-fn surplus(mut listed: Vec<Listed>, node_id: &str, keep: usize, newest: &Path) -> Vec<PathBuf> {
+fn surplus(
+    mut listed: Vec<ListedBackup>,
+    node_id: &str,
+    keep: usize,
+    newest: &Path,
+) -> Vec<PathBuf> {
     listed.retain(|backup| {
         backup.is_complete() && backup.name.node_id == node_id && backup.path != newest
     });

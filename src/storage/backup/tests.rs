@@ -18,8 +18,8 @@ fn ignore_progress() -> impl FnMut(Progress) -> ControlFlow<()> {
     |_| ControlFlow::Continue(())
 }
 
-fn facts() -> Facts {
-    Facts {
+fn facts() -> SourceInfo {
+    SourceInfo {
         cluster_id: "cluster1".into(),
         node_id: NODE.into(),
         raft_id: 7,
@@ -70,7 +70,7 @@ fn back_up(
     store: &TestStore,
     directory: &Path,
     passphrase: Option<&Passphrase>,
-) -> Result<Written, BackupError> {
+) -> Result<CompletedBackup, BackupError> {
     let staging = tempfile::tempdir().unwrap();
     let copy = staging.path().join("1");
     store.checkpoint(&copy)?;
@@ -79,7 +79,7 @@ fn back_up(
     let plan = Plan {
         directory,
         passphrase,
-        at_work: None,
+        live_state_dir: None,
     };
     write(
         &plan,
@@ -124,7 +124,7 @@ async fn backup_round_trips() {
 
         let listed = list(&directory).unwrap();
         assert_eq!(listed.len(), 1);
-        let Seen::Complete { label, manifest } = &listed[0].seen else {
+        let Seen::Complete { label, manifest } = &listed[0].status else {
             panic!("{listed:?}")
         };
         assert_eq!(**label, written.label);
@@ -231,7 +231,7 @@ async fn corrupt_or_missing_file_fails_restore_by_name() {
         assert!(matches!(error, BackupError::Incomplete { .. }), "{error}");
         fs::write(&manifest, &text[..text.len() / 2]).unwrap();
         let error = restore_to(&written.path, passphrase, &target).unwrap_err();
-        assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
+        assert!(matches!(error, BackupError::Corrupt { .. }), "{error}");
         fs::write(&manifest, &text).unwrap();
         restore_to(&written.path, passphrase, &target).unwrap();
         fs::remove_dir_all(&target).unwrap();
@@ -339,7 +339,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     let plan = Plan {
         directory: temp.path(),
         passphrase: None,
-        at_work: None,
+        live_state_dir: None,
     };
     for wanted in [Step::Writing, Step::Verifying] {
         let mut stop = |progress: Progress| {

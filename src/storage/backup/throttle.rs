@@ -46,8 +46,7 @@ impl IoThrottle {
     }
 
     /// Sleeps if the store was written since the last call. Call it after each unit of work.
-    //@ pause
-    pub fn rest(&mut self) {
+    pub fn pause(&mut self) {
         std::thread::sleep(self.next_delay());
         self.since = Instant::now();
     }

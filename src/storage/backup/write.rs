@@ -35,14 +35,12 @@ pub struct Plan<'a> {
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
     /// The state directory of the running manager, whose free space must be preserved.
-    //@ live_state_dir
-    pub at_work: Option<&'a Path>,
+    pub live_state_dir: Option<&'a Path>,
 }
 
 /// The member being backed up.
 #[derive(Debug, Clone)]
-//@ SourceInfo
-pub struct Facts {
+pub struct SourceInfo {
     pub cluster_id: String,
     pub node_id: String,
     pub raft_id: u64,
@@ -69,8 +67,7 @@ pub struct SmallFile {
 
 /// A completed and verified backup.
 #[derive(Debug, Clone)]
-//@ CompletedBackup
-pub struct Written {
+pub struct CompletedBackup {
     pub path: PathBuf,
     pub label: Label,
     pub manifest: Manifest,
@@ -144,12 +141,12 @@ fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, Backu
 /// or crash leaves at most a partial directory, which the next attempt removes.
 pub fn write(
     plan: &Plan<'_>,
-    facts: &Facts,
+    facts: &SourceInfo,
     small: &[SmallFile],
     database: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
-) -> Result<Written, BackupError> {
+) -> Result<CompletedBackup, BackupError> {
     let name = BackupName::begin(&facts.node_id, OffsetDateTime::now_utc())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
@@ -165,7 +162,7 @@ pub fn write(
         let _ = files::remove_directory(&partial);
     }
     let (label, manifest) = written?;
-    Ok(Written {
+    Ok(CompletedBackup {
         path,
         label,
         manifest,
@@ -199,7 +196,7 @@ pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
 #[expect(clippy::too_many_arguments)]
 fn fill(
     plan: &Plan<'_>,
-    facts: &Facts,
+    facts: &SourceInfo,
     small: &[SmallFile],
     database: &Path,
     ring: &DekRing,
@@ -221,7 +218,7 @@ fn fill(
     let mut writer = Writer {
         root: partial,
         cipher: cipher.as_ref().map(|(cipher, _)| cipher),
-        at_work: plan.at_work,
+        at_work: plan.live_state_dir,
         files: Vec::new(),
     };
     require_space(plan, partial, database, total)?;
@@ -253,7 +250,7 @@ fn fill(
         database_version: engine_version(database, &tables),
         cluster_id: facts.cluster_id.clone(),
         node_id: facts.node_id.clone(),
-        created_unix_s: name.begun.unix_timestamp(),
+        created_unix_s: name.started_at.unix_timestamp(),
         applied: found.applied,
         bytes: listed.iter().map(|file| file.bytes).sum(),
     };
@@ -296,7 +293,7 @@ fn require_space(
 ) -> Result<(), BackupError> {
     let links = plan.passphrase.is_none() && device_of(database)? == device_of(partial)?;
     let needed = if links { 0 } else { total };
-    if let Some(state_dir) = plan.at_work {
+    if let Some(state_dir) = plan.live_state_dir {
         let shared = device_of(state_dir)? == device_of(partial)?;
         require_reserve(state_dir, if shared { needed } else { 0 })?;
     }

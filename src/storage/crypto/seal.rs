@@ -64,8 +64,7 @@ pub enum SealError {
     UnknownKey { key_id: KeyId, known: String },
     /// The value was modified or moved from another location.
     #[error("authentication failed: the data was modified or belongs to another record")]
-    //@ Authentication
-    Broken,
+    Authentication,
     /// Not a sealed value of a known format.
     #[error("not a sealed record: {0}")]
     Format(String),
@@ -405,7 +404,7 @@ impl Sealer {
                 });
             }
         }
-        Err(SealError::Broken)
+        Err(SealError::Authentication)
     }
 
     /// Reads the header of a sealed value without authenticating it.
@@ -668,7 +667,10 @@ mod tests {
             &[b"objab"],
             &[],
         ] {
-            assert_eq!(rows.open(context, 0, &sealed), Err(SealError::Broken));
+            assert_eq!(
+                rows.open(context, 0, &sealed),
+                Err(SealError::Authentication)
+            );
         }
         let ring = DekRing::single(dek);
         for other in [
@@ -677,7 +679,7 @@ mod tests {
         ] {
             assert_eq!(
                 other.open(&[b"obj", b"ab"], 0, &sealed),
-                Err(SealError::Broken)
+                Err(SealError::Authentication)
             );
         }
     }

@@ -206,7 +206,7 @@ impl Inspection {
                 "snapshot install pending: the next start replaces the state shown here".to_owned(),
             );
         }
-        if let (Ok(log), Ok(_)) = (&self.engines.log, &self.engines.verdict)
+        if let (Ok(log), Ok(_)) = (&self.engines.log, &self.engines.status)
             && let Err((index, _)) = log.verify(log.first_index())
         {
             warnings.push(format!(
@@ -233,7 +233,7 @@ impl Inspection {
     }
 
     fn verdict(&self) -> StartupStatus {
-        let text = match (&self.engines.verdict, &self.engines.log) {
+        let text = match (&self.engines.status, &self.engines.log) {
             (Err(error), _) => {
                 return StartupStatus {
                     usable: false,
@@ -330,12 +330,11 @@ impl Inspection {
 
     /// Returns the error with which startup would fail, if any.
     pub(super) fn startup_error(&self) -> Option<&OpenError> {
-        self.engines.verdict.as_ref().err()
+        self.engines.status.as_ref().err()
     }
 
     /// Describes the first corruption in the log files, if any.
-    //@ log_corruption
-    pub fn log_damage(&self) -> Result<Option<String>, OpenError> {
+    pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
         let found = scan::scan(&self.dir.raft_log())
             .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
         Ok(found.corruption.map(|corruption| {
@@ -358,7 +357,7 @@ impl Inspection {
     /// Returns a snapshot for export in SwarmKit's format.
     pub fn snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
         match &self.engines.db {
-            Ok(db) => OutgoingSnapshot::of_database(db),
+            Ok(db) => OutgoingSnapshot::from_database(db),
             Err(error) => Err(StoreError::Disk(error.to_string())),
         }
     }

@@ -1,7 +1,7 @@
 //! State hashes for detecting replica divergence.
 //!
 //! Replicas are byte-identical at the same index. To check this, the leader appends an empty
-//! *marker* entry ([`Store::mark`]), and every member hashes its state at that index in the
+//! *marker* entry ([`Store::propose_hash_marker`]), and every member hashes its state at that index in the
 //! background. The empty first entry of a term is not a marker, to avoid a full scan right after an
 //! election.
 //!
@@ -77,8 +77,7 @@ impl MarkedState {
 
 impl Store {
     /// Proposes a marker entry at which every member hashes its state. Leader only.
-    //@ propose_hash_marker
-    pub fn mark(&self) -> Result<(), ProposeError> {
+    pub fn propose_hash_marker(&self) -> Result<(), ProposeError> {
         let proposer = self.inner.proposer.read().clone();
         let proposer = proposer.ok_or(ProposeError::Stopped)?;
         let term = self.inner.pipeline.lock().term;
@@ -100,13 +99,11 @@ impl Store {
 
 /// A member's hash at one marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-//@ HashResult
-pub struct Found {
+pub struct HashResult {
     /// The marker's index.
     pub index: u64,
     /// The hash, or the read error.
-    //@ hash
-    pub fingerprint: Result<StateHash, String>,
+    pub hash: Result<StateHash, String>,
 }
 
 /// Number of recent results kept.
@@ -114,43 +111,45 @@ const HISTORY_LEN: usize = 4;
 
 /// A cheaply cloneable handle to the most recent state hashes.
 #[derive(Clone)]
-//@ StateHashes
-pub struct Fingerprints {
-    found: watch::Receiver<VecDeque<Found>>,
+pub struct StateHashes {
+    found: watch::Receiver<VecDeque<HashResult>>,
 }
 
 /// The background task that computes state hashes.
-//@ StateHasher
-pub struct FingerprintTaker {
+pub struct StateHasher {
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Fingerprints {
-    pub fn start(store: &Store) -> (Fingerprints, FingerprintTaker) {
+impl StateHashes {
+    pub fn start(store: &Store) -> (StateHashes, StateHasher) {
         let (sender, found) = watch::channel(VecDeque::new());
         let stop = CancellationToken::new();
         let task = tokio::spawn(hash_loop(store.marked_states(), sender, stop.clone()));
-        (Fingerprints { found }, FingerprintTaker { stop, task })
+        (StateHashes { found }, StateHasher { stop, task })
     }
 
     /// Returns the most recent result.
-    pub fn newest(&self) -> Option<Found> {
+    pub fn newest(&self) -> Option<HashResult> {
         self.found.borrow().back().cloned()
     }
 
     /// Waits up to `timeout` for a result after `index`.
-    pub async fn after(&self, index: u64, timeout: Duration) -> Option<Found> {
+    pub async fn after(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         self.wait(timeout, |found| found.index > index).await
     }
 
     /// Waits up to `timeout` for the result at `index`. Returns `None` if that index was skipped.
-    pub async fn at(&self, index: u64, timeout: Duration) -> Option<Found> {
+    pub async fn at(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         let found = self.wait(timeout, |found| found.index >= index).await;
         found.filter(|found| found.index == index)
     }
 
-    async fn wait(&self, timeout: Duration, predicate: impl Fn(&Found) -> bool) -> Option<Found> {
+    async fn wait(
+        &self,
+        timeout: Duration,
+        predicate: impl Fn(&HashResult) -> bool,
+    ) -> Option<HashResult> {
         let mut found = self.found.clone();
         let waiting = found.wait_for(|found| found.iter().any(&predicate));
         let found = tokio::time::timeout(timeout, waiting).await.ok()?.ok()?;
@@ -158,7 +157,7 @@ impl Fingerprints {
     }
 }
 
-impl FingerprintTaker {
+impl StateHasher {
     /// Cancels hashing and waits until the task has released the store.
     pub async fn stop(self) {
         self.stop.cancel();
@@ -170,7 +169,7 @@ impl FingerprintTaker {
 
 async fn hash_loop(
     mut marks: mpsc::Receiver<MarkedState>,
-    results: watch::Sender<VecDeque<Found>>,
+    results: watch::Sender<VecDeque<HashResult>>,
     stop: CancellationToken,
 ) {
     while let Some(Some(marked)) = stop.run_until_cancelled(marks.recv()).await {
@@ -182,7 +181,10 @@ async fn hash_loop(
             tracing::error!(index, error, "cannot compute state hash");
         }
         results.send_modify(|found| {
-            found.push_back(Found { index, fingerprint });
+            found.push_back(HashResult {
+                index,
+                hash: fingerprint,
+            });
             let excess = found.len().saturating_sub(HISTORY_LEN);
             found.drain(..excess);
         });
@@ -241,7 +243,7 @@ pub(crate) mod tests {
         let mut found = Vec::new();
         for split in [1, 3, 4, 5] {
             let store = TestStore::without_proposer();
-            let (fingerprints, hasher) = Fingerprints::start(&store);
+            let (fingerprints, hasher) = StateHashes::start(&store);
             let mut first = log();
             let second = first.split_off(split);
             store.apply(first).unwrap();
@@ -252,7 +254,7 @@ pub(crate) mod tests {
             hasher.stop().await;
         }
         assert_eq!(found[0].index, 4, "the first entry of a term marks nothing");
-        assert!(found[0].fingerprint.is_ok());
+        assert!(found[0].hash.is_ok());
         assert!(found.iter().all(|one| *one == found[0]), "{found:?}");
     }
 
@@ -260,13 +262,13 @@ pub(crate) mod tests {
     async fn modified_or_corrupt_object_is_detected() {
         let fingerprint = async |tamper: fn(&TestStore)| {
             let store = TestStore::without_proposer();
-            let (fingerprints, hasher) = Fingerprints::start(&store);
+            let (fingerprints, hasher) = StateHashes::start(&store);
             store.apply(log()[..3].to_vec()).unwrap();
             tamper(&store);
             store.apply(log()[3..].to_vec()).unwrap();
             let found = fingerprints.at(4, LONG).await.unwrap();
             hasher.stop().await;
-            found.fingerprint
+            found.hash
         };
         let intact = fingerprint(|_| {}).await.unwrap();
         let other = fingerprint(|store| overwrite(store, "b", "another")).await;
@@ -298,15 +300,15 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn the_leader_marks_the_log() {
         let store = TestStore::new();
-        let (fingerprints, hasher) = Fingerprints::start(&store);
+        let (fingerprints, hasher) = StateHashes::start(&store);
         create::<Service>(&store, service("a", "a")).await;
-        store.mark().unwrap();
+        store.propose_hash_marker().unwrap();
         let first = fingerprints.after(0, LONG).await.unwrap();
         assert_eq!(first.index, store.applied());
         create::<Service>(&store, service("b", "b")).await;
-        store.mark().unwrap();
+        store.propose_hash_marker().unwrap();
         let second = fingerprints.after(first.index, LONG).await.unwrap();
-        assert_ne!(first.fingerprint, second.fingerprint);
+        assert_ne!(first.hash, second.hash);
         // Earlier results are kept, and an index without a marker has none.
         assert_eq!(
             fingerprints.at(first.index, LONG).await,
@@ -314,7 +316,7 @@ pub(crate) mod tests {
         );
         assert_eq!(fingerprints.at(first.index + 1, LONG).await, None);
         store.lose_leadership();
-        assert_eq!(store.mark(), Err(ProposeError::NotLeader));
+        assert_eq!(store.propose_hash_marker(), Err(ProposeError::NotLeader));
         hasher.stop().await;
         assert_eq!(fingerprints.after(second.index, LONG).await, None);
     }

@@ -1,6 +1,6 @@
 //! Raft log errors.
 
-use super::MarkError;
+use super::WatermarkError;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 
@@ -19,8 +19,7 @@ pub enum LogError {
         advice: &'static str,
     },
     #[error("raft log file {file}, offset {offset}: {reason}; {advice}")]
-    //@ Corrupt
-    Damaged {
+    Corrupt {
         file: String,
         offset: u64,
         reason: String,
@@ -52,14 +51,13 @@ pub enum LogError {
     Watermark(String),
     /// The log already has an identity.
     #[error("the raft log {dir} already belongs to raft member {raft_id}")]
-    //@ AlreadyClaimed
-    Taken { dir: String, raft_id: u64 },
+    AlreadyClaimed { dir: String, raft_id: u64 },
     #[error("the raft log {dir} has no member identity yet")]
     Unclaimed { dir: String },
 }
 
-impl From<MarkError> for LogError {
-    fn from(error: MarkError) -> LogError {
+impl From<WatermarkError> for LogError {
+    fn from(error: WatermarkError) -> LogError {
         LogError::Watermark(error.to_string())
     }
 }

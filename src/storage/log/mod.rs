@@ -39,7 +39,7 @@ pub(super) use files::{Disk, Overlay};
 pub use records::{Identity, LogPosition};
 pub(super) use reseal::{RESEALED_MARKER, REWRITE_BYTES_MAX};
 pub use restore::{FORCED_MARKER, RESTORED_MARKER};
-pub(super) use watermark::{MarkError, MarkFile, Watermark};
+pub(super) use watermark::{Watermark, WatermarkError, WatermarkFile};
 
 /// raft-engine supports many raft groups; a manager has one.
 const GROUP: u64 = 1;
@@ -80,7 +80,7 @@ pub struct RaftLog<F: FileSystem = Disk> {
     sealer: Arc<Sealer>,
     mark_path: PathBuf,
     /// `None` until the log is claimed, and when opened read-only.
-    mark: Option<MarkFile>,
+    mark: Option<WatermarkFile>,
     purge_bytes: u64,
     identity: Option<Identity>,
     truncated: LogPosition,
@@ -223,7 +223,7 @@ impl<F: FileSystem> RaftLog<F> {
     fn read_error(&self, index: u64, reason: String) -> LogError {
         let reason = format!("entry {index} cannot be read: {reason}");
         match scan::locate(&self.dir, index) {
-            Some(location) => LogError::Damaged {
+            Some(location) => LogError::Corrupt {
                 file: location.file.display().to_string(),
                 offset: location.offset,
                 reason,
@@ -367,7 +367,7 @@ impl RaftLog {
         self.put_record(&mut batch, key::TRUNCATED, &at)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.add_command(GROUP, Command::Compact { index: beyond });
-        if let Some(marked) = self.mark.as_ref().map(MarkFile::mark)
+        if let Some(marked) = self.mark.as_ref().map(WatermarkFile::mark)
             && marked.last.index >= at.index
         {
             self.set_watermark(Watermark { last: at, ..marked })?;
@@ -416,8 +416,7 @@ impl RaftLog {
 
     /// Advances the watermark to the end of the log, if it moved. Call it about once a second and
     /// at shutdown.
-    //@ update_watermark
-    pub fn mark(&mut self) -> Result<(), LogError> {
+    pub fn update_watermark(&mut self) -> Result<(), LogError> {
         self.set_watermark(Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
@@ -427,7 +426,7 @@ impl RaftLog {
     /// Persists the deferred commit index and the watermark at shutdown.
     pub fn close(&mut self) -> Result<(), LogError> {
         self.sync_commit()?;
-        self.mark()
+        self.update_watermark()
     }
 
     /// Durably writes a commit index that is only in memory.

@@ -8,7 +8,7 @@ use raft_engine::env::FileSystem;
 use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, MarkFile, RaftLog};
+use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, RaftLog, WatermarkFile};
 use crate::storage::codec;
 use crate::storage::crypto::seal::{DekRing, SealError, Sealer, new_salt};
 use crate::storage::state_dir::StateDir;
@@ -20,7 +20,7 @@ impl<F: FileSystem> RaftLog<F> {
         dir: &StateDir,
         engine_dir: &Path,
         files: Arc<F>,
-        mark: Option<MarkFile>,
+        mark: Option<WatermarkFile>,
         ring: &DekRing,
         options: &LogOptions,
     ) -> Result<RaftLog<F>, LogError> {

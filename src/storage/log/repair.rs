@@ -3,7 +3,7 @@
 use raft_engine::LogBatch;
 
 use super::records::{HardStateRecord, LogPosition, key};
-use super::{LogError, MarkFile, Overlay, RaftLog, Watermark};
+use super::{LogError, Overlay, RaftLog, Watermark, WatermarkFile};
 
 impl RaftLog<Overlay> {
     /// Applies, in memory only, the [`RaftLog::reset`] that the next start would perform.
@@ -20,7 +20,7 @@ impl RaftLog {
             last: self.last,
             hard_state_term: self.hard_state.term,
         };
-        self.mark = Some(MarkFile::create(&self.mark_path, mark)?);
+        self.mark = Some(WatermarkFile::create(&self.mark_path, mark)?);
         Ok(())
     }
 

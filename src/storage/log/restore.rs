@@ -6,7 +6,7 @@ use raft_engine::LogBatch;
 use raft_engine::env::FileSystem;
 
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{GROUP, LogError, MarkFile, RaftLog, Watermark, marker_key};
+use super::{GROUP, LogError, RaftLog, Watermark, WatermarkFile, marker_key};
 use crate::api::admin::Epoch;
 
 /// Marks a log that was restored from a backup and not started since. The text names the backup.
@@ -57,12 +57,15 @@ impl RaftLog {
         restored: Option<&str>,
     ) -> Result<(), LogError> {
         if let Some(owner) = &self.identity {
-            return Err(LogError::Taken {
+            return Err(LogError::AlreadyClaimed {
                 dir: self.dir.display().to_string(),
                 raft_id: owner.raft_id,
             });
         }
-        self.mark = Some(MarkFile::create(&self.mark_path, Watermark::default())?);
+        self.mark = Some(WatermarkFile::create(
+            &self.mark_path,
+            Watermark::default(),
+        )?);
         (self.truncated, self.last) = (at, at);
         let mut batch = LogBatch::default();
         let salt = self.salt.clone();

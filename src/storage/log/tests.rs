@@ -118,7 +118,7 @@ fn appends_survive_reopen() {
     assert_eq!(log.marker("forced").unwrap(), None);
     assert!(matches!(
         log.claim(identity(), &hard_state(1, 11, 0), &[]),
-        Err(LogError::Taken { raft_id: 11, .. })
+        Err(LogError::AlreadyClaimed { raft_id: 11, .. })
     ));
 }
 
@@ -215,7 +215,7 @@ fn gaps_and_compacted_indexes_are_rejected() {
 fn conflicting_append_truncates_suffix() {
     let fixture = Fixture::new();
     let mut log = fixture.claimed(9);
-    log.mark().unwrap();
+    log.update_watermark().unwrap();
     log.append(&entries(6..=7, 2), Some(&hard_state(2, 0, 5)))
         .unwrap();
     let expected = [entries(1..=5, 1), entries(6..=7, 2)].concat();
@@ -272,7 +272,7 @@ fn reset_restarts_log_after_snapshot() {
         let fixture = Fixture::new();
         let mut log = fixture.claimed(last);
         log.append(&[], Some(&hard_state(3, 12, 0))).unwrap();
-        log.mark().unwrap();
+        log.update_watermark().unwrap();
         let at = LogPosition { index: 50, term: 3 };
         log.reset(at).unwrap();
         assert_eq!((log.first_index(), log.last_index()), (51, 50));

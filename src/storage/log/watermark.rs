@@ -28,8 +28,7 @@ pub struct Watermark {
 
 /// A watermark file error.
 #[derive(Debug, thiserror::Error)]
-//@ WatermarkError
-pub enum MarkError {
+pub enum WatermarkError {
     #[error("{0} is missing")]
     Missing(String),
     #[error("both slots of {0} are corrupt")]
@@ -46,8 +45,7 @@ pub enum MarkError {
 
 /// An open watermark file.
 #[derive(Debug)]
-//@ WatermarkFile
-pub struct MarkFile {
+pub struct WatermarkFile {
     path: PathBuf,
     file: File,
     /// Number of the last write; its slot is the number modulo two.
@@ -55,17 +53,17 @@ pub struct MarkFile {
     mark: Watermark,
 }
 
-impl MarkFile {
+impl WatermarkFile {
     /// Creates the file, or replaces it, durably.
-    pub fn create(path: &Path, mark: Watermark) -> Result<MarkFile, MarkError> {
+    pub fn create(path: &Path, mark: Watermark) -> Result<WatermarkFile, WatermarkError> {
         let mut content = encode(1, mark).to_vec();
         content.splice(0..0, encode(0, mark));
         state_dir::write_atomic(path, &content, FILE_MODE)?;
-        MarkFile::open(path, true)
+        WatermarkFile::open(path, true)
     }
 
     /// Opens an existing file and reads the newest valid slot.
-    pub fn open(path: &Path, writable: bool) -> Result<MarkFile, MarkError> {
+    pub fn open(path: &Path, writable: bool) -> Result<WatermarkFile, WatermarkError> {
         let name = || path.display().to_string();
         let file = OpenOptions::new()
             .read(true)
@@ -98,7 +96,7 @@ impl MarkFile {
         }
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
         let (sequence, mark) = newest.ok_or_else(|| MarkError::Corrupt(name()))?;
-        Ok(MarkFile {
+        Ok(WatermarkFile {
             path: path.to_owned(),
             file,
             sequence,
@@ -123,7 +121,7 @@ impl MarkFile {
     }
 
     /// Durably writes a new watermark.
-    pub fn write(&mut self, mark: Watermark) -> Result<(), MarkError> {
+    pub fn write(&mut self, mark: Watermark) -> Result<(), WatermarkError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
         self.file
@@ -186,10 +184,13 @@ mod tests {
     fn torn_write_leaves_previous_watermark() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
-        let mut file = MarkFile::create(&path, mark(0)).unwrap();
+        let mut file = WatermarkFile::create(&path, mark(0)).unwrap();
         for index in 1..6 {
             file.write(mark(index)).unwrap();
-            assert_eq!(MarkFile::open(&path, false).unwrap().mark(), mark(index));
+            assert_eq!(
+                WatermarkFile::open(&path, false).unwrap().mark(),
+                mark(index)
+            );
         }
         let intact = std::fs::read(&path).unwrap();
         assert_eq!(intact.len(), 128);
@@ -198,7 +199,7 @@ mod tests {
             let mut torn = intact.clone();
             torn[at] ^= 0x10;
             std::fs::write(&path, &torn).unwrap();
-            assert_eq!(MarkFile::open(&path, false).unwrap().mark(), mark(4));
+            assert_eq!(WatermarkFile::open(&path, false).unwrap().mark(), mark(4));
         }
     }
 
@@ -207,13 +208,13 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
         assert!(matches!(
-            MarkFile::open(&path, false),
+            WatermarkFile::open(&path, false),
             Err(MarkError::Missing(_))
         ));
         for content in [vec![], vec![0; 128], vec![7; 100]] {
             std::fs::write(&path, content).unwrap();
             assert!(matches!(
-                MarkFile::open(&path, false),
+                WatermarkFile::open(&path, false),
                 Err(MarkError::Corrupt(_))
             ));
         }

@@ -24,7 +24,8 @@ use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
-    Disk, LogError, LogOptions, MarkFile, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog, Watermark,
+    Disk, LogError, LogOptions, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog, Watermark,
+    WatermarkFile,
 };
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
@@ -160,14 +161,14 @@ fn open_log(
     loss: &mut LogLoss,
 ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
-        let (mark, mark_file) = match MarkFile::open(&dir.raft_mark(), true) {
+        let (mark, mark_file) = match WatermarkFile::open(&dir.raft_mark(), true) {
             Ok(file) => (Ok(file.mark()), Some(file)),
             Err(error) => (Err(error.to_string()), None),
         };
         let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
         let opened = RaftLog::open_with(dir, &log_dir, files, mark_file, ring, &options.log);
         let corruption = match opened {
-            Err(LogError::Damaged {
+            Err(LogError::Corrupt {
                 file,
                 offset,
                 reason,
@@ -225,7 +226,7 @@ fn rewrite_files(
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
-    let mark = MarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
+    let mark = WatermarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
     let mut log = RaftLog::open_with(dir, &log_dir, files, Some(mark), ring, &options.log)?;
     if rewritten {
@@ -271,7 +272,7 @@ fn reconcile(
                 loss.repair(log, applied, &refusal)?;
             }
         }
-        let mark = MarkFile::open(&dir.raft_mark(), false)
+        let mark = WatermarkFile::open(&dir.raft_mark(), false)
             .map(|file| file.mark())
             .map_err(|error| error.to_string());
         disk = read_disk_state(db, log, mark, options)?;
@@ -480,7 +481,7 @@ fn install_snapshot(
     options: &EngineOptions,
 ) -> Result<(), OpenError> {
     let active = || {
-        let part = |error: OpenError| SnapshotError::Damaged(error.to_string());
+        let part = |error: OpenError| SnapshotError::Corrupt(error.to_string());
         let Some(number) = active_number(dir).map_err(part)? else {
             return Ok(None);
         };

@@ -18,7 +18,7 @@ use super::{
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Applied, Db};
 use crate::storage::log::scan::{self, Queue};
-use crate::storage::log::{MarkFile, Overlay, RaftLog};
+use crate::storage::log::{Overlay, RaftLog, WatermarkFile};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only engines, and the predicted outcome of starting the node.
@@ -26,8 +26,7 @@ pub struct ReadOnlyEngines {
     pub db: Result<Arc<Db>, OpenError>,
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
-    //@ status
-    pub verdict: Result<Applied, OpenError>,
+    pub status: Result<Applied, OpenError>,
     /// Holds the log links and RocksDB's info log.
     _scratch: TempDir,
 }
@@ -61,7 +60,7 @@ impl ReadOnlyEngines {
         Ok(ReadOnlyEngines {
             db,
             log,
-            verdict,
+            status: verdict,
             _scratch: scratch,
         })
     }
@@ -150,7 +149,7 @@ fn check_startup(
     let part = |error: &OpenError| OpenError::Part(error.to_string());
     let log = log.as_mut().map_err(|error| part(error))?;
     let db = db.as_ref().map_err(part)?;
-    let mark = MarkFile::open(&dir.raft_mark(), false)
+    let mark = WatermarkFile::open(&dir.raft_mark(), false)
         .map(|file| file.mark())
         .map_err(|error| error.to_string());
     super::check_owner(dir, db, log, &mark, options)?;

@@ -22,7 +22,7 @@ impl Store {
     /// discarded and yields `None`. Only the applier may call this. Blocks until done or until
     /// `should_continue` returns false.
     ///
-    /// The caller must then reset the log and call [`Store::forget_installation`]. After a crash,
+    /// The caller must then reset the log and call [`Store::finish_install`]. After a crash,
     /// startup recovery does both.
     pub(super) fn install_snapshot(
         &self,
@@ -64,8 +64,7 @@ impl Store {
     }
 
     /// Clears the install marker. Call it once the log has been durably reset.
-    //@ finish_install
-    pub fn forget_installation(&self) -> Result<(), StoreError> {
+    pub fn finish_install(&self) -> Result<(), StoreError> {
         let state = self.inner.state.load_full();
         let mut changes = state.view.db().changes();
         changes.delete(ColumnFamily::Meta, meta::INSTALLING);

@@ -66,8 +66,7 @@ pub enum SnapshotError {
     #[error("not enough disk space for the incoming snapshot")]
     Full,
     #[error("the incoming snapshot is corrupt: {0}")]
-    //@ Corrupt
-    Damaged(String),
+    Corrupt(String),
     #[error("snapshot install was interrupted; it will resume at the next start")]
     Interrupted,
     #[error(transparent)]
@@ -79,7 +78,7 @@ pub enum SnapshotError {
 }
 
 fn corrupt(reason: impl ToString) -> SnapshotError {
-    SnapshotError::Damaged(reason.to_string())
+    SnapshotError::Corrupt(reason.to_string())
 }
 
 /// Returns the `StoreSnapshot` field number for a table's objects.
@@ -129,8 +128,7 @@ impl Store {
 
 impl OutgoingSnapshot {
     /// Takes a snapshot of a database that has no store, such as one opened read-only.
-    //@ from_database
-    pub fn of_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
+    pub fn from_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
         let view = db.view();
         Ok(OutgoingSnapshot {
             at: view.record(meta::APPLIED)?.unwrap_or_default(),
@@ -285,7 +283,7 @@ impl Incoming {
 
     /// Installs the accepted snapshot while reads continue. Returns its membership, or `None` if it
     /// is corrupt. Blocks until done or until `should_continue` returns false. Afterwards, reset
-    /// the log and call [`Store::forget_installation`].
+    /// the log and call [`Store::finish_install`].
     pub fn install(
         &self,
         should_continue: &dyn Fn() -> bool,
@@ -433,7 +431,7 @@ fn discard_if_corrupt<T>(
 ) -> Result<Option<T>, SnapshotError> {
     match built {
         Ok(built) => Ok(Some(built)),
-        Err(SnapshotError::Damaged(reason)) => {
+        Err(SnapshotError::Corrupt(reason)) => {
             tracing::error!(reason, "discarding corrupt snapshot");
             clear(incoming)?;
             Ok(None)

@@ -311,7 +311,7 @@ async fn online_install_publishes_the_difference() {
     assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
     assert!(store.check().unwrap().is_clean());
     assert!(!first.exists(), "the old database should be removed");
-    store.forget_installation().unwrap();
+    store.finish_install().unwrap();
 
     // Too many changes to queue, so subscribers must resynchronize.
     let many = (0..QUEUE_CHANGES_MAX as u64 + 1).map(|n| node(&format!("n{n}"), &format!("n{n}")));
@@ -590,7 +590,7 @@ async fn unknown_fields_survive_byte_for_byte() {
     assert_eq!(engines.applied.index, 1000);
     assert!(payloads(&engines.db) == applied, "rows differ");
     // Sending it on yields the same bytes.
-    let again = OutgoingSnapshot::of_database(&engines.db).unwrap();
+    let again = OutgoingSnapshot::from_database(&engines.db).unwrap();
     assert!(concat_chunks(&again).0 == sent, "what is sent differs");
 }
 

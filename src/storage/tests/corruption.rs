@@ -125,7 +125,7 @@ async fn key_rotation_reports_and_skips_corrupt_rows() {
         ControlFlow::Continue(())
     });
     let done = done.unwrap();
-    assert_eq!(done.damaged, 1);
+    assert_eq!(done.corrupt, 1);
     assert!(done.corrupt_objects[0].contains("service b"), "{done:?}");
     for id in ["a", "c"] {
         assert!(store.view(|tx| tx.get::<Service>(id)).unwrap().is_some());

@@ -21,7 +21,7 @@ use calls::{Row, Side};
 use differences::DIFFERENCES;
 use std::collections::HashSet;
 use swarm_manager::identity::Clock;
-use swarm_manager::identity::tls::connect::{Address, Protection, connect};
+use swarm_manager::identity::tls::connect::{Address, TransportSecurity, connect};
 use tonic::{Code, Status};
 
 /// Guards against accidentally dropping cases.
@@ -50,7 +50,7 @@ fn message(result: &Result<String, Status>) -> &str {
 
 async fn engine_side(engine: &Engine) -> Side {
     let address = Address::Unix(engine.control_socket());
-    let protection = Protection::unverified(&Clock::system()).expect("a TLS configuration");
+    let protection = TransportSecurity::unverified(&Clock::system()).expect("a TLS configuration");
     let channel = connect(&address, protection).await;
     Side::new(channel.expect("the Engine's control socket answers"))
 }

@@ -260,7 +260,7 @@ fn resource_limits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, Task
         .ulimits
         .iter()
         .map(|ulimit| {
-            if !ResourceLimit::knows(&ulimit.name) {
+            if !ResourceLimit::is_supported(&ulimit.name) {
                 return Err(rejected(format!("unknown ulimit {:?}", ulimit.name)));
             }
             Ok(ResourceLimit {

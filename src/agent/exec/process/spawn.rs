@@ -74,7 +74,7 @@ const RESOURCES: [(&str, Resource); 15] = [
 /// One resource limit; `None` means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ResourceLimit {
-    /// A name accepted by [`ResourceLimit::knows`].
+    /// A name accepted by [`ResourceLimit::is_supported`].
     pub resource: String,
     pub soft: Option<u64>,
     pub hard: Option<u64>,
@@ -82,8 +82,7 @@ pub struct ResourceLimit {
 
 impl ResourceLimit {
     /// Returns whether `resource` is a supported ulimit name.
-    //@ is_supported
-    pub fn knows(resource: &str) -> bool {
+    pub fn is_supported(resource: &str) -> bool {
         RESOURCES.iter().any(|(name, _)| *name == resource)
     }
 

@@ -18,7 +18,7 @@ use swarm_manager::cli::units::{parse_duration, show_duration};
 use swarm_manager::identity::pki::cert::Certificate as Parsed;
 use swarm_manager::identity::pki::cert::sha256;
 use swarm_manager::identity::pki::pem::normalize_bundle;
-use swarm_manager::services::ca::progress::{Left, Progress as Rotation};
+use swarm_manager::services::ca::progress::{PendingNode, Progress as Rotation};
 use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
 /// Interval for polling the progress of a rotation.
@@ -244,8 +244,8 @@ async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow
             print_text(&format!("The root CA is {}\n", root.ca_cert_hash))?;
             return Ok(());
         };
-        let first = rotation.left.first().map(left_text).unwrap_or_default();
-        let (done, all) = (rotation.gone_over() as u64, rotation.nodes as u64);
+        let first = rotation.pending.first().map(left_text).unwrap_or_default();
+        let (done, all) = (rotation.rotated() as u64, rotation.nodes as u64);
         progress.show(done, all, &first);
         if limit.is_some_and(|limit| begin.elapsed() >= limit) {
             bail!(
@@ -257,7 +257,7 @@ async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow
     }
 }
 
-fn left_text(left: &Left) -> String {
+fn left_text(left: &PendingNode) -> String {
     let name = match left.hostname.as_str() {
         "" => &left.node_id,
         name => name,
@@ -277,14 +277,14 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
         let rotation = rotation
             .zip(next)
             .map(|(rotation, (digest, (name, expires)))| {
-                let left = rotation.left.iter().map(|left| {
+                let left = rotation.pending.iter().map(|left| {
                     serde_json::json!({
                         "node_id": left.node_id, "hostname": left.hostname, "reason": left.reason,
                     })
                 });
                 serde_json::json!({
                     "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
-                    "rotated": rotation.gone_over(), "left": left.collect::<Vec<_>>(),
+                    "rotated": rotation.rotated(), "left": left.collect::<Vec<_>>(),
                 })
             });
         let urls: Vec<&str> = config
@@ -322,10 +322,10 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     if let Some((rotation, (digest, (name, expires)))) = rotation.zip(next) {
         text.push_str(&format!(
             "Next root CA: {digest} ({name}, expires {expires})\nRotation:     {} of {} nodes rotated\n\n",
-            rotation.gone_over(),
+            rotation.rotated(),
             rotation.nodes
         ));
-        let rows = rotation.left.into_iter();
+        let rows = rotation.pending.into_iter();
         let rows = rows.map(|left| vec![left.node_id, left.hostname, left.reason]);
         text.push_str(&output::table(&["NODE", "HOSTNAME", "REASON"], rows));
     }

@@ -460,7 +460,7 @@ impl Cluster {
         let handle = self.handle(leader).unwrap();
         let joiner = self.record(host, raft_id);
         let plan = plan_join(
-            &handle.book(),
+            &handle.configuration(),
             &handle.status().members,
             joiner,
             last_index,
@@ -492,7 +492,7 @@ impl Cluster {
             (data.raft_id, data.epoch) = (raft_id, epoch);
         }
         self.launch(host)?;
-        for peer in self.handle(leader).unwrap().book().members() {
+        for peer in self.handle(leader).unwrap().configuration().members() {
             self.member(host)
                 .unwrap()
                 .directory
@@ -609,9 +609,10 @@ impl Cluster {
             Some(Mechanism::Handshake) => hello.addr.clear(),
             Some(Mechanism::Learners) | None => {}
         }
-        let result = receiver
-            .directory
-            .accept(&receiver.handle.book(), &hello, &name(from));
+        let result =
+            receiver
+                .directory
+                .accept(&receiver.handle.configuration(), &hello, &name(from));
         if result == Err(Rejection::Removed)
             && let Some(sender) = self
                 .handle(from)
@@ -631,7 +632,7 @@ impl Cluster {
         };
         let listed = sender
             .handle
-            .book()
+            .configuration()
             .member(raft_id)
             .and_then(|peer| at(&peer.addr));
         listed.or_else(|| at(&sender.directory.announced(raft_id)?))
@@ -852,7 +853,7 @@ impl Cluster {
                     .and_then(peer_at)
                     .is_some_and(|peer| peer.raft_id() == raft_id)
         };
-        let members = handle.book();
+        let members = handle.configuration();
         let voters = members.voters().filter(|id| self.caught_up.contains(id));
         members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).holds()
     }

@@ -141,7 +141,7 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
             winner == Some(cluster.epoch(host))
                 && cluster
                     .handle(host)
-                    .is_some_and(|handle| handle.book().voters().count() == hosts)
+                    .is_some_and(|handle| handle.configuration().voters().count() == hosts)
         };
         if (0..hosts).all(has_converged) {
             return cluster.check_liveness();

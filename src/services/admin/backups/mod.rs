@@ -25,7 +25,8 @@ use crate::raft::Handle;
 use crate::services::server::metrics::Metrics;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
-    self, BackupError, Facts, Listed, Passphrase, Plan, Progress, Seen, SmallFile, Step, Written,
+    self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
+    SmallFile, SourceInfo, Step,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::state_dir::{StateDir, create_dir};
@@ -174,7 +175,7 @@ impl Backups {
         given: Option<PathBuf>,
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
-    ) -> Result<Written, BackupFailure> {
+    ) -> Result<CompletedBackup, BackupFailure> {
         let configured = given.is_none();
         let directory = self.directory(given)?;
         require_outside(&self.shared.parts.state_dir, &directory)?;
@@ -187,7 +188,7 @@ impl Backups {
             let stop = shared.stop.clone();
             let mut throttle = IoThrottle::new(shared.parts.store.clone());
             let mut observe = |progress| {
-                throttle.rest();
+                throttle.pause();
                 observe(progress);
                 if cancel.is_cancelled() || stop.is_cancelled() {
                     ControlFlow::Break(())
@@ -211,7 +212,7 @@ impl Backups {
     }
 
     /// Lists the backups in `directory`.
-    pub async fn list(&self, directory: PathBuf) -> Result<Vec<Listed>, BackupFailure> {
+    pub async fn list(&self, directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
         let listing = tokio::task::spawn_blocking(move || backup::list(&directory));
         let listed = listing.await.unwrap_or(Err(BackupError::Cancelled));
         Ok(listed?)
@@ -330,7 +331,7 @@ impl Shared {
                 let own = listed.iter().rev().find(|backup| {
                     backup.is_complete() && backup.name.node_id == self.parts.node_id
                 });
-                if let Some(Seen::Complete { label, .. }) = own.map(|backup| &backup.seen) {
+                if let Some(Seen::Complete { label, .. }) = own.map(|backup| &backup.status) {
                     let mut state = self.state.lock();
                     state.newest_unix_s = Some(label.created_unix_s);
                     state.newest_bytes = label.bytes;
@@ -358,7 +359,7 @@ impl Shared {
         directory: &Path,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<Written, BackupFailure> {
+    ) -> Result<CompletedBackup, BackupFailure> {
         if self.parts.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
@@ -377,7 +378,7 @@ impl Shared {
         directory: &Path,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<Written, BackupError> {
+    ) -> Result<CompletedBackup, BackupError> {
         let parts = &self.parts;
         let failed = |error| BackupError::Io {
             attempt: "remove",
@@ -400,7 +401,7 @@ impl Shared {
         let checkpoint = staging.join("tables");
         let captured = self.capture(&checkpoint)?;
         let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
-        let facts = Facts {
+        let facts = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
             raft_id: parts.member.raft_id(),
@@ -414,7 +415,7 @@ impl Shared {
         let plan = Plan {
             directory,
             passphrase: passphrase.as_ref(),
-            at_work: Some(parts.state_dir.path()),
+            live_state_dir: Some(parts.state_dir.path()),
         };
         backup::write(
             &plan,
@@ -430,7 +431,7 @@ impl Shared {
     /// rotation could otherwise leave data that the saved keys cannot decrypt.
     fn capture(&self, checkpoint: &Path) -> Result<Captured, BackupError> {
         let parts = &self.parts;
-        parts.keys.while_unchanged(|deks, locked| {
+        parts.keys.with_lock(|deks, locked| {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
@@ -445,7 +446,7 @@ impl Shared {
     }
 
     fn update_metrics(&self) {
-        let Ok(metrics) = Metrics::of_process() else {
+        let Ok(metrics) = Metrics::global() else {
             return;
         };
         let state = self.state.lock();
@@ -455,7 +456,7 @@ impl Shared {
         metrics.backup_failed.set(state.error.is_some().into());
     }
 
-    fn record_result(&self, directory: &Path, written: &Result<Written, BackupFailure>) {
+    fn record_result(&self, directory: &Path, written: &Result<CompletedBackup, BackupFailure>) {
         let mut state = self.state.lock();
         state.running = false;
         match written {

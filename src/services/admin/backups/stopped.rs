@@ -14,7 +14,7 @@ use super::{BackupFailure, require_outside};
 use crate::identity::pki::cert::Certificate;
 use crate::raft;
 use crate::storage::backup::{
-    self, BackupError, BackupName, Claim, Facts, Observer, Passphrase, Plan, Written,
+    self, BackupError, BackupName, Claim, CompletedBackup, Observer, Passphrase, Plan, SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
@@ -35,7 +35,7 @@ pub struct StoppedPlan<'a> {
 
 /// The result of an offline backup.
 pub struct StoppedBackup {
-    pub written: Written,
+    pub written: CompletedBackup,
     /// Log entries replayed into the backup.
     pub applied_entries: u64,
     /// Replayed entries that are not known to be committed.
@@ -52,7 +52,7 @@ pub fn back_up_stopped(
     require_outside(dir, plan.directory)?;
     let engines =
         ReadOnlyEngines::open(dir, ring, &EngineOptions::default()).map_err(BackupError::Open)?;
-    if let (Err(error), false) = (&engines.verdict, plan.without_log) {
+    if let (Err(error), false) = (&engines.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
     let facts = facts(dir, &engines, plan)?;
@@ -79,7 +79,7 @@ fn write_from(
     dir: &StateDir,
     engines: &ReadOnlyEngines,
     ring: &DekRing,
-    facts: &Facts,
+    facts: &SourceInfo,
     plan: &StoppedPlan<'_>,
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
@@ -87,7 +87,7 @@ fn write_from(
     let source = engines.db.as_ref().map_err(unusable)?.path();
     copy_files(source, &copy)?;
     let (mut applied_entries, mut uncertain_entries) = (0, 0);
-    if let (Ok(log), Ok(applied)) = (&engines.log, &engines.verdict)
+    if let (Ok(log), Ok(applied)) = (&engines.log, &engines.status)
         && log.last_index() > applied.index
     {
         let db = Db::open(&copy, ring, &DbOptions::default()).map_err(BackupError::Db)?;
@@ -99,7 +99,7 @@ fn write_from(
     let target = Plan {
         directory: plan.directory,
         passphrase: plan.passphrase,
-        at_work: None,
+        live_state_dir: None,
     };
     let small = backup::read_small_files(dir.path())?;
     let written = backup::write(&target, facts, &small, &copy, ring, observe)?;
@@ -118,11 +118,11 @@ fn facts(
     dir: &StateDir,
     engines: &ReadOnlyEngines,
     plan: &StoppedPlan<'_>,
-) -> Result<Facts, BackupFailure> {
+) -> Result<SourceInfo, BackupFailure> {
     if let Ok(log) = &engines.log
         && let Some(identity) = log.identity()
     {
-        return Ok(Facts {
+        return Ok(SourceInfo {
             cluster_id: identity.cluster_id.clone(),
             node_id: identity.node_id.clone(),
             raft_id: identity.raft_id,
@@ -131,7 +131,7 @@ fn facts(
             term: log.hard_state().term,
             locked: plan.locked,
             unlock_key_fingerprint: None,
-            log_left_out: engines.verdict.is_err(),
+            log_left_out: engines.status.is_err(),
         });
     }
     // Without the log, use the certificate. It lacks only the raft ID and the address.
@@ -147,7 +147,7 @@ fn facts(
     let subject = leaf
         .node_subject()
         .map_err(|error| failed(error.to_string()))?;
-    Ok(Facts {
+    Ok(SourceInfo {
         cluster_id: subject.organization,
         node_id: subject.node_id,
         raft_id: 0,

@@ -3,8 +3,8 @@
 use super::*;
 use crate::api::types::ExternalCa;
 use crate::identity::RootCa;
-use crate::identity::testutil::authority::{Mood, TestAuthority};
-use crate::services::ca::change::decide;
+use crate::identity::testutil::authority::{Behavior, TestAuthority};
+use crate::services::ca::change::plan_root_change;
 use crate::services::ca::signing::SigningLoop;
 use crate::services::leader::reconcile::{Now, Reconciler};
 
@@ -39,7 +39,7 @@ async fn external_ca_signs_node_certificates() {
 
     // Rejected and malformed requests fail with the reason.
     let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
-    server.set(Mood::Says(rejection.to_owned()));
+    server.set(Mood::Returns(rejection.to_owned()));
     for (csr, text) in [
         (request(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
@@ -119,7 +119,7 @@ async fn root_rotates_to_external_ca() {
     let now = Clock::system().now();
     let other = RootCa::generate(now).unwrap();
     let both = [authority.cluster.root.roots_pem(), other.roots_pem()].concat();
-    let both = RootCa::trusting(&both, now).unwrap();
+    let both = RootCa::from_roots(&both, now).unwrap();
     let server = TestAuthority::start_for(&other, &both).await;
     let config = CaConfig {
         signing_ca_cert: other.roots_pem().to_vec(),
@@ -131,7 +131,7 @@ async fn root_rotates_to_external_ca() {
         ..Default::default()
     };
     let cluster = authority.cluster_object();
-    let root = decide(&cluster, &config, &authority._node.security).await;
+    let root = plan_root_change(&cluster, &config, &authority._node.security).await;
     let root = root.unwrap().unwrap();
     assert!(root.root_rotation.as_ref().unwrap().ca_key.is_empty());
     let change = |cluster: &mut Cluster| {
@@ -170,7 +170,7 @@ async fn invalid_external_certificate_is_not_stored() {
     let certificate = foreign.root.issue(&csr, names, now).unwrap();
     let certificate = String::from_utf8(certificate).unwrap();
     let response = serde_json::json!({"success": true, "result": {"certificate": certificate}});
-    server.set(Mood::Says(response.to_string()));
+    server.set(Mood::Returns(response.to_string()));
     authority.start().await;
     let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
     let node_id = accepted.unwrap().node_id;

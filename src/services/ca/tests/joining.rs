@@ -382,7 +382,7 @@ async fn renewal_repeats_until_expected_role_is_issued() {
     let renewer = Renewer::new(security.clone(), managers);
     let (mut outcome, trigger) = (renewer.outcome(), renewer.trigger());
     let cancel = CancellationToken::new();
-    trigger.expect(Role::Manager);
+    trigger.expect_role(Role::Manager);
     let running = tokio::spawn(renewer.run(cancel.clone()));
     let failed = outcome.wait_for(|outcome| outcome.failures == 2);
     let failed = tokio::time::timeout(TIMEOUT, failed)

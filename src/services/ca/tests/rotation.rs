@@ -7,9 +7,9 @@ use super::*;
 use crate::api::types::{NodeDescription, NodeTlsInfo, RootRotation as Next};
 use crate::identity::enroll::join;
 use crate::identity::enroll::renewal::Renewer;
-use crate::identity::tls::connect::{Address, Protection, connect};
+use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 use crate::identity::{JoinToken, RootCa};
-use crate::services::ca::change::decide;
+use crate::services::ca::change::plan_root_change;
 use crate::services::ca::progress::Progress;
 use crate::services::ca::rotation::Rotation;
 use crate::services::leader::reconcile::{Now, Reconciler};
@@ -78,7 +78,7 @@ impl Authority {
             force_rotate: self.stored_root().last_forced_rotation + 1,
             ..Default::default()
         };
-        let root = decide(&cluster, &config, &self._node.security).await;
+        let root = plan_root_change(&cluster, &config, &self._node.security).await;
         let root = root.unwrap().unwrap();
         let next = root.root_rotation.clone().unwrap();
         self.change_cluster(|cluster| cluster.root_ca = Some(root))
@@ -172,8 +172,8 @@ async fn renews_thirty_nodes_per_batch() {
     assert!(authority.stored_root().root_rotation.is_some());
     let (cluster, nodes) = objects(&authority);
     let progress = Progress::of(&cluster, &nodes).unwrap();
-    assert_eq!((progress.nodes, progress.gone_over()), (63, 62));
-    assert_eq!(progress.left[0].node_id, ids[0]);
+    assert_eq!((progress.nodes, progress.rotated()), (63, 62));
+    assert_eq!(progress.pending[0].node_id, ids[0]);
 
     // Removing the last pending node completes the rotation immediately.
     let last = ids[0].clone();
@@ -254,7 +254,7 @@ async fn progress_explains_pending_nodes() {
     assert_eq!(Progress::of(&cluster, &nodes), None);
     authority.rotate().await;
     let (cluster, nodes) = objects(&authority);
-    let left = Progress::of(&cluster, &nodes).unwrap().left;
+    let left = Progress::of(&cluster, &nodes).unwrap().pending;
     let reasons: Vec<_> = left.iter().map(|left| left.reason.as_str()).collect();
     let expected = [
         "has never registered",
@@ -311,7 +311,7 @@ impl Member {
         tokio::time::timeout(TIMEOUT, both).await.unwrap();
         let now = SystemTime::now();
         for root in roots {
-            let root = RootCa::trusting(root, now).unwrap();
+            let root = RootCa::from_roots(root, now).unwrap();
             root.verify(&self.chain(), now, false).unwrap();
         }
     }
@@ -369,7 +369,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
 
     // This connection must survive the rotation.
     let address = Address::tcp(&remote.address);
-    let open = connect(&address, Protection::node(&worker.security));
+    let open = connect(&address, TransportSecurity::node(&worker.security));
     let mut open = crate::api::types::ca_client::CaClient::new(open.await.unwrap());
 
     let server = Member::of(authority).await;
@@ -417,19 +417,19 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let stale_manager = Address::tcp(&listener.local_addr().unwrap().to_string());
     let stop = CancellationToken::new();
     authority.listen_as(&manager.security, listener, stop.clone());
-    connect(&stale_manager, Protection::node(&worker.security))
+    connect(&stale_manager, TransportSecurity::node(&worker.security))
         .await
         .unwrap();
-    let trusted = join::present_root(&stale_manager, &worker.security)
+    let trusted = join::fetch_current_root(&stale_manager, &worker.security)
         .await
         .unwrap();
     assert_eq!(trusted.roots_pem(), next.ca_cert);
 
     // After learning the new root, the manager renews and keeps the cross-signed intermediate.
-    let new_root = RootCa::trusting(&next.ca_cert, SystemTime::now()).unwrap();
+    let new_root = RootCa::from_roots(&next.ca_cert, SystemTime::now()).unwrap();
     manager.security.replace_root(new_root).unwrap();
     manager.renew(&remote).await.unwrap();
-    let old_root = RootCa::trusting(&old.ca_cert, SystemTime::now()).unwrap();
+    let old_root = RootCa::from_roots(&old.ca_cert, SystemTime::now()).unwrap();
     old_root
         .verify(&manager.chain(), SystemTime::now(), false)
         .unwrap();
@@ -463,11 +463,11 @@ async fn old_certificates_are_rejected_after_rotation() {
         id: authority.cluster.id.clone(),
     };
     let both = [authority.cluster.root.roots_pem(), new_root.roots_pem()].concat();
-    let both = RootCa::trusting(&both, SystemTime::now()).unwrap();
+    let both = RootCa::from_roots(&both, SystemTime::now()).unwrap();
     let address = Address::tcp(&remote.address);
     let call = |security: Arc<SecurityConfig>| {
         let address = address.clone();
-        async move { join::present_root(&address, &security).await }
+        async move { join::fetch_current_root(&address, &security).await }
     };
     late.security.replace_root(both.clone()).unwrap();
     call(late.security.clone()).await.unwrap();

@@ -105,7 +105,7 @@ pub(crate) async fn sweep(
 /// How long workers may be down, if the cluster sets a limit.
 fn down_max(cluster: &Cluster) -> Option<Duration> {
     let annotations = cluster.spec.as_ref()?.annotations.as_ref();
-    time::labelled(annotations, DOWN_NODE_RETENTION_LABEL).filter(|limit| !limit.is_zero())
+    time::duration_label(annotations, DOWN_NODE_RETENTION_LABEL).filter(|limit| !limit.is_zero())
 }
 
 /// Whether this is a worker that has been down for so long: its record was not changed after it was written as down.

@@ -21,7 +21,7 @@ use crate::api::types::{
 };
 use crate::identity::{Caller, Clock};
 use crate::services::ca::history::certificate_not_after;
-use crate::services::ca::rotation::ask_for_certificate;
+use crate::services::ca::rotation::request_renewal;
 use crate::services::control::cluster::load_root_ca;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::{ControlService, required};
@@ -78,7 +78,7 @@ pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
 
 /// Drops the record of a removal, if there is one.
 pub(crate) fn forget(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
-    Ok(records::forget::<StoredRemovedNode>(tx, node_id)?)
+    Ok(records::delete::<StoredRemovedNode>(tx, node_id)?)
 }
 
 /// What a node needs to be itself again.
@@ -132,7 +132,7 @@ impl Nodes for ControlService {
         let store = self.store.clone();
         self.write(async move {
             let ask = |tx: &mut Tx| -> ControlResult<()> {
-                match ask_for_certificate(tx, &id)? {
+                match request_renewal(tx, &id)? {
                     true => Ok(()),
                     false => Err(ControlError::not_found("node", &id)),
                 }

@@ -10,7 +10,7 @@ use crate::identity::keys::ca_key::Protection;
 use crate::identity::pki::cert::Certificate as Parsed;
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::root_ca::RootCa as Loaded;
-use crate::identity::testutil::authority::{Mood, TestAuthority};
+use crate::identity::testutil::authority::{Behavior, TestAuthority};
 use crate::identity::testutil::openssl_ok;
 use crate::identity::{CaPassphrases, Clock, Kek, KeyFile, PrivateKey};
 
@@ -420,7 +420,7 @@ async fn a_rotation_waits_for_engines_that_are_too_old() {
     ok(Control::update_cluster(&bed.control, request).await);
     let cluster = bed.get::<Cluster>("c1").unwrap();
     let nodes = ["old", "new"].map(|id| Node::clone(&bed.get::<Node>(id).unwrap()));
-    let left = Progress::of(&cluster, &nodes).expect("a rotation").left;
+    let left = Progress::of(&cluster, &nodes).expect("a rotation").pending;
     assert!(left[0].reason.contains("too old"), "{left:?}");
     assert_eq!(left.len(), 2);
 }

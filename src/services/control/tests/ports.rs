@@ -171,7 +171,7 @@ async fn two_creates_at_once() {
 
 /// Until one create waits for its commit and all others, which have lost, for the same.
 async fn wait_for_a_winner(store: &TestStore, creates: usize) {
-    while store.proposer().waiting() + store.followers() < creates {
+    while store.proposer().waiting() + store.dependents() < creates {
         tokio::task::yield_now().await;
     }
 }

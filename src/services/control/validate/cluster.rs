@@ -21,7 +21,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
     check_acceptance_policy(spec)?;
     let dispatcher = spec.dispatcher.as_ref();
     let period = dispatcher.and_then(|dispatcher| dispatcher.heartbeat_period.as_ref());
-    validate::span_not_negative("heartbeat time period", period)?;
+    validate::non_negative_duration("heartbeat time period", period)?;
     let name = spec
         .annotations
         .as_ref()
@@ -39,7 +39,7 @@ fn check_node_expiry(spec: &ClusterSpec) -> ControlResult<()> {
     let Some(expiry) = ca_config.and_then(|config| config.node_cert_expiry.as_ref()) else {
         return Ok(());
     };
-    if validate::span_nanos("node certificate expiry", expiry)? < NODE_EXPIRY_NANOS_MIN {
+    if validate::duration_nanos("node certificate expiry", expiry)? < NODE_EXPIRY_NANOS_MIN {
         return Err(ControlError::invalid(
             "minimum certificate expiry time is: 1h0m0s",
         ));

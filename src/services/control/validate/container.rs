@@ -156,7 +156,7 @@ fn check_health(health: Option<&HealthConfig>) -> ControlResult<()> {
         let field = format!("ContainerSpec: {field} in HealthConfig");
         let nanos = span
             .as_ref()
-            .map_or(Ok(0), |span| validate::span_nanos(&field, span))?;
+            .map_or(Ok(0), |span| validate::duration_nanos(&field, span))?;
         if nanos != 0 && nanos < HEALTH_SPAN_NANOS_MIN {
             return Err(ControlError::InvalidArgument(format!(
                 "{field} cannot be less than one millisecond"

@@ -84,8 +84,8 @@ fn check_restart(restart: Option<&RestartPolicy>) -> ControlResult<()> {
         return Ok(());
     };
     known_enum::<restart_policy::RestartCondition>("restart condition", restart.condition)?;
-    validate::span_not_negative("TaskSpec: restart-delay", restart.delay.as_ref())?;
-    validate::span_not_negative("TaskSpec: restart-window", restart.window.as_ref())?;
+    validate::non_negative_duration("TaskSpec: restart-delay", restart.delay.as_ref())?;
+    validate::non_negative_duration("TaskSpec: restart-window", restart.window.as_ref())?;
     Ok(())
 }
 
@@ -180,8 +180,8 @@ fn check_updates(spec: &ServiceSpec) -> ControlResult<()> {
     }
     for (what, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
         let Some(config) = config else { continue };
-        validate::span_not_negative(&format!("TaskSpec: {what}-delay"), config.delay.as_ref())?;
-        validate::span_not_negative(
+        validate::non_negative_duration(&format!("TaskSpec: {what}-delay"), config.delay.as_ref())?;
+        validate::non_negative_duration(
             &format!("TaskSpec: {what}-monitor"),
             config.monitor.as_ref(),
         )?;

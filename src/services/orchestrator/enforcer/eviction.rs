@@ -50,7 +50,7 @@ impl Evictor {
             let known = service.map(|service| (of_service(&service), is_busy(&service)));
             self.services.insert(task.service_id.clone(), known);
         }
-        let own = || constraint::matches_all(&constraint::of_spec(task.spec.as_ref()), node);
+        let own = || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
         Ok(match self.services.get(&task.service_id) {
             Some(Some((constraints, is_busy))) => {
                 constraint::matches_all(constraints, node) || (*is_busy && own())
@@ -61,7 +61,7 @@ impl Evictor {
 }
 
 fn of_service(service: &Service) -> Vec<Constraint> {
-    constraint::of_spec(service.spec.as_ref().and_then(|spec| spec.task.as_ref()))
+    constraint::from_spec(service.spec.as_ref().and_then(|spec| spec.task.as_ref()))
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

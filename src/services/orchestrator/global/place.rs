@@ -10,7 +10,7 @@ use super::PerNode;
 use crate::api::constraint::{self, Constraint};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, Task, node_status};
-use crate::services::leader::reconcile::item;
+use crate::services::leader::reconcile::update_item;
 use crate::services::orchestrator::mode::ServiceMode as _;
 use crate::services::orchestrator::start;
 use crate::services::orchestrator::task::{self, TaskMaker};
@@ -40,7 +40,7 @@ impl NodeRequirements {
     pub fn of(service: &Service) -> NodeRequirements {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         NodeRequirements {
-            constraints: constraint::of_spec(spec),
+            constraints: constraint::from_spec(spec),
             is_process: spec.is_some_and(is_process),
             is_job: task::is_job(service),
         }
@@ -102,7 +102,7 @@ pub async fn create_missing(
             bytes += service.encoded_len();
             chunk.push((service.id.clone(), node_id));
         }
-        item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
+        update_item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
             create_chunk(tx, maker, scope.clone(), &chunk)
         })
         .await?;

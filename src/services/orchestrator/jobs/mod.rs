@@ -21,7 +21,7 @@ use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
-use crate::services::leader::reconcile::{each_in_batches, items, read};
+use crate::services::leader::reconcile::{each_in_batches, read, update_items};
 use crate::storage::{Action, By, ReadTx, Store, StoreError};
 
 pub use progress::{JobProgress, Slot, slot_of};
@@ -198,7 +198,7 @@ async fn fill(
         slot,
     });
     let vacant: Vec<Vacant<'_>> = vacant.collect();
-    let created = items(
+    let created = update_items(
         &mut batch,
         "create a task of a job",
         &vacant,

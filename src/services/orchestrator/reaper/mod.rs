@@ -295,7 +295,7 @@ fn history_limit(cluster: &Cluster) -> i64 {
 fn failed_task_retention(cluster: &Cluster) -> Duration {
     let spec = cluster.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    time::labelled(annotations, FAILED_TASK_RETENTION_LABEL)
+    time::duration_label(annotations, FAILED_TASK_RETENTION_LABEL)
         .unwrap_or(DEFAULT_FAILED_TASK_RETENTION)
 }
 

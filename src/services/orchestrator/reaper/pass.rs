@@ -8,7 +8,7 @@ use tracing::debug;
 
 use super::{Leftovers, Pass, PassResult, is_discarded, overfull_slots, slot_limit, time_left};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{items, read};
+use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, ASSIGNED, REMOVE, SlotKey};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
@@ -59,7 +59,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     let mut kept = Vec::new();
     let mut batch = store.batch();
     let cleanup: Vec<String> = cleanup.into_iter().collect();
-    let left = items(&mut batch, "delete a task", &cleanup, |tx, id| {
+    let left = update_items(&mut batch, "delete a task", &cleanup, |tx, id| {
         clean_up(tx, id, &pass)
     });
     for (id, left) in cleanup.iter().zip(left.await?) {
@@ -67,7 +67,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
             kept.push((pass.now.instant + left, id.clone()));
         }
     }
-    items(&mut batch, "delete a task", &history, |tx, id| {
+    update_items(&mut batch, "delete a task", &history, |tx, id| {
         if tx.get::<Task>(id)?.is_some_and(|task| is_finished(&task)) {
             debug!(task = id, "deleting a task");
             tx.delete::<Task>(id)?;

@@ -6,7 +6,7 @@ use tracing::info;
 
 use super::Services;
 use crate::api::types::{Service, Task};
-use crate::services::leader::reconcile::{items, read};
+use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::mode::Pass;
 use crate::services::orchestrator::pass::{CREATIONS_MAX, Vacant, create_in_slot};
 use crate::services::orchestrator::slots::{self, Slots};
@@ -101,7 +101,7 @@ async fn fill(
             .binary_search_by_key(slot, |vacant| vacant.slot)
             .is_err()
     });
-    let created = items(batch, "create a task", &vacant, |tx, vacant| {
+    let created = update_items(batch, "create a task", &vacant, |tx, vacant| {
         create_in_slot(tx, service, vacant.slot, &pass.maker)
     })
     .await?;
@@ -113,7 +113,7 @@ async fn fill(
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.dead.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();
-    items(
+    update_items(
         batch,
         "delete a task of an unused slot",
         &ids,
@@ -147,7 +147,7 @@ async fn shrink(
     );
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
-    items(batch, "remove a task", &ids, |tx, id| {
+    update_items(batch, "remove a task", &ids, |tx, id| {
         task::raise_desired(tx, id, REMOVE, &StopReason::Scale)
     })
     .await?;

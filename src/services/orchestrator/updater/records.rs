@@ -73,7 +73,7 @@ pub fn note(
 
 /// Deletes the history of a removed service.
 pub fn forget(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
-    records::forget::<StoredUpdates>(tx, service_id)
+    records::delete::<StoredUpdates>(tx, service_id)
 }
 
 /// Returns the updates in a resource, oldest first.

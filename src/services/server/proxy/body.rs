@@ -37,7 +37,7 @@ pub async fn buffer(
     let holder = parts.extensions.get::<Connection>().and_then(Holder::of);
     let head = head_bytes(parts);
     let kib = |bytes: usize| (head + bytes).div_ceil(1024);
-    let mut permit = quota.take(holder, kib(0)).ok_or_else(full)?;
+    let mut permit = quota.try_acquire(holder, kib(0)).ok_or_else(full)?;
     let mut buffered = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else {

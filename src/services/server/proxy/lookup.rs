@@ -48,7 +48,7 @@ impl Group for Handle {
         }
         let status = self.status();
         // The member list may be newer than the status, which is published once per tick.
-        let membership = self.book();
+        let membership = self.configuration();
         let members = membership.members().map(|known| {
             let seen = status
                 .members
@@ -71,8 +71,7 @@ impl Group for Handle {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// This manager leads.
-    //@ Local
-    Here,
+    Local,
     Leader(Peer),
 }
 
@@ -126,8 +125,7 @@ impl LeaderLookup {
     }
 
     /// Returns whether this manager is the leader and ready to serve.
-    //@ is_leader
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.shared.leadership.borrow().term().is_some()
     }
 
@@ -168,7 +166,7 @@ impl LeaderLookup {
 impl Shared {
     fn try_route(&self, state: Leadership, path: &str) -> Result<Option<Route>, Status> {
         let leader = match state {
-            Leadership::Leader { .. } => return Ok(Some(Route::Here)),
+            Leadership::Leader { .. } => return Ok(Some(Route::Local)),
             Leadership::Follower { leader } => leader,
         };
         let Some(members) = self.group.members() else {

@@ -122,7 +122,7 @@ impl Proxy {
     /// Reserves capacity for one forwarded call.
     fn reserve(&self, connection: &Connection) -> Result<CallPermits, Status> {
         let take = |quota: &Arc<Quota>| {
-            quota.take(Holder::of(connection), 1).ok_or_else(|| {
+            quota.try_acquire(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
                     "too many calls are being forwarded to the leader; try again",
                 )
@@ -258,7 +258,7 @@ impl Proxy {
     ) -> Result<Outcome, Status> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         let route = self.leader.route(method.path, deadline).await?;
-        if let Route::Here = route {
+        if let Route::Local = route {
             return Ok(Outcome::Local(request));
         }
         let connection = request.extensions().get::<Connection>().cloned();
@@ -314,7 +314,7 @@ impl Proxy {
         let path = call.method.path;
         loop {
             let peer = match route {
-                Route::Here => {
+                Route::Local => {
                     let body = body::from_bytes(message);
                     return Ok(Outcome::Local(Request::from_parts(call.parts, body)));
                 }
@@ -357,7 +357,9 @@ fn is_not_leader(response: &Response<Body>) -> bool {
     }
     Status::from_header_map(response.headers()).is_some_and(|status| {
         status.code() == Code::ResourceExhausted
-            && status.message().starts_with(forwarded::REDIRECT_REFUSAL)
+            && status
+                .message()
+                .starts_with(forwarded::REDIRECT_ERROR_PREFIX)
     })
 }
 
@@ -412,7 +414,7 @@ where
         let (Some(proxy), Some(method)) = (&self.proxy, leader_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
-        let is_leader = proxy.leader.leads();
+        let is_leader = proxy.leader.is_leader();
         let writes = is_leader && !is_read(method.path);
         if writes && !needs_buffering(method, request.extensions().get()) {
             return Either::Left(self.inner.call(request));

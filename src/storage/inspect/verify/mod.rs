@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::Inspection;
 use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
-use crate::storage::log::{MarkFile, scan};
+use crate::storage::log::{WatermarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::object::Table;
 use crate::storage::tables::{records, rows};
@@ -238,7 +238,7 @@ impl Inspection {
     fn verify_watermark(&self, report: &mut Verification) {
         let path = self.dir().raft_mark();
         // An unclaimed log has no watermark. In other cases the startup check reports its absence.
-        match MarkFile::broken_slots(&path) {
+        match WatermarkFile::broken_slots(&path) {
             Ok(0) => {}
             Ok(1) => report.notes.push(format!(
                 "{}: one slot is corrupt; the other is valid",

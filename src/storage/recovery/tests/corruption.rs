@@ -9,7 +9,7 @@ fn corrupt_entry_error_names_file_and_index() {
     for index in 6..=12 {
         append(&mut engines, index);
     }
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     let location = scan::locate(engines.log.dir(), 8).unwrap();
     drop(engines);
     flip(&location.file, location.offset as usize + 30, 1);
@@ -75,7 +75,7 @@ fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     engines.log.append(&together, None).unwrap();
     apply(&engines, 6);
     append(&mut engines, 9);
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     let location = scan::locate(engines.log.dir(), 7).unwrap();
     drop(engines);
     flip(&location.file, location.offset as usize + 30, 1);
@@ -311,7 +311,7 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     let foreign = TempDir::new().unwrap();
     let mut engines = member(foreign.path(), 140);
     engines.db.flush().unwrap();
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     drop(engines);
     let opens_after = |location: &str, corruption: &dyn Fn(&Path)| {
         let copy = TempDir::new().unwrap();

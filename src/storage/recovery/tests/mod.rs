@@ -247,7 +247,7 @@ fn interrupted_first_start_is_repeated() {
 fn torn_last_write_is_dropped() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 9);
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     append(&mut engines, 10);
     let location = scan::locate(engines.log.dir(), 10).unwrap();
     drop(engines);
@@ -272,7 +272,7 @@ fn watermark_detects_lost_unapplied_tail() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 5);
     append(&mut engines, 6);
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     let location = scan::locate(engines.log.dir(), 6).unwrap();
     drop(engines);
     let file = fs::OpenOptions::new()
@@ -374,7 +374,7 @@ fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
         interrupted_installation(temp.path(), Applied { index, term: 3 });
         let dir = StateDir::open_shared(temp.path()).unwrap();
         let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-        assert_eq!(engines.verdict.as_ref().unwrap().index, index);
+        assert_eq!(engines.status.as_ref().unwrap().index, index);
         let log = engines.log.as_ref().unwrap();
         assert_eq!(log.last(), LogPosition { index, term: 3 });
         assert_eq!(
@@ -403,7 +403,7 @@ fn killed_member(path: &Path) -> u64 {
     for index in 301..=310 {
         append(&mut engines, index);
     }
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     let image = TempDir::new().unwrap();
     copy_dir(path, image.path());
     drop(engines);
@@ -419,7 +419,7 @@ fn read_only_open_modifies_no_file() {
     let before = files_below(temp.path());
     let dir = StateDir::open_shared(temp.path()).unwrap();
     let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-    assert_eq!(engines.verdict.as_ref().unwrap().index, 300);
+    assert_eq!(engines.status.as_ref().unwrap().index, 300);
     let log = engines.log.as_ref().unwrap();
     assert_eq!((log.truncated().index, log.last_index()), (100, last));
     assert_eq!(log.entries(301, 302, 0).unwrap(), [entry(301)]);
@@ -448,7 +448,7 @@ fn read_only_open_reports_the_startup_error() {
     let before = files_below(temp.path());
     let dir = StateDir::open_shared(temp.path()).unwrap();
     let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-    assert_eq!(engines.verdict.as_ref().unwrap_err().to_string(), started);
+    assert_eq!(engines.status.as_ref().unwrap_err().to_string(), started);
     assert!(engines.db.is_ok());
     drop(engines);
     assert!(files_below(temp.path()) == before);

@@ -43,7 +43,7 @@ fn power_loss_never_requires_repair() {
                 engines.log.compact(last - 10).unwrap();
                 engines.log.purge().unwrap();
             }
-            2 => engines.log.mark().unwrap(),
+            2 => engines.log.update_watermark().unwrap(),
             _ => {}
         }
         // This entry is in flight and unacknowledged.
@@ -83,13 +83,13 @@ fn power_loss_never_requires_repair() {
 fn truncated_tail_is_dropped_or_reported() {
     let temp = TempDir::new().unwrap();
     let mut engines = member(temp.path(), 9);
-    engines.log.mark().unwrap();
+    engines.log.update_watermark().unwrap();
     append(&mut engines, 10);
     let location = scan::locate(engines.log.dir(), 10).unwrap();
     let name = location.file.strip_prefix(temp.path()).unwrap();
     for is_marked in [false, true] {
         if is_marked {
-            engines.log.mark().unwrap();
+            engines.log.update_watermark().unwrap();
         }
         let content = fs::read(&location.file).unwrap();
         let end = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;

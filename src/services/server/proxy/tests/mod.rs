@@ -329,7 +329,7 @@ async fn forwarded_calls_keep_caller_identity() {
 async fn anonymous_caller_stays_anonymous() {
     let (_cluster, mut leader, follower) = pair().await;
     let clock = follower.node.security.clock().clone();
-    let anonymous = connect::Protection::unverified(&clock).unwrap();
+    let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
     let channel = connect::connect(&address, anonymous).await.unwrap();
     let request = IssueNodeCertificateRequest {
@@ -348,7 +348,7 @@ async fn anonymous_caller_stays_anonymous() {
 async fn anonymous_callers_have_separate_buffer_quota() {
     let (cluster, _leader, follower) = pair().await;
     let clock = follower.node.security.clock().clone();
-    let anonymous = connect::Protection::unverified(&clock).unwrap();
+    let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
     let mut channel = connect::connect(&address, anonymous).await.unwrap();
     // Send half of the declared length.
@@ -363,7 +363,7 @@ async fn anonymous_callers_have_separate_buffer_quota() {
         .body(Body::new(body))
         .unwrap();
     let outsider = tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
-    let buffered = || body::ANONYMOUS_KIB_MAX - follower.proxy.anonymous_buffered.left();
+    let buffered = || body::ANONYMOUS_KIB_MAX - follower.proxy.anonymous_buffered.available();
     let arrived = async {
         while buffered() < 2 * 1024 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -373,7 +373,7 @@ async fn anonymous_callers_have_separate_buffer_quota() {
     arrived
         .await
         .expect("the request is charged to the anonymous quota");
-    assert_eq!(follower.proxy.buffered.left(), body::BUFFERED_KIB_MAX);
+    assert_eq!(follower.proxy.buffered.available(), body::BUFFERED_KIB_MAX);
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
@@ -418,7 +418,7 @@ async fn first_status(calls: &mut tokio::task::JoinSet<Status>) -> Status {
 async fn leader_bounds_incomplete_requests() {
     let (cluster, leader, _follower) = pair().await;
     let clock = leader.node.security.clock().clone();
-    let anonymous = connect::Protection::unverified(&clock).unwrap();
+    let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&leader.address);
     let outsider = connect::connect(&address, anonymous).await.unwrap();
     let worker = leader.dial(&cluster.node("worker", Role::Worker)).await;
@@ -437,7 +437,7 @@ async fn leader_bounds_incomplete_requests() {
         partial.push(calls);
     }
     // Other callers still have capacity.
-    assert!(leader.proxy.buffered.left() >= body::BUFFERED_KIB_MAX / 2);
+    assert!(leader.proxy.buffered.available() >= body::BUFFERED_KIB_MAX / 2);
     let other = cluster.node("other", Role::Worker);
     let mut dispatcher = DispatcherClient::new(leader.dial(&other).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
@@ -452,7 +452,7 @@ async fn one_worker_cannot_exhaust_buffer_quota() {
         start_incomplete_requests(&greedy, HEARTBEAT, body::BUFFERED_KIB_MAX / 4 / 4096 + 1);
     let rejected = first_status(&mut calls).await;
     assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
-    assert!(follower.proxy.buffered.left() >= body::BUFFERED_KIB_MAX / 4 * 3);
+    assert!(follower.proxy.buffered.available() >= body::BUFFERED_KIB_MAX / 4 * 3);
     let mut dispatcher = DispatcherClient::new(follower.dial(&other).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
 }
@@ -866,7 +866,7 @@ async fn lookup_waits_for_ready_leader_with_address() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(!waiting.is_finished());
     group.become_leader();
-    assert_eq!(waiting.await.unwrap().unwrap(), Route::Here);
+    assert_eq!(waiting.await.unwrap().unwrap(), Route::Local);
     // The leader's address is not known yet.
     group.set_leader(Some(7));
     let late = route_within(&lookup, Duration::from_secs(1)).await;
