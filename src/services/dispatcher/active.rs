@@ -1,8 +1,8 @@
-//! The dispatcher during one leadership: its state, and the tasks that keep it going.
+//! The dispatcher's state and background tasks for one leadership term.
 //!
-//! It starts closed. First it takes every node of the store into the registry and writes all that
-//! are not down as unknown; only then are calls let in. It ends as a whole: sessions are told,
-//! waiting calls return, queues and timers are dropped, and nothing of it can act afterwards.
+//! RPCs are accepted only after all nodes are in the registry and those that are not down have been
+//! stored as unknown. When the term ends, all sessions, pending calls, queues and timers end with
+//! it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use super::batching::Pace;
+use super::batching::Pacer;
 use super::counters::{Counters, add};
-use super::registry::{Fired, MESSAGE_LATE, Registry};
-use super::settings::{PeriodInUse, Settings, choose_period, heartbeat_period, patience};
+use super::registry::{Expiry, MESSAGE_LATE, Registry};
+use super::settings::{PeriodInUse, Settings, choose_period, extra_grace, heartbeat_period};
 use super::writer::Writer;
 use super::writes::NodeUpdate;
 use crate::api::time;
@@ -32,26 +32,26 @@ use crate::storage::{
     Action, By, Change, Interest, RecvError, Store, StoreError, Subscription, Table,
 };
 
-/// Message of a node after a change of leadership.
+/// Node status message after a leadership change.
 pub const MESSAGE_UNKNOWN: &str =
     r#"Node moved to "unknown" state due to leadership change in cluster"#;
 
-/// Longest wait for handlers and streams at the end of a term. They hold nothing that could act.
+/// How long to wait for handlers and streams at the end of a term. They can no longer write.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What every session needs of the cluster object.
+/// The fields of the cluster object that sessions use.
 #[derive(Clone, PartialEq)]
-pub struct ClusterFacts {
+pub struct ClusterInfo {
     pub heartbeat_period: Duration,
     pub network_keys: Vec<EncryptionKey>,
-    /// The stored bytes, unchanged: agents compare them byte by byte.
+    /// Passed through unchanged, because agents compare the bytes.
     pub root_ca: Vec<u8>,
 }
 
-impl ClusterFacts {
-    fn of(cluster: &Cluster) -> ClusterFacts {
+impl ClusterInfo {
+    fn of(cluster: &Cluster) -> ClusterInfo {
         let root_ca = cluster.root_ca.as_ref();
-        ClusterFacts {
+        ClusterInfo {
             heartbeat_period: heartbeat_period(cluster),
             network_keys: cluster.network_bootstrap_keys.clone(),
             root_ca: root_ca.map_or_else(Vec::new, |root_ca| root_ca.ca_cert.clone()),
@@ -59,29 +59,29 @@ impl ClusterFacts {
     }
 }
 
-/// See the module's comment.
+/// The state shared by all RPCs of a term.
 pub struct ActiveTerm {
     pub store: Store,
     pub settings: Settings,
     pub registry: Arc<Mutex<Registry>>,
     pub writer: Writer,
-    pub facts: watch::Sender<ClusterFacts>,
+    pub cluster_info: watch::Sender<ClusterInfo>,
     pub managers: watch::Receiver<Vec<WeightedPeer>>,
     pub counters: Arc<Counters>,
-    /// Of all messages with assignments.
-    pub pace: Pace,
-    /// Places for registrations under way.
+    /// Rate limiter shared by all assignment streams.
+    pub pacer: Pacer,
+    /// Limits concurrent registrations.
     pub registrations: Arc<Semaphore>,
-    /// Fires at the end of the term, before anything is taken down.
+    /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,
-    /// All streams, registrations and waiting calls.
+    /// Tracks streams, registrations and pending calls.
     pub tracker: TaskTracker,
     cluster_id: String,
     timer_moved: Notify,
 }
 
 impl ActiveTerm {
-    /// Reads the cluster and all nodes. The subscription continues where the reading ended.
+    /// Reads the cluster and all nodes, and subscribes to subsequent changes.
     pub fn load(
         term: &Term,
         settings: Settings,
@@ -89,9 +89,9 @@ impl ActiveTerm {
         counters: Arc<Counters>,
     ) -> anyhow::Result<(Arc<ActiveTerm>, Subscription, Vec<Arc<Node>>)> {
         let (loaded, events) = read_and_watch(&term.store, &term.cluster_id);
-        let (cluster, nodes) = loaded.context("reading the cluster and its nodes")?;
+        let (cluster, nodes) = loaded.context("cannot read cluster and nodes")?;
         let Some(cluster) = cluster else {
-            bail!("the cluster object {} is missing", term.cluster_id);
+            bail!("cluster {} not found", term.cluster_id);
         };
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(
@@ -104,11 +104,11 @@ impl ActiveTerm {
         let active = ActiveTerm {
             store: term.store.clone(),
             registrations: Arc::new(Semaphore::new(settings.registrations_max)),
-            pace: Pace::new(settings.assignment_wait_max),
+            pacer: Pacer::new(settings.assignment_wait_max),
             settings,
             registry,
             writer,
-            facts: watch::Sender::new(ClusterFacts::of(&cluster)),
+            cluster_info: watch::Sender::new(ClusterInfo::of(&cluster)),
             managers,
             counters,
             cancel: term.cancel.child_token(),
@@ -119,8 +119,8 @@ impl ActiveTerm {
         Ok((Arc::new(active), events, nodes))
     }
 
-    /// Runs the term: `opened` is called once calls may be let in. Returns when the term ends, or
-    /// with an error when the dispatcher cannot go on.
+    /// Runs until the term ends or a background task fails. Calls `opened` once RPCs can be
+    /// accepted.
     pub async fn run(
         self: &Arc<ActiveTerm>,
         events: Subscription,
@@ -144,26 +144,28 @@ impl ActiveTerm {
         let active = Arc::clone(self);
         tasks.spawn(async move { active.writer.run(active.cancel.clone()).await });
         let active = Arc::clone(self);
-        tasks.spawn(async move { active.follow_store(events).await });
+        tasks.spawn(async move { active.watch_store(events).await });
 
         tokio::select! {
             () = self.cancel.cancelled() => return Ok(()),
-            ended = tasks.join_next() => return outcome(ended),
+            ended = tasks.join_next() => return task_result(ended),
             () = self.write_unknown(&nodes) => {}
         }
         drop(nodes);
         let grace = self.choose_period() * self.settings.grace_periods_unknown;
-        self.registry.lock().forgive(Instant::now() + grace);
+        self.registry
+            .lock()
+            .extend_deadlines(Instant::now() + grace);
         let active = Arc::clone(self);
         tasks.spawn(async move { active.run_timers().await });
         opened();
         tokio::select! {
             () = self.cancel.cancelled() => Ok(()),
-            ended = tasks.join_next() => outcome(ended),
+            ended = tasks.join_next() => task_result(ended),
         }
     }
 
-    /// Ends everything of this term. When it returns, nothing of it acts any more.
+    /// Ends all sessions and waits for their handlers.
     pub async fn shut_down(&self) {
         self.cancel.cancel();
         self.registry.lock().end_all();
@@ -174,32 +176,32 @@ impl ActiveTerm {
         {
             warn!(
                 left = self.tracker.len(),
-                "calls of agents did not end in time"
+                "timed out waiting for agent RPCs to finish"
             );
         }
     }
 
-    /// A heartbeat period for one node.
+    /// Returns a jittered heartbeat period.
     pub fn choose_period(&self) -> Duration {
-        choose_period(self.facts.borrow().heartbeat_period)
+        choose_period(self.cluster_info.borrow().heartbeat_period)
     }
 
-    /// When a node that has just given a sign of life, and is told `period`, would expire.
+    /// Returns the deadline for a node that has just sent a heartbeat and is given `period`.
     pub fn expiry(&self, period: Duration) -> Instant {
         Instant::now() + period * self.settings.grace_periods
     }
 
-    /// Works on the registry, and wakes the timer if it has to wake earlier than it meant to.
+    /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
+    /// earlier.
     pub fn with_registry<R>(&self, work: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = self.registry.lock();
         let result = work(&mut registry);
-        if registry.take_earlier() {
+        if registry.take_deadline_moved() {
             self.timer_moved.notify_one();
         }
         result
     }
 
-    /// Takes all nodes of the store into the registry.
     fn register_all(&self, nodes: &[Arc<Node>]) {
         let grace = self.choose_period() * self.settings.grace_periods_unknown;
         let now = Instant::now();
@@ -214,8 +216,8 @@ impl ActiveTerm {
         });
     }
 
-    /// How long a node that is down has until its tasks are given up, counted from when it was
-    /// written as down, not from this change of leadership.
+    /// Returns the time until a down node's tasks are orphaned. It counts from the node's last
+    /// write, so leadership changes do not reset it.
     fn down_time_left(&self, node: &Node) -> Duration {
         let written = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
         let down_for = written
@@ -225,7 +227,7 @@ impl ActiveTerm {
         self.settings.node_down_period.saturating_sub(down_for)
     }
 
-    /// Writes every node that is not down as unknown, and waits until that is committed.
+    /// Marks all nodes that are not down as unknown, and waits for the commit.
     async fn write_unknown(&self, nodes: &[Arc<Node>]) {
         let written: Vec<_> = nodes
             .iter()
@@ -237,30 +239,33 @@ impl ActiveTerm {
                     ..Default::default()
                 };
                 self.writer
-                    .update_node_and_tell(Arc::from(node.id.as_str()), update)
+                    .update_node_with_ack(Arc::from(node.id.as_str()), update)
             })
             .collect();
-        // A node that was removed meanwhile needs no state.
+        // Errors for nodes removed in the meantime are irrelevant.
         join_all(written).await;
     }
 
-    /// Keeps the facts about the cluster and the set of nodes up to date.
-    async fn follow_store(&self, mut events: Subscription) -> anyhow::Result<()> {
+    /// Applies cluster updates and node removals.
+    async fn watch_store(&self, mut events: Subscription) -> anyhow::Result<()> {
         loop {
             match events.recv().await {
-                Ok(batch) => batch.changes.iter().for_each(|change| self.note(change)),
-                Err(RecvError::Lagged(_)) => events = self.resynchronise()?,
+                Ok(batch) => batch
+                    .changes
+                    .iter()
+                    .for_each(|change| self.handle_change(change)),
+                Err(RecvError::Lagged(_)) => events = self.resync()?,
                 Err(RecvError::Closed) if self.cancel.is_cancelled() => return Ok(()),
-                Err(error) => bail!("following the nodes of the cluster: {error}"),
+                Err(error) => bail!("cannot watch nodes: {error}"),
             }
         }
     }
 
-    fn note(&self, change: &Change) {
+    fn handle_change(&self, change: &Change) {
         if let Some(cluster) = change.get::<Cluster>()
             && change.action != Action::Remove
         {
-            self.set_facts(cluster);
+            self.set_cluster_info(cluster);
         }
         if let Some(node) = change.get::<Node>()
             && change.action == Action::Remove
@@ -269,20 +274,20 @@ impl ActiveTerm {
         }
     }
 
-    fn set_facts(&self, cluster: &Cluster) {
-        let facts = ClusterFacts::of(cluster);
-        self.facts.send_if_modified(|known| {
-            let differs = *known != facts;
-            *known = facts;
+    fn set_cluster_info(&self, cluster: &Cluster) {
+        let cluster_info = ClusterInfo::of(cluster);
+        self.cluster_info.send_if_modified(|known| {
+            let differs = *known != cluster_info;
+            *known = cluster_info;
             differs
         });
     }
 
-    fn resynchronise(&self) -> anyhow::Result<Subscription> {
+    fn resync(&self) -> anyhow::Result<Subscription> {
         let (loaded, events) = read_and_watch(&self.store, &self.cluster_id);
-        let (cluster, nodes) = loaded.context("reading the cluster and its nodes again")?;
+        let (cluster, nodes) = loaded.context("cannot reload cluster and nodes")?;
         if let Some(cluster) = cluster {
-            self.set_facts(&cluster);
+            self.set_cluster_info(&cluster);
         }
         let present: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
         self.registry
@@ -291,13 +296,13 @@ impl ActiveTerm {
         Ok(events)
     }
 
-    /// Waits for deadlines and handles them.
+    /// Processes deadlines.
     ///
-    /// It also wakes four times in each period, to notice when it could not: a manager that was stopped
-    /// or starved finds deadlines passed that its nodes would have met. Nodes beat three times
-    /// before they expire, so a pause that is too short to be noticed harms nobody.
+    /// Also wakes four times per period to detect that this process was suspended or starved, in
+    /// which case missed deadlines are not the nodes' fault. A node expires after three periods, so
+    /// a pause too short to detect is harmless.
     async fn run_timers(&self) -> anyhow::Result<()> {
-        let configured = self.facts.borrow().heartbeat_period;
+        let configured = self.cluster_info.borrow().heartbeat_period;
         let mut in_use = PeriodInUse::new(configured, Instant::now());
         loop {
             let period = self.choose_period();
@@ -310,38 +315,35 @@ impl ActiveTerm {
             }
             let late = wake.elapsed();
             if late > period {
-                warn!(
-                    ?late,
-                    "this manager stood still; nodes get more time to report"
-                );
+                warn!(?late, "manager was stalled; extending heartbeat deadlines");
                 let expiry = self.expiry(period);
-                self.registry.lock().forgive(expiry);
+                self.registry.lock().extend_deadlines(expiry);
             }
             self.handle_deadlines();
-            // A manager that lags behind itself may have beats waiting.
+            // A lagging manager may have unprocessed heartbeats.
             if late < period / 5 {
-                self.tell_late(&mut in_use);
+                self.mark_late_nodes(&mut in_use);
             }
         }
     }
 
-    /// Tells of nodes that have missed a beat. They get no new tasks, and what they have not taken up goes to others,
-    /// long before they are down. Beats are due each period; a node expires two periods after the first it missed.
-    fn tell_late(&self, in_use: &mut PeriodInUse) {
-        let configured = self.facts.borrow().heartbeat_period;
+    /// Marks nodes that missed one heartbeat as disconnected, two periods before they expire. They
+    /// receive no new tasks, and tasks they have not accepted are rescheduled.
+    fn mark_late_nodes(&self, in_use: &mut PeriodInUse) {
+        let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
-        let period = in_use.follow(configured, self.settings.grace_periods, now);
+        let period = in_use.update(configured, self.settings.grace_periods, now);
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
             for node_id in registry.late(limit) {
-                self.tell_absent(&node_id, NodeState::Disconnected, MESSAGE_LATE);
+                self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
         });
     }
 
-    /// Has a node written as not there. Only under the lock of the registry: whoever comes back after that is
-    /// written as ready later, and not before.
-    fn tell_absent(&self, node_id: &Arc<str>, state: NodeState, message: &'static str) {
+    /// Queues a node state. The caller must hold the registry lock, so that a later registration is
+    /// also written later.
+    fn queue_node_state(&self, node_id: &Arc<str>, state: NodeState, message: &'static str) {
         let update = NodeUpdate {
             state,
             message,
@@ -350,38 +352,38 @@ impl ActiveTerm {
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// How much longer than others a node may be silent: no longer than its tasks would outlive it.
-    fn patience(&self, node_id: &str) -> Duration {
+    /// Returns the node's extra grace period, capped at the orphaning delay.
+    fn extra_grace(&self, node_id: &str) -> Duration {
         let node = self.store.view(|tx| tx.get::<Node>(node_id));
-        let patience = node
+        let extra_grace = node
             .ok()
             .flatten()
-            .map_or(Duration::ZERO, |node| patience(&node));
-        patience.min(self.settings.node_down_period)
+            .map_or(Duration::ZERO, |node| extra_grace(&node));
+        extra_grace.min(self.settings.node_down_period)
     }
 
     fn handle_deadlines(&self) {
         let fired = self.with_registry(|registry| {
             let now = Instant::now();
-            for node_id in registry.tolerate(now, |node_id| self.patience(node_id)) {
-                self.tell_absent(&node_id, NodeState::Disconnected, MESSAGE_LATE);
+            for node_id in registry.grant_extra_grace(now, |node_id| self.extra_grace(node_id)) {
+                self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
             let fired = registry.expire(now, self.settings.node_down_period);
             for fired in &fired {
-                if let Fired::Silent { node_id, message } = fired {
-                    self.tell_absent(node_id, NodeState::Down, message);
+                if let Expiry::HeartbeatTimeout { node_id, message } = fired {
+                    self.queue_node_state(node_id, NodeState::Down, message);
                 }
             }
             fired
         });
         for fired in fired {
             match fired {
-                Fired::Silent { node_id, message } => {
+                Expiry::HeartbeatTimeout { node_id, message } => {
                     info!(node = %node_id, message, "node is down");
                     add(&self.counters.expiries, 1);
                 }
-                Fired::DownTooLong { node_id } => {
-                    info!(node = %node_id, "node was down too long, giving up its tasks");
+                Expiry::DownTooLong { node_id } => {
+                    info!(node = %node_id, "node was down too long; orphaning its tasks");
                     self.writer.orphan_tasks_of(node_id);
                 }
             }
@@ -406,13 +408,13 @@ fn is_down(node: &Node) -> bool {
     state == Some(NodeState::Down as i32)
 }
 
-/// What the end of one of the term's own tasks means for the term.
-fn outcome(
+/// Converts the result of a background task into the result of the term.
+fn task_result(
     ended: Option<Result<anyhow::Result<()>, tokio::task::JoinError>>,
 ) -> anyhow::Result<()> {
     match ended {
         Some(Ok(result)) => result,
-        Some(Err(error)) => Err(error).context("a task of the dispatcher"),
+        Some(Err(error)) => Err(error).context("dispatcher task failed"),
         None => Ok(()),
     }
 }

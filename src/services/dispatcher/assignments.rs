@@ -1,21 +1,13 @@
-//! What one node has been told to run, and the changes that bring it up to date.
+//! The `Assignments` stream: a node's tasks, secrets and configs, followed by their changes.
 //!
-//! An [`AssignmentSet`] belongs to one stream. It is fed the tasks of the node as they change and
-//! collects the changes the agent must hear of, keyed by object, so that of several changes to one
-//! object only the last is sent. Secrets and configs travel with the tasks that use them: they are
-//! sent with the first user and taken back with the last.
+//! The first message is complete and comes from one consistent view. Later messages form a chain
+//! without gaps, since agents reopen the stream when they see one. If the store subscription lags,
+//! the stream compares its state with a new view and sends the difference as the next message.
 //!
-//! It keeps a fingerprint of each task and not the task, so it stays small for a node that has run
-//! thousands, and it can be fed the whole set again at any time to find out what it missed.
-//!
-//! Driver secrets get their values just before a message is sent. Volumes are not sent.
-//!
-//! The stream of assignments: everything a node has to run, then what changes.
-//!
-//! The first message is complete and taken from one consistent view, and every later one continues
-//! the one before without a gap: agents that see a gap open the stream again and again. Whoever
-//! falls behind the store is compared with a new view, and the difference is sent as one more
-//! message of the same chain.
+//! An [`AssignmentSet`] tracks what one stream has sent. It stores fingerprints instead of tasks
+//! and keeps only the latest pending change per object. A secret or config is sent with the first
+//! task that uses it and removed with the last. Driver secrets are resolved just before sending.
+//! Volumes are not sent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -29,7 +21,7 @@ use super::counters::add;
 use super::driver_secrets::DriverSecrets;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
-use super::session::OpenStream;
+use super::registry::session::OpenStream;
 use super::writes::observed;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
@@ -42,15 +34,15 @@ use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
 };
 
-/// Where secrets and configs come from.
+/// A source of secrets and configs.
 pub trait Payloads {
-    /// The secret, or `None` if there is none of that ID.
+    /// Looks up a secret by ID.
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
-    /// The config, or `None` if there is none of that ID.
+    /// Looks up a config by ID.
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
 }
 
-/// Kinds of objects in a message, in the order in which agents apply them.
+/// Object kinds, in the order in which agents apply them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Kind {
     Secret,
@@ -58,7 +50,6 @@ enum Kind {
     Task,
 }
 
-/// An object that a message can speak of.
 type Key = (Kind, Arc<str>);
 
 enum Pending {
@@ -68,28 +59,28 @@ enum Pending {
     Remove,
 }
 
-/// Identifies a task's content apart from `meta` and `status`.
+/// A hash of a task without `meta` and `status`.
 pub type Fingerprint = [u8; 16];
 
-/// A task the agent knows of.
-struct Known {
+/// A task that has been sent to the agent.
+struct SentTask {
     fingerprint: Fingerprint,
     dependencies: BTreeSet<Key>,
 }
 
-/// See the module's comment.
+/// The objects sent on one stream, and the changes still to send.
 #[derive(Default)]
 pub struct AssignmentSet {
-    tasks: HashMap<Arc<str>, Known>,
+    tasks: HashMap<Arc<str>, SentTask>,
     /// The tasks that use a secret or config.
     users: HashMap<Key, HashSet<Arc<str>>>,
     pending: BTreeMap<Key, Pending>,
-    /// Number of the last message.
+    /// Sequence number of the last message.
     sequence: u64,
 }
 
 impl AssignmentSet {
-    /// Takes note of a task of this node as it is now. Says whether the agent must hear of it.
+    /// Records the current version of a task. Returns whether a change was queued.
     pub fn update(
         &mut self,
         task: &Arc<Task>,
@@ -118,7 +109,7 @@ impl AssignmentSet {
                 .difference(&dependencies)
                 .cloned()
                 .collect();
-            known = Known {
+            known = SentTask {
                 fingerprint,
                 dependencies,
             };
@@ -134,7 +125,7 @@ impl AssignmentSet {
         Ok(resend || released)
     }
 
-    /// Takes note that a task is gone. Says whether the agent must hear of it.
+    /// Records the removal of a task. Returns whether a change was queued.
     pub fn remove(&mut self, task_id: &str) -> bool {
         let Some((id, known)) = self.tasks.remove_entry(task_id) else {
             return false;
@@ -144,9 +135,8 @@ impl AssignmentSet {
         true
     }
 
-    /// Brings the set up to date with all tasks of the node, after changes were missed. Says
-    /// whether the agent must hear of anything.
-    pub fn resynchronise(
+    /// Reconciles the set with all of the node's tasks. Returns whether a change was queued.
+    pub fn resync(
         &mut self,
         tasks: &[Arc<Task>],
         payloads: &impl Payloads,
@@ -167,8 +157,7 @@ impl AssignmentSet {
         Ok(relevant)
     }
 
-    /// The message with everything collected since the last one. The first message of a set is
-    /// complete, every other one continues the one before.
+    /// Drains the pending changes into a message. The first is complete, the rest incremental.
     pub fn take_message(&mut self) -> AssignmentsMessage {
         let (kind, applies_to) = match self.sequence {
             0 => (MessageType::Complete, String::new()),
@@ -200,7 +189,7 @@ impl AssignmentSet {
         }
         let pending = Pending::Task(Arc::clone(task));
         self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
-        let known = Known {
+        let known = SentTask {
             fingerprint,
             dependencies,
         };
@@ -208,7 +197,7 @@ impl AssignmentSet {
         Ok(())
     }
 
-    /// Makes a task a user of its dependencies, and sends those that nobody used before.
+    /// Adds a task as a user of its dependencies, and queues those that had no user.
     fn acquire(
         &mut self,
         task_id: &Arc<str>,
@@ -226,11 +215,11 @@ impl AssignmentSet {
         Ok(())
     }
 
-    /// Ends the use of a task's dependencies, and takes back those that nobody uses any more, also
-    /// those that were never sent. Says whether there were any.
+    /// Removes a task as a user of its dependencies, and queues the removal of unused ones. Returns
+    /// whether there were any.
     ///
-    /// A task that is found dead when the stream begins never used anything; its dependencies are
-    /// still taken back at its next change, because an agent may hold them from before.
+    /// This includes dependencies never sent on this stream: the agent may hold them from an
+    /// earlier one.
     fn release(&mut self, task_id: &Arc<str>, dependencies: &BTreeSet<Key>) -> bool {
         let mut released = false;
         for key in dependencies {
@@ -257,7 +246,7 @@ fn fetch(key: &Key, payloads: &impl Payloads) -> Result<Option<Pending>, StoreEr
     })
 }
 
-/// Secrets and configs that a task uses.
+/// Returns the secrets and configs that a task references.
 fn dependencies(task: &Task) -> BTreeSet<Key> {
     let mut found = BTreeSet::new();
     let Some(spec) = &task.spec else {
@@ -289,7 +278,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
     found
 }
 
-/// A task's content apart from what changes without concern to the agent.
+/// Hashes the fields of a task that matter to the agent.
 pub fn fingerprint(task: &Task) -> Fingerprint {
     let content = Task {
         meta: None,
@@ -319,7 +308,7 @@ fn change(key: Key, pending: Pending) -> AssignmentChange {
             Item::Config(Arc::unwrap_or_clone(config)),
             AssignmentAction::Update,
         ),
-        Pending::Remove => (bare(kind, id), AssignmentAction::Remove),
+        Pending::Remove => (id_only_item(kind, id), AssignmentAction::Remove),
     };
     AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
@@ -327,8 +316,7 @@ fn change(key: Key, pending: Pending) -> AssignmentChange {
     }
 }
 
-/// An object of which only the ID is told.
-fn bare(kind: Kind, id: String) -> Item {
+fn id_only_item(kind: Kind, id: String) -> Item {
     match kind {
         Kind::Secret => Item::Secret(Secret {
             id,
@@ -345,7 +333,7 @@ fn bare(kind: Kind, id: String) -> Item {
     }
 }
 
-/// Starts the stream of assignments of a session.
+/// Starts an assignment stream for a session.
 pub fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
@@ -375,13 +363,13 @@ async fn run(
     mut stream: AssignmentStream,
     outbox: Outbox<AssignmentsMessage>,
 ) {
-    let refusal = tokio::select! {
+    let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
-        end = session.ended() => end.refusal(),
-        refusal = stream.follow(&outbox) => refusal,
+        end = session.ended() => end.error(),
+        error = stream.send_updates(&outbox) => error,
     };
-    outbox.end(refusal);
+    outbox.end(error);
 }
 
 struct AssignmentStream {
@@ -389,14 +377,14 @@ struct AssignmentStream {
     node_id: Arc<str>,
     set: AssignmentSet,
     driver_secrets: DriverSecrets,
-    /// Changes of the node's tasks.
+    /// Changes to the node's tasks.
     events: Subscription,
     batching: Batching,
 }
 
 impl AssignmentStream {
-    /// Sends the complete set and then the changes. Ends when it cannot go on.
-    async fn follow(&mut self, outbox: &Outbox<AssignmentsMessage>) -> DispatcherError {
+    /// Sends the complete set and then changes, until an error occurs.
+    async fn send_updates(&mut self, outbox: &Outbox<AssignmentsMessage>) -> DispatcherError {
         self.send(outbox).await;
         loop {
             let handled = tokio::select! {
@@ -407,8 +395,8 @@ impl AssignmentStream {
                 }
                 batch = self.events.recv() => self.handle(batch, outbox).await,
             };
-            if let Err(refusal) = handled {
-                return refusal;
+            if let Err(error) = handled {
+                return error;
             }
         }
     }
@@ -424,15 +412,15 @@ impl AssignmentStream {
             Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
         for change in &batch.changes {
-            if self.note(change)? && self.batching.count(&self.active.pace) {
+            if self.apply_change(change)? && self.batching.count(&self.active.pacer) {
                 self.send(outbox).await;
             }
         }
         Ok(())
     }
 
-    /// Takes one change into the set. Says whether the agent must hear of it.
-    fn note(&mut self, change: &Change) -> Result<bool, DispatcherError> {
+    /// Applies a change to the set. Returns whether it is relevant to the agent.
+    fn apply_change(&mut self, change: &Change) -> Result<bool, DispatcherError> {
         let Some(task) = change.get::<Task>() else {
             return Ok(false);
         };
@@ -445,14 +433,14 @@ impl AssignmentStream {
         }
     }
 
-    /// Sends what was missed, as one message.
+    /// Resubscribes and sends the missed changes as one message.
     async fn catch_up(
         &mut self,
         outbox: &Outbox<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
         let set = &mut self.set;
         let (relevant, events) = view_and_watch(&self.active.store, &self.node_id, |tx, tasks| {
-            set.resynchronise(&tasks, tx)
+            set.resync(&tasks, tx)
         });
         self.events = events;
         if relevant? {
@@ -477,12 +465,12 @@ impl AssignmentStream {
             &self.active.counters.assignment_changes,
             message.changes.len(),
         );
-        // A reader that left ends the stream elsewhere.
+        // `run` handles a closed receiver.
         outbox.send(message).await;
     }
 }
 
-/// Works on all tasks of a node. The subscription continues where the view ends.
+/// Calls `work` with a node's tasks, and subscribes to subsequent changes.
 fn view_and_watch<R>(
     store: &Store,
     node_id: &str,
@@ -505,7 +493,7 @@ impl Payloads for ReadTx {
     }
 }
 
-/// Looks into the newest state, for the few changes that need it.
+/// Opens a new view per lookup, since few changes need one.
 impl Payloads for Store {
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.view(|tx| tx.get(id))
@@ -518,7 +506,6 @@ impl Payloads for Store {
 
 #[cfg(test)]
 mod tests {
-    //! Which changes an agent is told, for every state of a task and every use of a secret or config.
 
     use super::*;
     use crate::api::types::{
@@ -544,10 +531,10 @@ mod tests {
         TaskState::Orphaned,
     ];
 
-    /// Holds every secret and config whose ID does not say that it is missing.
-    struct Shelf;
+    /// Contains every ID that does not start with `missing`.
+    struct FakePayloads;
 
-    impl Payloads for Shelf {
+    impl Payloads for FakePayloads {
         fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
             let spec = SecretSpec {
                 data: b"payload".to_vec(),
@@ -570,9 +557,9 @@ mod tests {
         }
     }
 
-    /// How a task names its secrets and configs.
+    /// How a task references its secrets and configs.
     #[derive(Clone, Copy)]
-    enum Naming {
+    enum ReferenceStyle {
         Container,
         References,
         Both,
@@ -581,13 +568,13 @@ mod tests {
     fn task(
         id: &str,
         state: TaskState,
-        naming: Naming,
+        style: ReferenceStyle,
         secrets: &[&str],
         configs: &[&str],
     ) -> Task {
         let mut spec = TaskSpec::default();
         let mut container = ContainerSpec::default();
-        if !matches!(naming, Naming::References) {
+        if !matches!(style, ReferenceStyle::References) {
             container.secrets = secrets
                 .iter()
                 .map(|id| SecretReference {
@@ -603,7 +590,7 @@ mod tests {
                 })
                 .collect();
         }
-        if !matches!(naming, Naming::Container) {
+        if !matches!(style, ReferenceStyle::Container) {
             let reference = |kind: ResourceType, id: &&str| ResourceReference {
                 resource_id: (*id).to_owned(),
                 resource_type: kind as i32,
@@ -628,11 +615,11 @@ mod tests {
     }
 
     fn plain(id: &str, state: TaskState) -> Task {
-        task(id, state, Naming::Container, &[], &[])
+        task(id, state, ReferenceStyle::Container, &[], &[])
     }
 
-    /// The same task later: another version and state.
-    fn later(task: &Task, state: TaskState) -> Task {
+    /// Returns the task with a new version and state.
+    fn with_state(task: &Task, state: TaskState) -> Task {
         let mut task = task.clone();
         task.meta = Some(Meta {
             version: Some(Version { index: 77 }),
@@ -643,29 +630,29 @@ mod tests {
     }
 
     fn feed(set: &mut AssignmentSet, task: &Task) -> bool {
-        set.update(&Arc::new(task.clone()), &Shelf).unwrap()
+        set.update(&Arc::new(task.clone()), &FakePayloads).unwrap()
     }
 
-    /// A message in short: `+secret s1`, `-task t1`. Checks that removals carry only an ID.
-    fn told(set: &mut AssignmentSet) -> Vec<String> {
+    /// Summarises the next message as `+secret s1`, `-task t1`. Removals must carry only an ID.
+    fn take_changes(set: &mut AssignmentSet) -> Vec<String> {
         let message = set.take_message();
-        message.changes.iter().map(short).collect()
+        message.changes.iter().map(summarize).collect()
     }
 
-    fn short(change: &AssignmentChange) -> String {
+    fn summarize(change: &AssignmentChange) -> String {
         let item = change.assignment.as_ref().unwrap().item.as_ref().unwrap();
         let sign = match change.action() {
             AssignmentAction::Update => '+',
             AssignmentAction::Remove => '-',
         };
-        let (kind, id, bare) = match item {
+        let (kind, id, id_only_item) = match item {
             Item::Task(task) => ("task", &task.id, task.spec.is_none()),
             Item::Secret(secret) => ("secret", &secret.id, secret.spec.is_none()),
             Item::Config(config) => ("config", &config.id, config.spec.is_none()),
             Item::Volume(volume) => ("volume", &volume.id, false),
         };
         assert!(
-            sign == '+' || bare,
+            sign == '+' || id_only_item,
             "a removed {kind} carries more than its ID"
         );
         format!("{sign}{kind} {id}")
@@ -676,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_chained_by_number_and_the_first_is_complete() {
+    fn messages_are_chained_and_first_is_complete() {
         let mut set = AssignmentSet::default();
         let first = set.take_message();
         assert_eq!(first.r#type(), MessageType::Complete);
@@ -697,7 +684,11 @@ mod tests {
 
     #[test]
     fn every_state_with_own_and_shared_dependencies() {
-        for naming in [Naming::Container, Naming::References, Naming::Both] {
+        for style in [
+            ReferenceStyle::Container,
+            ReferenceStyle::References,
+            ReferenceStyle::Both,
+        ] {
             let mut set = AssignmentSet::default();
             let tasks: Vec<Task> = STATES
                 .iter()
@@ -706,11 +697,11 @@ mod tests {
                     let (own_secret, own_config) = (format!("s{number}"), format!("c{number}"));
                     let secrets = [own_secret.as_str(), "shared"];
                     let configs = [own_config.as_str(), "shared"];
-                    task(&format!("t{number}"), *state, naming, &secrets, &configs)
+                    task(&format!("t{number}"), *state, style, &secrets, &configs)
                 })
                 .collect();
 
-            // The first message: every task from ASSIGNED on, dependencies of the live ones only.
+            // Initially: all tasks from ASSIGNED on, and the dependencies of live tasks.
             tasks.iter().for_each(|task| {
                 feed(&mut set, task);
             });
@@ -727,15 +718,15 @@ mod tests {
             }
             expected.extend(["+secret shared".to_owned(), "+config shared".to_owned()]);
             expected.sort();
-            let mut first = told(&mut set);
+            let mut first = take_changes(&mut set);
             first.sort();
             assert_eq!(first, expected);
 
-            // Nothing but version and status changes: assigned ones are repeated, and what dead ones
-            // alone use is taken back although it was never sent.
+            // After status-only updates: assigned tasks are resent, and dependencies used only by
+            // terminal tasks are removed.
             for task in &tasks {
                 let state = TaskState::try_from(observed(task)).unwrap();
-                let relevant = feed(&mut set, &later(task, state));
+                let relevant = feed(&mut set, &with_state(task, state));
                 assert_eq!(
                     relevant,
                     state == TaskState::Assigned || state > TaskState::Running
@@ -750,11 +741,11 @@ mod tests {
                 expected.push(format!("-config c{}", state as i32));
             }
             expected.sort();
-            let mut second = told(&mut set);
+            let mut second = take_changes(&mut set);
             second.sort();
             assert_eq!(second, expected);
 
-            // All are deleted: everything the agent knows of goes, and what it might know of.
+            // After deletion: everything the agent could hold is removed.
             for task in &tasks {
                 let known = observed(task) >= TaskState::Assigned as i32;
                 assert_eq!(set.remove(&task.id), known);
@@ -770,21 +761,21 @@ mod tests {
             }
             expected.extend(["-secret shared".to_owned(), "-config shared".to_owned()]);
             expected.sort();
-            let mut third = told(&mut set);
+            let mut third = take_changes(&mut set);
             third.sort();
             assert_eq!(third, expected);
         }
     }
 
     #[test]
-    fn kinds_come_in_the_order_in_which_agents_apply_them() {
+    fn changes_are_ordered_by_kind() {
         let mut set = AssignmentSet::default();
         feed(
             &mut set,
             &task(
                 "b",
                 TaskState::Running,
-                Naming::Both,
+                ReferenceStyle::Both,
                 &["s2", "s1"],
                 &["c1"],
             ),
@@ -797,131 +788,174 @@ mod tests {
             "+task a",
             "+task b",
         ];
-        assert_eq!(told(&mut set), expected);
+        assert_eq!(take_changes(&mut set), expected);
     }
 
     #[test]
-    fn a_task_whose_secret_and_config_are_missing_is_sent_without_them() {
+    fn task_is_sent_without_missing_dependencies() {
         let mut set = AssignmentSet::default();
         let broken = task(
             "t1",
             TaskState::Assigned,
-            Naming::Both,
+            ReferenceStyle::Both,
             &["missing-s"],
             &["missing-c"],
         );
         feed(&mut set, &broken);
-        assert_eq!(told(&mut set), ["+task t1"]);
+        assert_eq!(take_changes(&mut set), ["+task t1"]);
         set.remove("t1");
         assert_eq!(
-            told(&mut set),
+            take_changes(&mut set),
             ["-secret missing-s", "-config missing-c", "-task t1"]
         );
     }
 
-    // 08-A18, the status change
     #[test]
-    fn progress_of_a_known_task_is_no_news() {
+    fn status_change_is_not_sent() {
         let mut set = AssignmentSet::default();
-        let assigned = task("t1", TaskState::Assigned, Naming::Container, &["s1"], &[]);
+        let assigned = task(
+            "t1",
+            TaskState::Assigned,
+            ReferenceStyle::Container,
+            &["s1"],
+            &[],
+        );
         feed(&mut set, &assigned);
-        told(&mut set);
+        take_changes(&mut set);
         for state in STATES.into_iter().filter(|state| live(*state)).skip(1) {
-            assert!(!feed(&mut set, &later(&assigned, state)), "{state:?}");
+            assert!(!feed(&mut set, &with_state(&assigned, state)), "{state:?}");
         }
-        // The end of a task is no change of the task, but its secret goes.
-        assert!(feed(&mut set, &later(&assigned, TaskState::Failed)));
-        assert_eq!(told(&mut set), ["-secret s1"]);
+        // A terminal task is not resent, but its secret is removed.
+        assert!(feed(&mut set, &with_state(&assigned, TaskState::Failed)));
+        assert_eq!(take_changes(&mut set), ["-secret s1"]);
     }
 
     #[test]
-    fn a_dead_task_without_dependencies_is_no_news() {
+    fn terminal_task_without_dependencies_is_not_sent() {
         let mut set = AssignmentSet::default();
         let running = plain("t1", TaskState::Running);
         feed(&mut set, &running);
-        told(&mut set);
-        assert!(!feed(&mut set, &later(&running, TaskState::Failed)));
+        take_changes(&mut set);
+        assert!(!feed(&mut set, &with_state(&running, TaskState::Failed)));
     }
 
     #[test]
-    fn a_changed_desired_state_is_sent() {
+    fn desired_state_change_is_sent() {
         let mut set = AssignmentSet::default();
-        let running = task("t1", TaskState::Running, Naming::Container, &["s1"], &[]);
+        let running = task(
+            "t1",
+            TaskState::Running,
+            ReferenceStyle::Container,
+            &["s1"],
+            &[],
+        );
         feed(&mut set, &running);
-        told(&mut set);
-        let mut stopping = later(&running, TaskState::Running);
+        take_changes(&mut set);
+        let mut stopping = with_state(&running, TaskState::Running);
         stopping.desired_state = TaskState::Shutdown as i32;
         assert!(feed(&mut set, &stopping));
-        assert_eq!(told(&mut set), ["+task t1"]);
-        // Another change that also ends it takes the secret back in the same message.
-        let mut removed = later(&stopping, TaskState::Shutdown);
+        assert_eq!(take_changes(&mut set), ["+task t1"]);
+        // An update that also ends the task removes the secret in the same message.
+        let mut removed = with_state(&stopping, TaskState::Shutdown);
         removed.desired_state = TaskState::Remove as i32;
         assert!(feed(&mut set, &removed));
-        assert_eq!(told(&mut set), ["-secret s1", "+task t1"]);
+        assert_eq!(take_changes(&mut set), ["-secret s1", "+task t1"]);
     }
 
     #[test]
-    fn a_shared_secret_is_sent_once_and_taken_back_with_its_last_user() {
+    fn shared_secret_is_sent_once_and_removed_with_last_user() {
         let mut set = AssignmentSet::default();
-        let first = task("t1", TaskState::Assigned, Naming::Container, &["s1"], &[]);
-        let second = task("t2", TaskState::Assigned, Naming::References, &["s1"], &[]);
+        let first = task(
+            "t1",
+            TaskState::Assigned,
+            ReferenceStyle::Container,
+            &["s1"],
+            &[],
+        );
+        let second = task(
+            "t2",
+            TaskState::Assigned,
+            ReferenceStyle::References,
+            &["s1"],
+            &[],
+        );
         feed(&mut set, &first);
-        assert_eq!(told(&mut set), ["+secret s1", "+task t1"]);
+        assert_eq!(take_changes(&mut set), ["+secret s1", "+task t1"]);
         feed(&mut set, &second);
-        assert_eq!(told(&mut set), ["+task t2"]);
-        assert!(!feed(&mut set, &later(&first, TaskState::Failed)));
+        assert_eq!(take_changes(&mut set), ["+task t2"]);
+        assert!(!feed(&mut set, &with_state(&first, TaskState::Failed)));
         set.remove("t1");
-        assert_eq!(told(&mut set), ["-task t1"]);
+        assert_eq!(take_changes(&mut set), ["-task t1"]);
         set.remove("t2");
-        assert_eq!(told(&mut set), ["-secret s1", "-task t2"]);
+        assert_eq!(take_changes(&mut set), ["-secret s1", "-task t2"]);
     }
 
     #[test]
-    fn a_secret_that_changes_hands_within_one_message_stays() {
+    fn secret_released_and_acquired_in_one_message_is_kept() {
         let mut set = AssignmentSet::default();
         feed(
             &mut set,
-            &task("t1", TaskState::Running, Naming::Container, &["s1"], &[]),
+            &task(
+                "t1",
+                TaskState::Running,
+                ReferenceStyle::Container,
+                &["s1"],
+                &[],
+            ),
         );
-        told(&mut set);
+        take_changes(&mut set);
         set.remove("t1");
         feed(
             &mut set,
-            &task("t2", TaskState::Assigned, Naming::Container, &["s1"], &[]),
+            &task(
+                "t2",
+                TaskState::Assigned,
+                ReferenceStyle::Container,
+                &["s1"],
+                &[],
+            ),
         );
-        assert_eq!(told(&mut set), ["+secret s1", "-task t1", "+task t2"]);
+        assert_eq!(
+            take_changes(&mut set),
+            ["+secret s1", "-task t1", "+task t2"]
+        );
     }
 
-    // 08-A19, what the message holds
     #[test]
-    fn only_the_last_change_of_an_object_is_told() {
+    fn only_latest_change_is_sent() {
         let mut set = AssignmentSet::default();
-        told(&mut set);
+        take_changes(&mut set);
         for id in ["t1", "t2"] {
             let assigned = plain(id, TaskState::Assigned);
             assert!(feed(&mut set, &assigned));
-            assert!(feed(&mut set, &later(&assigned, TaskState::Assigned)));
+            assert!(feed(&mut set, &with_state(&assigned, TaskState::Assigned)));
             assert!(set.remove(id));
             assert!(!set.remove(id));
         }
-        assert_eq!(told(&mut set), ["-task t1", "-task t2"]);
+        assert_eq!(take_changes(&mut set), ["-task t1", "-task t2"]);
     }
 
     #[test]
-    fn whoever_missed_changes_is_told_the_difference() {
+    fn resync_sends_difference() {
         let mut set = AssignmentSet::default();
         let kept = plain("kept", TaskState::Running);
         let changed = plain("changed", TaskState::Running);
-        let gone = task("gone", TaskState::Running, Naming::Both, &["s1"], &[]);
+        let gone = task(
+            "gone",
+            TaskState::Running,
+            ReferenceStyle::Both,
+            &["s1"],
+            &[],
+        );
         for task in [&kept, &changed, &gone] {
             feed(&mut set, task);
         }
-        told(&mut set);
+        take_changes(&mut set);
 
         let mut stopping = changed.clone();
         stopping.desired_state = TaskState::Shutdown as i32;
         let now: Vec<Arc<Task>> = [
-            later(&kept, TaskState::Running),
+            with_state(&kept, TaskState::Running),
             stopping,
             plain("new", TaskState::Assigned),
             plain("early", TaskState::Pending),
@@ -929,12 +963,12 @@ mod tests {
         .into_iter()
         .map(Arc::new)
         .collect();
-        assert!(set.resynchronise(&now, &Shelf).unwrap());
+        assert!(set.resync(&now, &FakePayloads).unwrap());
         let expected = ["-secret s1", "+task changed", "-task gone", "+task new"];
-        assert_eq!(told(&mut set), expected);
+        assert_eq!(take_changes(&mut set), expected);
         let settled: Vec<Arc<Task>> = now.iter().take(2).cloned().collect();
         set.remove("new");
-        told(&mut set);
-        assert!(!set.resynchronise(&settled, &Shelf).unwrap());
+        take_changes(&mut set);
+        assert!(!set.resync(&settled, &FakePayloads).unwrap());
     }
 }

@@ -1,49 +1,49 @@
-//! When to send: gathers events for a moment, or until there are enough of them.
+//! Batching of stream events by time and count.
 //!
-//! All streams of a term share one [`Pace`]. While few of them have something to say, everybody is told at once;
-//! when there are many, each waits for its turn, and gathers events meanwhile. So the number of messages is
-//! bounded by time, however many small changes there are.
+//! All streams of a term share one [`Pacer`]. Under light load messages are sent almost immediately.
+//! Under heavy load each stream waits for a time slot and accumulates events, which bounds the
+//! message rate.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What comes together is sent together: an event waits at least so long for others.
-const GATHER: Duration = Duration::from_millis(2);
+/// Minimum delay, so that simultaneous events share a message.
+const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// Time between the turns. A message takes less, but agents that are given much at a time report much at a time.
-const MESSAGE_COST: Duration = Duration::from_millis(2);
+/// Interval between slots. It exceeds the cost of a message because larger assignment batches also
+/// produce larger status batches.
+const SLOT_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Gives out turns for messages, one after the other.
+/// An allocator of consecutive send slots.
 #[derive(Debug)]
-pub struct Pace {
-    /// Nobody waits longer than this for a turn.
+pub struct Pacer {
+    /// Maximum wait for a slot.
     wait_max: Duration,
     next: Mutex<Option<Instant>>,
 }
 
-impl Pace {
-    pub fn new(wait_max: Duration) -> Pace {
-        Pace {
+impl Pacer {
+    pub fn new(wait_max: Duration) -> Pacer {
+        Pacer {
             wait_max,
             next: Mutex::new(None),
         }
     }
 
-    /// When a message may be sent whose first event comes now.
-    fn turn(&self, now: Instant) -> Instant {
-        let earliest = now + GATHER.min(self.wait_max);
+    /// Reserves a send time for a message whose first event occurs at `now`.
+    fn slot(&self, now: Instant) -> Instant {
+        let earliest = now + MIN_DELAY.min(self.wait_max);
         let latest = now + self.wait_max;
         let mut next = self.next.lock();
-        let turn = next.map_or(earliest, |next| next.clamp(earliest, latest));
-        *next = Some(turn + MESSAGE_COST);
-        turn
+        let slot = next.map_or(earliest, |next| next.clamp(earliest, latest));
+        *next = Some(slot + SLOT_INTERVAL);
+        slot
     }
 }
 
-/// Counts relevant events since the last message. Events that change nothing for the agent are not
-/// to be counted, so they do not begin a message.
+/// The number of relevant events since the last message, and the next send time.
 pub struct Batching {
     events_max: usize,
     events: usize,
@@ -59,14 +59,14 @@ impl Batching {
         }
     }
 
-    /// Counts a relevant event. Says whether there are enough to send at once.
-    pub fn count(&mut self, pace: &Pace) -> bool {
+    /// Counts a relevant event. Returns whether the batch is full.
+    pub fn count(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
-        self.due.get_or_insert_with(|| pace.turn(Instant::now()));
+        self.due.get_or_insert_with(|| pacer.slot(Instant::now()));
         self.events >= self.events_max
     }
 
-    /// Waits until what was gathered is due; for ever if there is nothing.
+    /// Waits until the batch is due. Never completes while it is empty.
     pub async fn due(&self) {
         match self.due {
             Some(due) => tokio::time::sleep_until(due).await,
@@ -74,7 +74,7 @@ impl Batching {
         }
     }
 
-    /// Starts over, because what was gathered is sent.
+    /// Starts a new batch.
     pub fn sent(&mut self) {
         self.events = 0;
         self.due = None;
@@ -88,17 +88,17 @@ mod tests {
     const WAIT_MAX: Duration = Duration::from_millis(100);
 
     #[tokio::test(start_paused = true)]
-    async fn a_single_event_is_sent_soon_and_later_ones_do_not_put_it_off() {
-        let pace = Pace::new(WAIT_MAX);
+    async fn later_events_do_not_delay_batch() {
+        let pacer = Pacer::new(WAIT_MAX);
         let mut batching = Batching::new(100);
         for _ in 0..3 {
             let start = Instant::now();
-            assert!(!batching.count(&pace));
-            tokio::time::sleep(GATHER / 2).await;
-            assert!(!batching.count(&pace));
+            assert!(!batching.count(&pacer));
+            tokio::time::sleep(MIN_DELAY / 2).await;
+            assert!(!batching.count(&pacer));
             batching.due().await;
             batching.sent();
-            assert_eq!(start.elapsed(), GATHER);
+            assert_eq!(start.elapsed(), MIN_DELAY);
             tokio::time::sleep(WAIT_MAX).await;
         }
         let waited = tokio::time::timeout(Duration::from_secs(3600), batching.due()).await;
@@ -106,29 +106,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_streams_take_turns_and_nobody_waits_too_long() {
-        let pace = Pace::new(WAIT_MAX);
+    async fn streams_are_paced_up_to_max_wait() {
+        let pacer = Pacer::new(WAIT_MAX);
         let start = Instant::now();
         let mut streams: Vec<Batching> = (0..1000).map(|_| Batching::new(100)).collect();
         let mut dues = Vec::new();
         for stream in &mut streams {
-            stream.count(&pace);
+            stream.count(&pacer);
             dues.extend(stream.due.map(|due| due - start));
         }
-        assert_eq!(dues[0], GATHER);
-        assert_eq!(dues[10], GATHER + 10 * MESSAGE_COST);
+        assert_eq!(dues[0], MIN_DELAY);
+        assert_eq!(dues[10], MIN_DELAY + 10 * SLOT_INTERVAL);
         assert_eq!(dues.last(), Some(&WAIT_MAX));
         tokio::time::sleep(2 * WAIT_MAX).await;
-        assert_eq!(pace.turn(Instant::now()), Instant::now() + GATHER);
+        assert_eq!(pacer.slot(Instant::now()), Instant::now() + MIN_DELAY);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn enough_events_are_sent_at_once() {
-        let pace = Pace::new(WAIT_MAX);
+    async fn full_batch_is_due_immediately() {
+        let pacer = Pacer::new(WAIT_MAX);
         let mut batching = Batching::new(3);
-        let mut count = || batching.count(&pace);
+        let mut count = || batching.count(&pacer);
         assert_eq!([count(), count(), count()], [false, false, true]);
         batching.sent();
-        assert!(!batching.count(&pace));
+        assert!(!batching.count(&pacer));
     }
 }

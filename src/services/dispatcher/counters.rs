@@ -1,20 +1,20 @@
-//! Counts of what the dispatcher did since the process started, for metrics and inspection.
+//! Dispatcher counters for metrics and inspection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),+ $(,)?) => {
-        /// Running totals. They survive changes of leadership.
+        /// Totals since the process started, across leadership terms.
         #[derive(Debug, Default)]
         pub struct Counters { $($(#[$doc])* pub(super) $name: AtomicU64),+ }
 
-        /// The totals at one moment.
+        /// A snapshot of the counters.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct Totals { $($(#[$doc])* pub $name: u64),+ }
 
         impl Counters {
-            /// The totals now. Each is exact, together they may be a moment apart.
+            /// Reads all counters. The snapshot is not atomic.
             pub fn totals(&self) -> Totals {
                 Totals { $($name: self.$name.load(Ordering::Relaxed)),+ }
             }
@@ -25,15 +25,15 @@ macro_rules! counters {
 counters!(
     /// Accepted registrations and resumed sessions.
     registrations,
-    /// Registrations refused because there were too many.
+    /// Registrations rejected by the rate limit.
     registrations_refused,
-    /// Nodes taken as down because they were silent.
+    /// Nodes marked down after a heartbeat timeout.
     expiries,
     /// Accepted heartbeats.
     beats,
-    /// Statuses of tasks that were reported and accepted for writing.
+    /// Accepted task status reports.
     task_reports,
-    /// Written batches, the objects in them, and the time they took together, in microseconds.
+    /// Written batches, with their total objects and duration in microseconds.
     batches,
     batch_objects,
     batch_micros,
@@ -51,7 +51,6 @@ impl Counters {
     }
 }
 
-/// Adds to a counter.
 pub(super) fn add(counter: &AtomicU64, count: usize) {
     counter.fetch_add(count as u64, Ordering::Relaxed);
 }

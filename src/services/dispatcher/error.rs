@@ -1,63 +1,60 @@
-//! Why the dispatcher refuses a call, and the gRPC code and text that tell the agent so.
+//! Dispatcher errors and their gRPC codes.
 //!
-//! Agents and the peer's tests compare these texts, so they are fixed; only the
-//! refusals that the peer does not know are worded freely.
+//! Messages that also exist in SwarmKit must not change, because agents compare them.
 
 use tonic::{Code, Status};
 
 use crate::storage::StoreError;
 
-/// A refused call or the end of a stream. `Display` is the text on the wire.
+/// The error that fails a call or ends a stream. `Display` is the wire message.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DispatcherError {
     /// Not the leader, not yet ready, or stopping.
     #[error("dispatcher is stopped")]
     Stopped,
-    /// The end of a session stream when the dispatcher stops.
+    /// Ends a session stream when the dispatcher stops.
     #[error("node must disconnect")]
     MustDisconnect,
     /// The node has no entry in the registry, for example because its heartbeat expired.
     #[error("node not registered")]
     NotRegistered,
-    /// The session is empty, or not the current one of the node.
+    /// The session ID is empty or outdated.
     #[error("session invalid")]
     SessionInvalid,
-    /// The node of the certificate is not in the store.
+    /// The caller's node is not in the store.
     #[error("node not found")]
     NodeNotFound,
     #[error("node {0} exceeded rate limit count of registrations")]
     TooManyRegistrations(String),
     #[error("cannot update a task not assigned this node")]
     ForeignTask,
-    /// What the authorization layer says of such a caller; a second line of defence.
+    /// Repeats the check and message of the authorization layer, as defence in depth.
     #[error(
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = no client certificates in request"
     )]
     Anonymous,
-    #[error("session of node {node_id} has {open} streams open already: close one first")]
+    #[error("session of node {node_id} already has {open} open streams")]
     TooManyStreams { node_id: String, open: usize },
-    #[error("cluster volumes are not available yet")]
+    #[error("cluster volumes are not supported")]
     NoVolumes,
-    #[error("status of task {task_id} has the unknown state {state}")]
+    #[error("status of task {task_id} has unknown state {state}")]
     UnknownTaskState { task_id: String, state: i32 },
-    #[error("{what} has {bytes} bytes, at most {bytes_max} are accepted")]
+    #[error("{what} is too large: {bytes} bytes, limit {bytes_max}")]
     TooLarge {
         what: String,
         bytes: usize,
         bytes_max: usize,
     },
-    /// The write that the call depends on was not done in time.
-    #[error("{0} could not be written in time: the manager is busy, try again")]
+    #[error("timed out writing {0}: the manager is busy; try again")]
     Busy(String),
-    /// The managers' addresses are not known, so nothing complete can be sent.
-    #[error("the addresses of the managers are not known yet, try again")]
+    #[error("manager addresses are not known yet; try again")]
     NoManagers,
-    #[error("the store failed: {0}")]
+    #[error("store error: {0}")]
     Store(#[from] StoreError),
 }
 
 impl DispatcherError {
-    /// The gRPC code of this refusal.
+    /// Returns the gRPC code.
     pub fn code(&self) -> Code {
         match self {
             DispatcherError::Stopped | DispatcherError::MustDisconnect => Code::Aborted,
@@ -78,7 +75,7 @@ impl DispatcherError {
 }
 
 impl From<DispatcherError> for Status {
-    fn from(refusal: DispatcherError) -> Status {
-        Status::new(refusal.code(), refusal.to_string())
+    fn from(error: DispatcherError) -> Status {
+        Status::new(error.code(), error.to_string())
     }
 }

@@ -1,7 +1,7 @@
-//! The two ends of a server stream: what a dispatcher task sends, and what the transport reads.
+//! A channel from a dispatcher task to a gRPC response stream.
 //!
-//! A stream always ends with a reason. It is kept beside the queue and not in it, so that a slow
-//! reader can neither hold up a task that wants to end nor miss why it ended.
+//! Every stream ends with an error. The error is stored outside the queue, so a slow reader neither
+//! blocks the sender's exit nor misses it.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -13,24 +13,24 @@ use tonic::Status;
 
 use super::error::DispatcherError;
 
-/// Messages that wait for a slow reader. After that the sending task waits, and what happens
-/// meanwhile is summed up by the store's own bounded queue.
+/// Queue capacity. While the sender is blocked, events accumulate in its bounded store
+/// subscription.
 const QUEUED_MAX: usize = 2;
 
-/// The sending end. Dropping it without a reason tells the reader that the dispatcher stopped.
+/// The sending half. Dropping it ends the stream with [`DispatcherError::Stopped`].
 pub struct Outbox<T> {
     queue: mpsc::Sender<T>,
     reason: Arc<OnceLock<DispatcherError>>,
 }
 
-/// The reading end, which the transport polls.
+/// The receiving half, polled by the transport.
 pub struct Feed<T> {
     queue: mpsc::Receiver<T>,
     reason: Arc<OnceLock<DispatcherError>>,
     ended: bool,
 }
 
-/// A new stream.
+/// Creates a channel.
 pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let reason = Arc::new(OnceLock::new());
@@ -47,25 +47,25 @@ pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
 }
 
 impl<T> Outbox<T> {
-    /// Sends a message once there is room. Says whether the reader is still there.
+    /// Sends a message, waiting for capacity. Returns false if the receiver was dropped.
     pub async fn send(&self, message: T) -> bool {
         self.queue.send(message).await.is_ok()
     }
 
-    /// Waits until the reader is gone.
+    /// Waits until the receiver is dropped.
     pub async fn closed(&self) {
         self.queue.closed().await;
     }
 
-    /// Ends the stream for a reason.
+    /// Ends the stream with an error.
     pub fn end(self, reason: DispatcherError) {
-        // The outbox is consumed, so there was no reason before.
+        // Cannot fail: this method consumes the only sender.
         let _ = self.reason.set(reason);
     }
 
-    /// Ends the stream for a reason, with a last message if there is room for it.
+    /// Ends the stream with a final message and an error.
     pub fn end_with(self, last: T, reason: DispatcherError) {
-        // Without room the reader is so far behind that the message would not help it.
+        // A reader with a full queue is too far behind to need the message.
         let _ = self.queue.try_send(last);
         self.end(reason);
     }
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_reader_still_learns_the_reason() {
+    async fn slow_reader_receives_error() {
         let (outbox, feed) = feed();
         for message in 0..QUEUED_MAX {
             assert!(outbox.send(message).await);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_sender_notices_that_the_reader_left() {
+    async fn sender_detects_dropped_receiver() {
         let (outbox, feed) = feed::<u8>();
         drop(feed);
         outbox.closed().await;
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_sender_is_a_stopped_dispatcher() {
+    async fn dropped_sender_ends_stream_with_stopped() {
         let (outbox, mut feed) = feed::<u8>();
         drop(outbox);
         let status = feed.next().await.unwrap().unwrap_err();

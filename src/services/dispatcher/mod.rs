@@ -1,37 +1,28 @@
-//! The dispatcher: where the nodes' agents report, and learn what to run.
+//! The dispatcher: the leader's endpoint for agents.
 //!
-//! An agent opens a **session**, which makes its node ready, and keeps it alive with heartbeats.
-//! Within the session it follows its **assignments** and reports the **status** of its tasks. All of
-//! this happens on the leader; a node that falls silent is written as down, and a node that stays
-//! down loses its tasks.
+//! An agent opens a session, which marks its node ready, and keeps it alive with heartbeats. Within
+//! the session it receives assignments and reports task statuses. A node that stops sending
+//! heartbeats is marked down, and its tasks are eventually orphaned.
 //!
-//! ```text
-//! Session ───────▶ registration ──▶ registry (sessions, deadlines) ──▶ timers ─┐
-//!    ▲                  │                                                      │
-//!    └─ session_stream  └────────▶ writer (few, large transactions) ◀──────────┤
-//! Heartbeat ─────▶ registry                ▲                                   │
-//! UpdateTaskStatus ────────────────────────┘            node down, tasks orphaned
-//! Assignments ◀── assignment_stream ◀── assignment_set ◀── the store's events
-//! ```
+//! `rpc` passes calls to the current term (`active`). `registry` tracks sessions and deadlines,
+//! `session` and `assignments` produce the streams, and `writer` batches all store writes.
 //!
-//! What it guarantees:
+//! Invariants:
 //!
-//! - No call is answered before the whole state of the new leader is there. Engines delete every
-//!   container that is missing in a complete assignment, so a half-restored one must never be sent.
-//! - A session exists only once its node is committed as ready, and ends at once, with all its
-//!   streams, when the node registers again, expires or is removed, or the term ends.
-//! - A task's observed state only goes forward.
-//! - Memory is bounded by the number of nodes and of their open streams. There is one timer.
-//!
-//! What it never does: decide what should run (it leaves `desired_state` alone), or keep anything
-//! beyond its term. The next leader starts from the store, and agents tell it the rest.
+//! * No call is answered before the new leader has loaded its full state. Engines delete every
+//!   container that is missing from a complete assignment message.
+//! * A session exists only after its node is committed as ready. It ends with all its streams when
+//!   the node registers again, expires or is removed, or the term ends.
+//! * A task's observed state never decreases, and its desired state is never changed here.
+//! * Memory is bounded by the number of nodes and open streams.
+//! * No session state outlives a term. The next leader starts from the store and the agents'
+//!   reports.
 
 mod active;
 pub(super) mod assignments;
 mod batching;
 mod counters;
 mod driver_secrets;
-mod duplicate_node;
 mod error;
 mod feed;
 mod registry;
@@ -60,15 +51,15 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub use counters::Totals;
-pub use registry::{NodeReport, SessionRecord};
-pub use session::End;
+pub use registry::NodeReport;
+pub use registry::session::{EndReason, SessionRecord};
 pub use settings::Settings;
 
-/// Weight of every manager in the lists that sessions carry.
+/// The weight of each manager in session messages.
 pub const MANAGER_WEIGHT: i64 = 10;
 
-/// The dispatcher of one manager: serves the gRPC service `Dispatcher` all the time, and runs
-/// during its leaderships as a [`LeaderService`]. Cheap to clone.
+/// The `Dispatcher` gRPC service. Calls fail unless it is running as a [`LeaderService`]. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct Dispatcher {
     shared: Arc<Shared>,
@@ -84,8 +75,8 @@ struct Shared {
 }
 
 impl Dispatcher {
-    /// A dispatcher that is not running yet. `managers` always holds the complete list of managers
-    /// with their node IDs and reachable addresses; sessions wait while it is empty.
+    /// Creates a stopped dispatcher. `managers` must list all managers with reachable addresses;
+    /// sessions wait while it is empty.
     pub fn new(settings: Settings, managers: watch::Receiver<Vec<WeightedPeer>>) -> Dispatcher {
         Dispatcher {
             shared: Arc::new(Shared {
@@ -98,24 +89,23 @@ impl Dispatcher {
         }
     }
 
-    /// Counts since the process started.
+    /// Returns the counters since the process started.
     pub fn totals(&self) -> Totals {
         self.shared.counters.totals()
     }
 
-    /// Nodes with a session; `None` when this manager does not lead.
+    /// Returns the number of nodes with a session, or `None` if this manager is not the leader.
     pub fn registered_count(&self) -> Option<usize> {
         let active = self.shared.active.load_full()?;
         Some(active.registry.lock().registered_count())
     }
 
-    /// What this leader knows of a node, for inspection.
+    /// Returns a node's session state and history.
     pub fn node_report(&self, node_id: &str) -> Option<NodeReport> {
         let active = self.shared.active.load_full()?;
         active.registry.lock().report(node_id, Instant::now())
     }
 
-    /// The running term, which calls work on.
     fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {
         let active = self
             .shared
@@ -139,20 +129,20 @@ impl Dispatcher {
             shared.managers.clone(),
             Arc::clone(&shared.counters),
         )?;
-        // Also closes the door if this future is dropped or panics.
-        let door = ServingGuard(self.clone(), Arc::clone(&active));
+        // The guard also stops serving if this future is dropped or panics.
+        let guard = ServingGuard(self.clone(), Arc::clone(&active));
         let open = || {
             shared.active.store(Some(Arc::clone(&active)));
             ready.loaded();
         };
         let result = active.run(events, nodes, open).await;
-        drop(door);
+        drop(guard);
         active.shut_down().await;
         result
     }
 }
 
-/// Lets no more calls in once it is dropped, and wakes those that wait.
+/// A guard that rejects new calls and cancels pending ones when dropped.
 struct ServingGuard(Dispatcher, Arc<ActiveTerm>);
 
 impl Drop for ServingGuard {

@@ -1,6 +1,6 @@
-//! The gRPC face of the dispatcher: checks who calls and hands the call to the running term.
+//! The gRPC handlers, which identify the caller and delegate to the current term.
 //!
-//! The node is always the one of the caller's certificate, never one that a message names.
+//! The node ID always comes from the caller's certificate, never from the request.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use super::counters::add;
 use super::error::DispatcherError;
 use super::feed::Feed;
 use super::registry::Registry;
-use super::session::{self, Arrival, OpenStream};
+use super::registry::session::OpenStream;
+use super::session::{self, Registration};
 use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
 use super::writes::{NodeUpdate, TaskReport};
 use super::{Dispatcher, assignments, task_stream};
@@ -27,7 +28,7 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 
-/// The identified node behind a request.
+/// Returns the authenticated caller.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = Caller::of(request)?;
     if caller.node_id.is_empty() {
@@ -37,15 +38,14 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 }
 
 impl ActiveTerm {
-    /// A place for one more stream in the caller's session.
+    /// Reserves a stream in the caller's session.
     fn open_stream(&self, node_id: &str, session_id: &str) -> Result<OpenStream, DispatcherError> {
         let session = self.registry.lock().session(node_id, session_id)?;
         session.open_stream(self.settings.session_streams_max)
     }
 
-    /// Picks the reports that are to be written. What lacks a status, or speaks of a task that is
-    /// gone, is passed over, so that an agent does not repeat it for ever; one task of another node
-    /// spoils them all.
+    /// Validates status updates. Skips those without a status or for a deleted task, so that the
+    /// agent does not retry them forever. A task of another node fails the whole request.
     fn select_reports(
         &self,
         node_id: &Arc<str>,
@@ -55,7 +55,7 @@ impl ActiveTerm {
             let mut reports = Vec::with_capacity(updates.len());
             for TaskStatusUpdate { task_id, status } in updates {
                 let Some(mut status) = status else { continue };
-                cut_texts(&mut status);
+                truncate_messages(&mut status);
                 check_status(&task_id, &status)?;
                 let Some(task) = tx.get::<Task>(&task_id)? else {
                     continue;
@@ -84,7 +84,7 @@ impl ActiveTerm {
         let queued = async {
             tokio::select! {
                 biased;
-                end = session.ended() => Err(end.refusal()),
+                end = session.ended() => Err(end.error()),
                 queued = self.writer.report_tasks(reports) => queued,
             }
         };
@@ -94,9 +94,9 @@ impl ActiveTerm {
     }
 }
 
-/// Cuts the texts of a status that is too large; the reason why a task failed may quote its spec. To refuse it would
-/// end the session of the node, and each one after it: an agent says it again until it is heard.
-fn cut_texts(status: &mut TaskStatus) {
+/// Truncates the messages of an oversized status, which may quote the task's spec. Rejecting it
+/// would end every session of the node, because agents retry until it is accepted.
+fn truncate_messages(status: &mut TaskStatus) {
     if status.encoded_len() <= STATUS_BYTES_MAX {
         return;
     }
@@ -140,11 +140,11 @@ impl DispatcherApi for Dispatcher {
         let caller = caller(&request)?;
         let active = self.active()?;
         let request = request.into_inner();
-        let arrival = {
+        let registration = {
             let managers = active.managers.borrow();
-            Arrival::new(&caller, request.session_id, request.description, &managers)?
+            Registration::new(&caller, request.session_id, request.description, &managers)?
         };
-        let session = active.open_session(arrival).await?;
+        let session = active.open_session(registration).await?;
         let stream = session.open_stream(active.settings.session_streams_max)?;
         Ok(Response::new(session::start(&active, stream).await?))
     }
@@ -158,8 +158,9 @@ impl DispatcherApi for Dispatcher {
         let period = active.choose_period();
         let expiry = active.expiry(period);
         let session_id = &request.get_ref().session_id;
-        let beat = |registry: &mut Registry| registry.beat(&caller.node_id, session_id, expiry);
-        if let Some(node_id) = active.with_registry(beat)? {
+        let heartbeat =
+            |registry: &mut Registry| registry.heartbeat(&caller.node_id, session_id, expiry);
+        if let Some(node_id) = active.with_registry(heartbeat)? {
             active.writer.update_node(node_id, NodeUpdate::ready());
         }
         add(&active.counters.beats, 1);

@@ -1,139 +1,34 @@
-//! A session as the dispatcher's streams see it: whose it is, and whether it is still alive.
+//! Node registration and the `Session` stream.
 //!
-//! The stream of a session: tells a node who it is, who the managers are, and under which keys.
+//! A session is returned only after the node is committed as ready. A registration completes even
+//! if the caller disconnects, because every ready node needs a deadline.
 //!
-//! Every message is complete, so an agent may take the latest one and forget the others. The list
-//! of managers is never empty and never holds an entry without a usable address: agents forget
-//! every manager that is not in the latest message.
-//!
-//! How a node gets a session: registering, and taking up an existing session again.
-//!
-//! A registration counts once the node is written as ready, so nobody is told of a session that a
-//! crash could undo. Once it has begun it is carried through even if the caller goes away, because
-//! a node that is written as ready must also have a deadline that takes it down again.
+//! Each message carries the node, the managers, the network keys and the root CA in full. The
+//! manager list is never empty and has only usable addresses, because agents replace their list
+//! with it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use super::active::{ActiveTerm, ClusterFacts};
+use super::active::{ActiveTerm, ClusterInfo};
 use super::counters::add;
-use super::duplicate_node::MESSAGE_TWICE;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::RateLimit;
+use super::registry::duplicate_node::MESSAGE_DUPLICATE;
+use super::registry::session::{EndReason, LiveSession, OpenStream};
 use super::settings::DESCRIPTION_BYTES_MAX;
 use super::writes::NodeUpdate;
-use crate::api::ids;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::identity::Caller;
 use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscription, Table};
 
-/// Why a session ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// The node registered anew.
-    Replaced,
-    /// The node was silent too long.
-    Expired,
-    /// The node was removed from the cluster.
-    Removed,
-    /// Leadership ended or the manager stops.
-    Stopped,
-}
-
-impl End {
-    /// What the node's calls and streams are told.
-    pub fn refusal(self) -> DispatcherError {
-        match self {
-            End::Replaced => DispatcherError::SessionInvalid,
-            End::Expired | End::Removed => DispatcherError::NotRegistered,
-            End::Stopped => DispatcherError::Stopped,
-        }
-    }
-}
-
-/// One registration of one node. Its ID is a secret between the node and this leader.
-pub struct LiveSession {
-    pub node_id: Arc<str>,
-    /// 25 random characters, never stored.
-    pub id: String,
-    ended: CancellationToken,
-    reason: OnceLock<End>,
-    streams: AtomicUsize,
-}
-
-impl LiveSession {
-    pub fn new(node_id: Arc<str>) -> LiveSession {
-        LiveSession {
-            node_id,
-            id: ids::new_id(),
-            ended: CancellationToken::new(),
-            reason: OnceLock::new(),
-            streams: AtomicUsize::new(0),
-        }
-    }
-
-    /// Ends the session. Only the first reason counts.
-    pub fn end(&self, reason: End) {
-        // An earlier reason stands.
-        let _ = self.reason.set(reason);
-        self.ended.cancel();
-    }
-
-    /// Waits for the end of the session.
-    pub async fn ended(&self) -> End {
-        self.ended.cancelled().await;
-        // The reason is set before the token fires.
-        self.reason.get().copied().unwrap_or(End::Stopped)
-    }
-
-    /// Whether anybody reads a stream of this session.
-    pub fn is_followed(&self) -> bool {
-        self.streams.load(Ordering::Relaxed) > 0
-    }
-
-    /// Counts one more open stream, unless there are `streams_max` already.
-    pub fn open_stream(
-        self: &Arc<LiveSession>,
-        streams_max: usize,
-    ) -> Result<OpenStream, DispatcherError> {
-        let open = self.streams.fetch_add(1, Ordering::Relaxed);
-        let stream = OpenStream(Arc::clone(self));
-        if open >= streams_max {
-            return Err(DispatcherError::TooManyStreams {
-                node_id: self.node_id.to_string(),
-                open,
-            });
-        }
-        Ok(stream)
-    }
-}
-
-/// An open stream of a session; dropping it makes room for another.
-pub struct OpenStream(Arc<LiveSession>);
-
-impl std::ops::Deref for OpenStream {
-    type Target = LiveSession;
-
-    fn deref(&self) -> &LiveSession {
-        &self.0
-    }
-}
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        self.0.streams.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Starts the stream of a session. Its first message is complete and current.
+/// Starts a session stream.
 pub async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
@@ -141,16 +36,16 @@ pub async fn start(
     let mut managers = active.managers.clone();
     tokio::select! {
         biased;
-        end = session.ended() => return Err(end.refusal()),
+        end = session.ended() => return Err(end.error()),
         known = managers.wait_for(|managers| !reachable(managers).is_empty()) => {
             known.map_err(|_| DispatcherError::NoManagers)?;
         }
         () = tokio::time::sleep(active.settings.write_wait_max) => return Err(DispatcherError::NoManagers),
     }
     let (node, events) = node_and_watch(&active.store, &session.node_id)?;
-    let mut content = Content {
+    let mut stream = SessionStream {
         store: active.store.clone(),
-        facts: active.facts.subscribe(),
+        cluster_info: active.cluster_info.subscribe(),
         managers,
         events,
         message: SessionMessage {
@@ -159,45 +54,45 @@ pub async fn start(
             ..Default::default()
         },
     };
-    content.take_facts();
-    content.take_managers();
+    stream.update_cluster();
+    stream.update_managers();
     let (outbox, feed) = feed();
-    active.tracker.spawn(run(session, content, outbox));
+    active.tracker.spawn(run(session, stream, outbox));
     Ok(feed)
 }
 
-async fn run(session: OpenStream, mut content: Content, outbox: Outbox<SessionMessage>) {
-    let refusal = tokio::select! {
+async fn run(session: OpenStream, mut stream: SessionStream, outbox: Outbox<SessionMessage>) {
+    let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
         end = session.ended() => match end {
-            End::Stopped => DispatcherError::MustDisconnect,
-            End::Replaced | End::Expired | End::Removed => end.refusal(),
+            EndReason::Stopped => DispatcherError::MustDisconnect,
+            EndReason::Replaced | EndReason::Expired | EndReason::Removed => end.error(),
         },
-        refusal = content.follow(&outbox) => refusal,
+        error = stream.send_updates(&outbox) => error,
     };
-    if matches!(refusal, DispatcherError::MustDisconnect) {
-        content.take_facts();
-        content.take_managers();
-        outbox.end_with(content.message, refusal);
+    if matches!(error, DispatcherError::MustDisconnect) {
+        stream.update_cluster();
+        stream.update_managers();
+        outbox.end_with(stream.message, error);
     } else {
-        outbox.end(refusal);
+        outbox.end(error);
     }
 }
 
-/// What the messages are made of.
-struct Content {
+/// The current session message and its sources.
+struct SessionStream {
     store: Store,
-    facts: watch::Receiver<ClusterFacts>,
+    cluster_info: watch::Receiver<ClusterInfo>,
     managers: watch::Receiver<Vec<WeightedPeer>>,
-    /// Changes of the node.
+    /// Changes to the node.
     events: Subscription,
     message: SessionMessage,
 }
 
-impl Content {
-    /// Sends the message, and again whenever it has changed. Ends when it cannot go on.
-    async fn follow(&mut self, outbox: &Outbox<SessionMessage>) -> DispatcherError {
+impl SessionStream {
+    /// Sends the message initially and after each change, until an error occurs.
+    async fn send_updates(&mut self, outbox: &Outbox<SessionMessage>) -> DispatcherError {
         loop {
             if !outbox.send(self.message.clone()).await {
                 return DispatcherError::Stopped;
@@ -206,38 +101,39 @@ impl Content {
             while !changed {
                 changed = match self.next_change().await {
                     Ok(changed) => changed,
-                    Err(refusal) => return refusal,
+                    Err(error) => return error,
                 };
             }
         }
     }
 
-    /// Waits until something happens that the message may depend on, and says whether it does.
+    /// Waits for an event from any source. Returns whether the message changed.
     async fn next_change(&mut self) -> Result<bool, DispatcherError> {
         tokio::select! {
-            // Neither sender outlives its use; the branch of a lost one is left out.
-            Ok(()) = self.facts.changed() => Ok(self.take_facts()),
-            Ok(()) = self.managers.changed() => Ok(self.take_managers()),
-            batch = self.events.recv() => self.take_node(batch),
+            // A dropped sender only disables its branch.
+            Ok(()) = self.cluster_info.changed() => Ok(self.update_cluster()),
+            Ok(()) = self.managers.changed() => Ok(self.update_managers()),
+            batch = self.events.recv() => self.update_node(batch),
         }
     }
 
-    fn take_facts(&mut self) -> bool {
-        let facts = self.facts.borrow_and_update();
+    fn update_cluster(&mut self) -> bool {
+        let cluster_info = self.cluster_info.borrow_and_update();
         let message = &mut self.message;
-        if message.network_bootstrap_keys == facts.network_keys && message.root_ca == facts.root_ca
+        if message.network_bootstrap_keys == cluster_info.network_keys
+            && message.root_ca == cluster_info.root_ca
         {
             return false;
         }
         message
             .network_bootstrap_keys
-            .clone_from(&facts.network_keys);
-        message.root_ca.clone_from(&facts.root_ca);
+            .clone_from(&cluster_info.network_keys);
+        message.root_ca.clone_from(&cluster_info.root_ca);
         true
     }
 
-    /// Takes the list of managers, unless that would leave the node without any.
-    fn take_managers(&mut self) -> bool {
+    /// Updates the manager list unless it would be empty. Returns whether it changed.
+    fn update_managers(&mut self) -> bool {
         let managers = reachable(&self.managers.borrow_and_update());
         if managers.is_empty() || managers == self.message.managers {
             return false;
@@ -246,7 +142,10 @@ impl Content {
         true
     }
 
-    fn take_node(&mut self, batch: Result<EventBatch, RecvError>) -> Result<bool, DispatcherError> {
+    fn update_node(
+        &mut self,
+        batch: Result<EventBatch, RecvError>,
+    ) -> Result<bool, DispatcherError> {
         let node = match batch {
             Ok(batch) => {
                 let mut changes = batch.changes.iter().rev();
@@ -265,7 +164,7 @@ impl Content {
             }
             Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
-        // The end of a removed node's session comes from the registry.
+        // The registry ends the session of a removed node.
         let Some(node) = node else {
             return Ok(false);
         };
@@ -284,7 +183,7 @@ fn node_and_watch(
     Ok((node?.ok_or(DispatcherError::NodeNotFound)?, events))
 }
 
-/// The managers that a node could dial.
+/// Returns the managers with a usable address.
 fn reachable(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     let usable = |manager: &&WeightedPeer| {
         manager.peer.as_ref().is_some_and(|peer| {
@@ -295,27 +194,27 @@ fn reachable(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     managers.iter().filter(usable).cloned().collect()
 }
 
-/// A node that asks for a session.
-pub struct Arrival {
+/// A validated session request.
+pub struct Registration {
     node_id: String,
-    /// The session the node believes to have; empty for none.
+    /// The session to resume, or empty.
     session_id: String,
     description: Option<NodeDescription>,
-    /// Host part of the address the node calls from, if that is known.
+    /// The caller's host, if known.
     host: Option<String>,
-    /// The whole address, for the node's history.
+    /// The caller's full address, for the session history.
     peer: Option<String>,
 }
 
-impl Arrival {
-    /// Checks a request for a session. `managers` supplies the address of a manager's own node,
-    /// which calls through the control socket and so comes from nowhere.
+impl Registration {
+    /// Validates a request. A manager's own agent uses the control socket and has no remote
+    /// address, so its host comes from `managers`.
     pub fn new(
         caller: &Caller,
         session_id: String,
         description: Option<NodeDescription>,
         managers: &[WeightedPeer],
-    ) -> Result<Arrival, DispatcherError> {
+    ) -> Result<Registration, DispatcherError> {
         let bytes = description
             .as_ref()
             .map_or(0, |description| description.encoded_len());
@@ -328,9 +227,9 @@ impl Arrival {
         }
         let host = match caller.remote_addr {
             Some(addr) => Some(addr.ip().to_canonical().to_string()),
-            None => own_host(&caller.node_id, managers),
+            None => advertised_host(&caller.node_id, managers),
         };
-        Ok(Arrival {
+        Ok(Registration {
             node_id: caller.node_id.clone(),
             session_id,
             description,
@@ -344,8 +243,8 @@ impl Arrival {
     }
 }
 
-/// The host under which a manager is known to the others.
-fn own_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
+/// Returns a manager's advertised host.
+fn advertised_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
     let mut peers = managers.iter().filter_map(|manager| manager.peer.as_ref());
     let own = peers.find(|peer| peer.node_id == node_id)?;
     let (host, _port) = own.addr.rsplit_once(':')?;
@@ -354,21 +253,21 @@ fn own_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
 }
 
 impl ActiveTerm {
-    /// Gives the node a session, or the one it has if it names it.
+    /// Resumes the requested session, or creates a new one.
     pub async fn open_session(
         self: &Arc<ActiveTerm>,
-        arrival: Arrival,
+        registration: Registration,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
-        let node_id = arrival.node_id.clone();
+        let node_id = registration.node_id.clone();
         let active = Arc::clone(self);
         let admitted = async move {
-            let places = Arc::clone(&active.registrations);
-            let place = places
+            let permits = Arc::clone(&active.registrations);
+            let permit = permits
                 .acquire_owned()
                 .await
                 .map_err(|_| DispatcherError::Stopped)?;
             let registering = active.tracker.clone();
-            let work = registering.spawn(active.register(arrival, place));
+            let work = registering.spawn(active.register(registration, permit));
             work.await.map_err(|_| DispatcherError::Stopped)?
         };
         tokio::select! {
@@ -383,67 +282,67 @@ impl ActiveTerm {
 
     async fn register(
         self: Arc<ActiveTerm>,
-        arrival: Arrival,
-        _place: OwnedSemaphorePermit,
+        registration: Registration,
+        _permit: OwnedSemaphorePermit,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
-        let node_id = arrival.node_id.as_str();
+        let node_id = registration.node_id.as_str();
         if self.store.view(|tx| tx.get::<Node>(node_id))?.is_none() {
             return Err(DispatcherError::NodeNotFound);
         }
-        let (number, resumes) = self.admit(&arrival)?;
-        let update = match self.rival_of(&arrival).filter(|_| !resumes) {
+        let (number, resumes) = self.admit(&registration)?;
+        let update = match self.duplicate_of(&registration).filter(|_| !resumes) {
             None => NodeUpdate {
                 state: NodeState::Ready,
-                addr: arrival.host.clone(),
-                description: arrival.description.clone(),
+                addr: registration.host.clone(),
+                description: registration.description.clone(),
                 ..Default::default()
             },
-            Some(rival) => {
-                let from = &arrival.host;
-                tracing::error!(node_id, from, rival, "the node is {MESSAGE_TWICE}");
+            Some(duplicate_host) => {
+                let from = &registration.host;
+                tracing::error!(node_id, from, duplicate_host, "node is {MESSAGE_DUPLICATE}");
                 NodeUpdate {
                     state: NodeState::Ready,
-                    message: MESSAGE_TWICE,
+                    message: MESSAGE_DUPLICATE,
                     ..Default::default()
                 }
             }
         };
-        let written = self.writer.update_node_and_tell(Arc::from(node_id), update);
+        let written = self.writer.update_node_with_ack(Arc::from(node_id), update);
         let written = tokio::select! {
             biased;
             () = self.cancel.cancelled() => return Err(DispatcherError::Stopped),
             written = written => written.map_err(|_| DispatcherError::Stopped)?,
         };
-        if let Err(refusal) = written {
-            if matches!(refusal, DispatcherError::NodeNotFound) {
+        if let Err(error) = written {
+            if matches!(error, DispatcherError::NodeNotFound) {
                 self.registry.lock().remove(node_id);
             }
-            return Err(refusal);
+            return Err(error);
         }
-        let session = self.install(&arrival, number, resumes)?;
+        let session = self.install(&registration, number, resumes)?;
         add(&self.counters.registrations, 1);
         Ok(session)
     }
 
-    /// The address of another process that is this node too.
-    fn rival_of(&self, arrival: &Arrival) -> Option<String> {
-        let host = arrival.host.as_deref()?;
-        self.with_registry(|registry| registry.rival(&arrival.node_id, host))
+    /// Returns the address of another process with the caller's identity.
+    fn duplicate_of(&self, registration: &Registration) -> Option<String> {
+        let host = registration.host.as_deref()?;
+        self.with_registry(|registry| registry.duplicate_host(&registration.node_id, host))
     }
 
-    /// Lets a node in, which keeps it from expiring until its registration is through. Returns the number of
-    /// the arrival, and whether the node takes up its current session again; that is not counted as a registration.
-    fn admit(&self, arrival: &Arrival) -> Result<(u64, bool), DispatcherError> {
+    /// Admits a request and extends the node's deadline. Returns its sequence number and whether it
+    /// resumes the current session, which is exempt from the rate limit.
+    fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.expiry(self.choose_period());
         let limit = RateLimit {
             count: self.settings.rate_limit_count,
             period: self.settings.rate_limit_period,
         };
-        let node_id = arrival.node_id.as_str();
+        let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
-            let number = registry.number_arrival();
+            let number = registry.next_request_number();
             if registry
-                .beat(node_id, &arrival.session_id, deadline)
+                .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok()
             {
                 return Ok((number, true));
@@ -456,32 +355,32 @@ impl ActiveTerm {
         })
     }
 
-    /// Starts the session of a node that is written as ready.
+    /// Creates the session once the node is committed as ready.
     fn install(
         &self,
-        arrival: &Arrival,
+        registration: &Registration,
         number: u64,
         resumes: bool,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let deadline = self.expiry(self.choose_period());
-        let node_id = arrival.node_id.as_str();
+        let node_id = registration.node_id.as_str();
         let (session, was_absent) = self.with_registry(|registry| {
-            // After the end of the term there is no registry to enter.
+            // The registry has already been cleared.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
             if resumes {
-                match registry.session(node_id, &arrival.session_id) {
+                match registry.session(node_id, &registration.session_id) {
                     Ok(session) => return Ok((session, false)),
                     Err(DispatcherError::NotRegistered) => {}
-                    Err(refusal) => return Err(refusal),
+                    Err(error) => return Err(error),
                 }
             }
-            registry.serve(node_id, number)?;
-            Ok(registry.register(node_id, arrival.peer.clone(), deadline))
+            registry.claim_latest(node_id, number)?;
+            Ok(registry.register(node_id, registration.peer.clone(), deadline))
         })?;
         if was_absent {
-            // It was late or expired while its registration was being written.
+            // The node became late or expired during the write.
             self.writer
                 .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
         }
@@ -495,7 +394,7 @@ mod tests {
     use crate::api::types::Peer;
 
     #[test]
-    fn managers_that_cannot_be_dialled_are_left_out() {
+    fn unusable_manager_addresses_are_omitted() {
         let manager = |addr: &str| WeightedPeer {
             peer: Some(Peer {
                 node_id: "n1".to_owned(),
@@ -536,13 +435,13 @@ mod tests {
     }
 
     fn host(remote_addr: Option<&str>, managers: &[WeightedPeer]) -> Option<String> {
-        Arrival::new(&caller(remote_addr), String::new(), None, managers)
+        Registration::new(&caller(remote_addr), String::new(), None, managers)
             .unwrap()
             .host
     }
 
     #[test]
-    fn the_address_of_a_node_is_where_it_calls_from() {
+    fn node_address_comes_from_connection() {
         let managers = [
             manager("n0", "10.0.0.9:2377"),
             manager("n1", "10.0.0.1:2377"),
@@ -562,12 +461,12 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_description_is_refused() {
+    fn oversized_description_is_rejected() {
         let description = NodeDescription {
             hostname: "x".repeat(DESCRIPTION_BYTES_MAX),
             ..Default::default()
         };
-        let refused = Arrival::new(&caller(None), String::new(), Some(description), &[]);
+        let refused = Registration::new(&caller(None), String::new(), Some(description), &[]);
         assert!(matches!(refused, Err(DispatcherError::TooLarge { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! The numbers the dispatcher works with, each with its source, and the choice of heartbeat periods.
+//! Dispatcher limits and heartbeat periods.
 
 use std::time::Duration;
 
@@ -9,63 +9,59 @@ use crate::api::time;
 use crate::api::types::{Cluster, Node};
 use crate::services::secret_driver::SecretDrivers;
 
-/// Heartbeat period of a cluster whose object names none.
+/// Default heartbeat period.
 pub const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
-/// How far a chosen period may lie from the configured one, so that beats do not come in step. For
-/// short periods it is a tenth of the period, which is the same at the default.
+/// Maximum jitter, which spreads heartbeats out. Capped at a tenth of the period.
 const HEARTBEAT_EPSILON: Duration = Duration::from_millis(500);
 
-/// Bounds of the configured period. The lower one keeps 10,000 agents below 100,000 beats a second,
-/// the upper one keeps every deadline within the range of the clock.
+/// Bounds of the configured period. The minimum limits 10,000 agents to 100,000 heartbeats per
+/// second; the maximum prevents deadline overflow.
 const HEARTBEAT_PERIOD_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(86_400));
 
-/// Label of a node that says how much longer than others it may be silent before it is down and its tasks are
-/// replaced, such as `2m`: for machines on poor links.
+/// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
 pub const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
-/// Bytes of an encoded task status. Engines report a few hundred; anything near the limit of one
-/// log entry (1.5 MiB) could never be stored together with its task.
+/// Maximum size of an encoded task status, which must fit in a log entry (1.5 MiB) with its task.
+/// Typical statuses have a few hundred bytes.
 pub const STATUS_BYTES_MAX: usize = 256 * 1024;
 
-/// Bytes that are kept of each text of a status that is larger.
+/// Length to which the messages of an oversized status are truncated.
 pub const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes of an encoded node description, for the same reason.
+/// Maximum size of an encoded node description, which must fit in a log entry with its node.
 pub const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
 
-/// Everything that a test or an operator may want to be different. `Default` is what the peer does.
+/// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// A node is down when it was silent for this many of its periods.
+    /// Periods without a heartbeat after which a node is down.
     pub grace_periods: u32,
     /// The same for a node that has not registered since leadership changed.
     pub grace_periods_unknown: u32,
-    /// A node may register this often within [`Settings::rate_limit_period`].
+    /// Registrations allowed per node within [`Settings::rate_limit_period`].
     pub rate_limit_count: u32,
-    /// Silence after the last accepted registration that clears the count; zero: no limit.
+    /// Time after the last accepted registration that resets the count. Zero disables the limit.
     pub rate_limit_period: Duration,
-    /// Time after which the tasks of a node that is down are given up as orphaned.
+    /// Time after which a down node's tasks are orphaned.
     pub node_down_period: Duration,
-    /// Longest time a reported status waits for its write.
+    /// Maximum batching delay for status writes.
     pub write_interval: Duration,
-    /// Queued task or node writes that are written without waiting for the interval.
+    /// Number of queued task or node writes that triggers an immediate flush.
     pub write_items_max: usize,
-    /// Queued status reports above which reporters have to wait: their count and bytes.
+    /// Queue limits for status reports, above which callers wait.
     pub queued_reports_max: usize,
     pub queued_report_bytes_max: usize,
-    /// Longest time a reporter or a registration waits for its turn or its write. Agents give up a
-    /// session that has said nothing for 5 s.
+    /// Maximum wait for a report or registration. Agents abandon a session request after 5 s.
     pub write_wait_max: Duration,
-    /// Registrations that may be under way together; others wait for their turn.
+    /// Maximum number of concurrent registrations.
     pub registrations_max: usize,
-    /// Longest time a relevant event waits for others, and for its turn, before an assignment message is sent.
+    /// Maximum batching delay for assignment messages.
     pub assignment_wait_max: Duration,
-    /// Relevant events after which an assignment message is sent at once.
+    /// Number of relevant events that triggers an immediate assignment message.
     pub assignment_events_max: usize,
-    /// Streams that one session may have open together. An agent uses two, and for a moment twice
-    /// as many when it reconnects.
+    /// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
     pub session_streams_max: usize,
     /// Plugins that provide the values of driver secrets.
     pub secret_drivers: SecretDrivers,
@@ -93,7 +89,7 @@ impl Default for Settings {
     }
 }
 
-/// The heartbeat period that a cluster object asks for, within sane bounds.
+/// Returns the cluster's heartbeat period, clamped to the supported range.
 pub fn heartbeat_period(cluster: &Cluster) -> Duration {
     let configured = cluster
         .spec
@@ -108,20 +104,21 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
     period.clamp(lowest, highest)
 }
 
-/// How much longer than others a node may be silent; zero unless its label says so.
-pub fn patience(node: &Node) -> Duration {
+/// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
+pub fn extra_grace(node: &Node) -> Duration {
     let spec = node.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
     time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 
-/// The shortest period that a node may still go by. It hears of another one only with its next beat.
+/// The shortest period any node may still be using. Nodes learn of a change with their next
+/// heartbeat.
 #[derive(Debug)]
 pub struct PeriodInUse {
     configured: Duration,
     shortest: Duration,
-    /// When all nodes that are still there have heard of the configured one.
-    heard: Instant,
+    /// When all live nodes will have learned the configured period.
+    propagated_at: Instant,
 }
 
 impl PeriodInUse {
@@ -129,24 +126,24 @@ impl PeriodInUse {
         PeriodInUse {
             configured,
             shortest: configured,
-            heard: now,
+            propagated_at: now,
         }
     }
 
-    /// Takes note of the configured period. A node expires after `grace_periods` without a beat.
-    pub fn follow(&mut self, configured: Duration, grace_periods: u32, now: Instant) -> Duration {
+    /// Records the configured period and returns the shortest one in use.
+    pub fn update(&mut self, configured: Duration, grace_periods: u32, now: Instant) -> Duration {
         if configured != self.configured {
-            self.heard = now + self.configured * grace_periods;
+            self.propagated_at = now + self.configured * grace_periods;
             self.shortest = self.shortest.min(configured);
             self.configured = configured;
-        } else if now >= self.heard {
+        } else if now >= self.propagated_at {
             self.shortest = configured;
         }
         self.shortest
     }
 }
 
-/// One period for one beat of one node: uniform within epsilon of the configured one.
+/// Returns the configured period with uniform jitter.
 pub fn choose_period(configured: Duration) -> Duration {
     let epsilon = HEARTBEAT_EPSILON.min(configured / 10);
     if epsilon.is_zero() {
@@ -172,7 +169,6 @@ mod tests {
         }
     }
 
-    // 08-A5, the draws.
     #[test]
     fn chosen_periods_stay_within_epsilon() {
         for _ in 0..1000 {
@@ -184,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_period_comes_from_the_cluster_if_it_is_usable() {
+    fn configured_period_is_defaulted_and_clamped() {
         let span = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         for (configured, expected) in [
             (None, HEARTBEAT_PERIOD),

@@ -1,6 +1,6 @@
-//! The older stream of tasks, for agents that do not know assignments: the whole list each time.
+//! The legacy `Tasks` stream, which sends the full task list on every change.
 //!
-//! It knows no secrets and configs. Current agents use it only if the assignments are refused.
+//! It carries no secrets or configs. Current agents use it only if `Assignments` is unavailable.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::assignments::{Fingerprint, fingerprint};
 use super::batching::Batching;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
-use super::session::OpenStream;
+use super::registry::session::OpenStream;
 use super::writes::observed;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
-/// Starts the stream of tasks of a session.
+/// Starts a task stream for a session.
 pub fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
@@ -33,13 +33,13 @@ async fn run(
     first: TasksMessage,
     outbox: Outbox<TasksMessage>,
 ) {
-    let refusal = tokio::select! {
+    let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
-        end = session.ended() => end.refusal(),
-        refusal = stream.follow(first, &outbox) => refusal,
+        end = session.ended() => end.error(),
+        error = stream.send_updates(first, &outbox) => error,
     };
-    outbox.end(refusal);
+    outbox.end(error);
 }
 
 struct TaskStream {
@@ -52,8 +52,7 @@ struct TaskStream {
 }
 
 impl TaskStream {
-    /// Subscribes to the tasks of the node. Reading comes after it, so that a change in between is
-    /// at worst sent twice.
+    /// Subscribes to the node's tasks. Subscribing before reading ensures that no change is missed.
     fn watch(active: &Arc<ActiveTerm>, node_id: &Arc<str>) -> TaskStream {
         TaskStream {
             events: active
@@ -66,7 +65,7 @@ impl TaskStream {
         }
     }
 
-    /// All tasks of the node as they are now.
+    /// Reads the node's assigned tasks.
     fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
@@ -80,12 +79,12 @@ impl TaskStream {
         })
     }
 
-    async fn follow(
+    async fn send_updates(
         &mut self,
         first: TasksMessage,
         outbox: &Outbox<TasksMessage>,
     ) -> DispatcherError {
-        // A reader that left ends the stream elsewhere.
+        // `run` handles a closed receiver.
         outbox.send(first).await;
         loop {
             let due = tokio::select! {
@@ -93,10 +92,10 @@ impl TaskStream {
                 () = self.batching.due() => true,
                 batch = self.events.recv() => match batch {
                     Ok(batch) => {
-                        let relevant = batch.changes.iter().filter(|change| self.concerns(change));
+                        let relevant = batch.changes.iter().filter(|change| self.is_relevant(change));
                         let count = relevant.count();
-                        let pace = &self.active.pace;
-                        (0..count).fold(false, |due, _| self.batching.count(pace) || due)
+                        let pacer = &self.active.pacer;
+                        (0..count).fold(false, |due, _| self.batching.count(pacer) || due)
                     }
                     Err(RecvError::Lagged(_)) => {
                         self.events = TaskStream::watch(&self.active, &self.node_id).events;
@@ -109,14 +108,13 @@ impl TaskStream {
                 self.batching.sent();
                 match self.read() {
                     Ok(message) => outbox.send(message).await,
-                    Err(refusal) => return refusal,
+                    Err(error) => return error,
                 };
             }
         }
     }
 
-    /// Whether the agent must hear of a change.
-    fn concerns(&self, change: &Change) -> bool {
+    fn is_relevant(&self, change: &Change) -> bool {
         let Some(task) = change.get::<Task>() else {
             return false;
         };

@@ -1,12 +1,11 @@
-//! Collects what the nodes report and writes it in few, large transactions.
+//! Batched writes of node and task statuses.
 //!
-//! The first report after a quiet time is written at once, later ones are collected for as long as the write
-//! before took, but no longer than [`Settings::write_interval`]. Reports about one object replace each other while they wait, so the
-//! queues are bounded by the number of nodes and, for task statuses, by a count and a number of
-//! bytes above which reporters wait too.
+//! After an idle period the first report is written immediately. Later ones are batched for as long
+//! as the previous write took, up to [`Settings::write_interval`]. Reports for the same object are
+//! merged, and callers wait when the task queue is full.
 //!
-//! What could not be written because the disk or the group is not ready stays queued. What is
-//! queued when the term ends is dropped: agents report everything again to the next leader.
+//! Writes that fail transiently stay queued. The queue is dropped when the term ends, since agents
+//! report everything again to the next leader.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,8 +27,7 @@ use crate::api::time;
 use crate::api::types::{Task, TaskState};
 use crate::storage::{By, ProposeError, Store, StoreError};
 
-/// Pause after a write that failed, before it is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Queued {
@@ -49,7 +47,7 @@ impl Queued {
         self.tasks.len() >= items_max || self.nodes.len() >= items_max
     }
 
-    /// Queues a report unless one with a later state waits already: states only go forward.
+    /// Queues a report unless one with a later state is already queued.
     fn put_task(&mut self, report: TaskReport) {
         match self.tasks.get(&report.task_id) {
             Some(queued) if queued.status.state > report.status.state => return,
@@ -60,8 +58,8 @@ impl Queued {
         self.tasks.insert(report.task_id.clone(), report);
     }
 
-    /// Puts back what could not be written; what came in meanwhile is newer.
-    fn put_back(&mut self, write: Write) {
+    /// Requeues a failed write, giving precedence to anything queued since.
+    fn requeue(&mut self, write: Write) {
         match write {
             Write::Node(node_id, older) => {
                 let update = match self.nodes.remove(&node_id) {
@@ -83,11 +81,11 @@ impl Queued {
     }
 }
 
-/// The queues, and the task that empties them.
+/// The write queue and its flush loop.
 pub struct Writer {
     store: Store,
     settings: Settings,
-    /// Node ID of this leader, which signs what it applies.
+    /// This leader's node ID, recorded in task statuses.
     applied_by: String,
     registry: Arc<Mutex<Registry>>,
     counters: Arc<Counters>,
@@ -116,7 +114,7 @@ impl Writer {
         }
     }
 
-    /// Queues new facts about a node.
+    /// Queues a node update.
     pub fn update_node(&self, node_id: Arc<str>, update: NodeUpdate) {
         self.queue(|queued| {
             let update = match queued.nodes.remove(&node_id) {
@@ -127,8 +125,8 @@ impl Writer {
         });
     }
 
-    /// Queues new facts about a node; the receiver learns when they are committed.
-    pub fn update_node_and_tell(
+    /// Queues a node update. The receiver completes when it is committed.
+    pub fn update_node_with_ack(
         &self,
         node_id: Arc<str>,
         mut update: NodeUpdate,
@@ -139,15 +137,14 @@ impl Writer {
         receiver
     }
 
-    /// Queues the giving-up of all tasks of a node.
+    /// Queues the orphaning of a node's tasks.
     pub fn orphan_tasks_of(&self, node_id: Arc<str>) {
         self.queue(|queued| {
             queued.orphans.insert(node_id);
         });
     }
 
-    /// Queues reported statuses, all or none, once there is room for them. Gives up after
-    /// [`Settings::write_wait_max`].
+    /// Queues all of the reports or none, waiting up to [`Settings::write_wait_max`] for capacity.
     pub async fn report_tasks(&self, reports: Vec<TaskReport>) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + self.settings.write_wait_max;
         let mut waiting = Some(reports);
@@ -163,12 +160,12 @@ impl Writer {
         }
     }
 
-    /// Takes the reports if there is room. An empty queue has room for any request.
+    /// Takes the reports if the queue is below its limits, whatever their size.
     fn try_report(&self, waiting: &mut Option<Vec<TaskReport>>) {
         self.queue(|queued| {
-            let room = queued.tasks.len() < self.settings.queued_reports_max
+            let has_capacity = queued.tasks.len() < self.settings.queued_reports_max
                 && queued.task_bytes < self.settings.queued_report_bytes_max;
-            if room {
+            if has_capacity {
                 for report in waiting.take().into_iter().flatten() {
                     queued.put_task(report);
                 }
@@ -188,7 +185,7 @@ impl Writer {
         }
     }
 
-    /// Writes until the term ends. An error means that the store cannot be used any more.
+    /// Flushes the queue until cancelled. Fails only if the store is unusable.
     pub async fn run(&self, cancel: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = cancel.cancelled() => Ok(()),
@@ -199,24 +196,24 @@ impl Writer {
     async fn write_all(&self) -> anyhow::Result<()> {
         let mut next = Instant::now();
         loop {
-            self.gather(next).await;
+            self.wait_for_batch(next).await;
             let started = Instant::now();
             let flushed = self.flush().await;
-            // The longer a write takes, the more it is worth to have much in it.
+            // Slower writes benefit from larger batches.
             next = Instant::now() + started.elapsed().min(self.settings.write_interval);
             if let Err(error) = flushed {
                 if matches!(error, StoreError::Closed | StoreError::Disk(_)) {
-                    return Err(error).context("writing what the nodes reported");
+                    return Err(error).context("cannot write status reports");
                 }
-                warn!(%error, "reports of nodes are not written yet, trying again");
-                next = Instant::now() + RETRY_PAUSE;
+                warn!(%error, "cannot write status reports; retrying");
+                next = Instant::now() + RETRY_DELAY;
                 tokio::time::sleep_until(next).await;
             }
         }
     }
 
-    /// Waits until something is queued and either its time has come or there is enough of it.
-    async fn gather(&self, due: Instant) {
+    /// Waits until the queue is full, or is non-empty and `due` has passed.
+    async fn wait_for_batch(&self, due: Instant) {
         loop {
             let (empty, full) = {
                 let queued = self.queued.lock();
@@ -236,7 +233,7 @@ impl Writer {
         }
     }
 
-    /// Writes everything that is queued now: nodes first, because agents wait for them.
+    /// Writes the queue. Nodes go first because registrations wait for them.
     async fn flush(&self) -> Result<(), StoreError> {
         let queued = std::mem::take(&mut *self.queued.lock());
         self.emptied.notify_waiters();
@@ -255,7 +252,7 @@ impl Writer {
         result
     }
 
-    /// Gives up all tasks of one node that is still down.
+    /// Orphans a node's tasks if it is still down.
     async fn orphan(&self, node_id: Arc<str>) -> Result<(), StoreError> {
         let tasks = self
             .store
@@ -266,7 +263,7 @@ impl Writer {
             .map(|task| Write::Orphan(Arc::clone(&node_id), task.id.clone()))
             .collect();
         self.write_or_requeue(writes).await?;
-        self.registry.lock().given_up(&node_id);
+        self.registry.lock().mark_orphaned(&node_id);
         Ok(())
     }
 
@@ -278,20 +275,24 @@ impl Writer {
         let mut result = self.write_batch(&writes).await;
         if let Ok(outcomes) = result {
             self.counters.batch(writes.len(), started.elapsed());
-            tell_waiters(writes, outcomes);
+            notify_waiters(writes, outcomes);
             return Ok(());
         }
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         if matches!(result, Err(StoreError::Propose(ProposeError::TooLarge(_)))) {
-            (result, left) = self.write_singly(writes).await;
+            (result, remaining) = self.write_individually(writes).await;
         } else {
-            left.extend(writes);
+            remaining.extend(writes);
         }
-        self.queue(|queued| left.into_iter().for_each(|write| queued.put_back(write)));
+        self.queue(|queued| {
+            remaining
+                .into_iter()
+                .for_each(|write| queued.requeue(write))
+        });
         result.map(drop)
     }
 
-    /// Writes all in as few log entries as possible. The outcomes are in the order of the writes.
+    /// Applies `writes` in as few log entries as possible, and returns their outcomes in order.
     async fn write_batch(&self, writes: &[Write]) -> Result<Vec<Outcome>, StoreError> {
         let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
         let context = self.context(&is_down);
@@ -301,9 +302,9 @@ impl Writer {
         for (write, result) in writes.iter().zip(results.await?) {
             match result {
                 Ok(outcome) => outcomes.push(outcome),
-                Err(error) if is_of_the_batch(&error) => return Err(error),
+                Err(error) if is_transaction_error(&error) => return Err(error),
                 Err(error) => {
-                    error!(%error, write = write.subject(), "a report cannot be stored");
+                    error!(%error, write = write.subject(), "cannot store status report");
                     outcomes.push(Outcome::Unchanged);
                 }
             }
@@ -312,9 +313,9 @@ impl Writer {
         Ok(outcomes)
     }
 
-    /// Writes one by one, because together they hold something too large for a log entry; only
-    /// that one is lost. Returns what is still to be written after another failure.
-    async fn write_singly(
+    /// Applies writes one by one, so that only an oversized one is dropped. If a transaction fails
+    /// for another reason, also returns the remaining writes.
+    async fn write_individually(
         &self,
         writes: Vec<Write>,
     ) -> (Result<Vec<Outcome>, StoreError>, Vec<Write>) {
@@ -328,20 +329,20 @@ impl Writer {
                 Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
                     error!(
                         write = write.subject(),
-                        "a report is too large to be stored"
+                        "status report is too large to store"
                     );
                     Outcome::Unchanged
                 }
-                Err(error) if is_of_the_batch(&error) => {
-                    let left = std::iter::once(write).chain(writes).collect();
-                    return (Err(error), left);
+                Err(error) if is_transaction_error(&error) => {
+                    let remaining = std::iter::once(write).chain(writes).collect();
+                    return (Err(error), remaining);
                 }
                 Err(error) => {
-                    error!(%error, write = write.subject(), "a report cannot be stored");
+                    error!(%error, write = write.subject(), "cannot store status report");
                     Outcome::Unchanged
                 }
             };
-            tell_waiters(vec![write], vec![outcome]);
+            notify_waiters(vec![write], vec![outcome]);
         }
         (Ok(Vec::new()), Vec::new())
     }
@@ -355,15 +356,15 @@ impl Writer {
     }
 }
 
-/// Whether an error is one of the whole transaction and not of the object at hand.
-fn is_of_the_batch(error: &StoreError) -> bool {
+/// Returns whether an error affects the whole transaction, not only one object.
+fn is_transaction_error(error: &StoreError) -> bool {
     matches!(
         error,
         StoreError::Propose(_) | StoreError::Closed | StoreError::Disk(_)
     )
 }
 
-fn tell_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
+fn notify_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
     for (write, outcome) in writes.into_iter().zip(outcomes) {
         let Write::Node(_, update) = write else {
             continue;
@@ -373,7 +374,7 @@ fn tell_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
                 Outcome::Gone => Err(DispatcherError::NodeNotFound),
                 Outcome::Changed | Outcome::Unchanged => Ok(()),
             };
-            // Who no longer waits does not want to know.
+            // The caller may have stopped waiting.
             let _ = waiter.send(result);
         }
     }
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_report_replaces_an_earlier_one_unless_it_goes_back() {
+    fn newer_report_wins_unless_state_decreases() {
         let mut queued = Queued::default();
         for (state, text, expected) in [
             (TaskState::Starting, "starting", "starting"),
@@ -418,12 +419,12 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_written_gives_way_to_what_came_since() {
+    fn requeued_write_yields_to_newer_one() {
         let mut queued = Queued::default();
         queued.put_task(report(TaskState::Running, "newer"));
-        queued.put_back(Write::Task(report(TaskState::Running, "older")));
+        queued.requeue(Write::Task(report(TaskState::Running, "older")));
         assert_eq!(message(&queued), "newer");
-        queued.put_back(Write::Task(report(TaskState::Failed, "further on")));
+        queued.requeue(Write::Task(report(TaskState::Failed, "further on")));
         assert_eq!(message(&queued), "further on");
 
         let update = |state, addr: Option<&str>| NodeUpdate {
@@ -435,7 +436,7 @@ mod tests {
         let down = update(NodeState::Down, None);
         queued.nodes.insert(Arc::clone(&node_id), down);
         let older = update(NodeState::Ready, Some("10.0.0.1"));
-        queued.put_back(Write::Node(Arc::clone(&node_id), older));
+        queued.requeue(Write::Node(Arc::clone(&node_id), older));
         let merged = &queued.nodes[&node_id];
         assert_eq!(merged.state, NodeState::Down);
         assert_eq!(merged.addr.as_deref(), Some("10.0.0.1"));

@@ -1,8 +1,8 @@
-//! What the dispatcher writes, and how each write changes the object it finds.
+//! The dispatcher's store mutations.
 //!
-//! A write is applied inside a transaction to the object as it is then, never to a copy from
-//! before, so writes can be repeated, merged and split at will. One that would change nothing
-//! writes nothing: after a change of leadership every agent reports every status again.
+//! Each is applied to the current object inside a transaction, so it can be retried, merged or
+//! split. No-op writes are skipped, because agents report every status again after a leadership
+//! change.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
 use crate::storage::{StoreError, Tx};
 
-/// A task's status as its node reported it.
+/// A task status reported by a node.
 #[derive(Debug, Clone)]
 pub struct TaskReport {
     pub node_id: Arc<str>,
@@ -24,13 +24,13 @@ pub struct TaskReport {
 }
 
 impl TaskReport {
-    /// Bytes this report takes in a queue, roughly.
+    /// Returns the approximate size in the queue.
     pub fn bytes(&self) -> usize {
         self.status.encoded_len() + self.task_id.len()
     }
 }
 
-/// New facts about a node.
+/// A change to a node's status and description.
 #[derive(Debug, Default)]
 pub struct NodeUpdate {
     pub state: NodeState,
@@ -39,15 +39,15 @@ pub struct NodeUpdate {
     pub addr: Option<String>,
     /// `None` keeps the stored description.
     pub description: Option<NodeDescription>,
-    /// Who wants to know when it is written. At most one for each registration under way.
+    /// Notified after the write. At most one per pending registration.
     pub waiters: Vec<Waiter>,
 }
 
-/// Learns the outcome of a node's write.
+/// A channel for the result of a node write.
 pub type Waiter = oneshot::Sender<Result<(), DispatcherError>>;
 
 impl NodeUpdate {
-    /// The node is heard again.
+    /// Returns an update that only marks the node ready.
     pub fn ready() -> NodeUpdate {
         NodeUpdate {
             state: NodeState::Ready,
@@ -55,8 +55,7 @@ impl NodeUpdate {
         }
     }
 
-    /// Joins two updates of a node. The newer state wins; an address or a description that only the
-    /// older one has is kept, and so are all that wait.
+    /// Merges two updates. Fields set in `newer` win, and waiters are combined.
     pub fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
         newer.addr = newer.addr.or(older.addr);
         newer.description = newer.description.or(older.description);
@@ -66,36 +65,36 @@ impl NodeUpdate {
     }
 }
 
-/// One change of one object.
+/// A mutation of one object.
 #[derive(Debug)]
 pub enum Write {
     Node(Arc<str>, NodeUpdate),
     Task(TaskReport),
-    /// The node, and a task of it that is given up.
+    /// The node ID and the ID of the task to orphan.
     Orphan(Arc<str>, String),
 }
 
-/// What became of a write.
+/// The effect of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     Changed,
-    /// The object is as it should be already, or has moved on.
+    /// The write was redundant or outdated.
     Unchanged,
-    /// There is no such object any more.
+    /// The object no longer exists.
     Gone,
 }
 
-/// What a write needs to know besides the object.
+/// Inputs shared by the writes of a batch.
 pub struct WriteContext<'a> {
     /// Node ID of the leader.
     pub applied_by: &'a str,
     pub now: Timestamp,
-    /// Whether a node is down at this moment.
+    /// Returns whether a node is currently down.
     pub is_down: &'a (dyn Fn(&str) -> bool + Sync),
 }
 
 impl Write {
-    /// What is written, for messages.
+    /// Describes the write for logging.
     pub fn subject(&self) -> String {
         match self {
             Write::Node(node_id, _) => format!("status of node {node_id}"),
@@ -109,11 +108,11 @@ impl Write {
         match self {
             Write::Node(node_id, update) => {
                 let node = tx.get::<Node>(node_id)?;
-                store(tx, node, |node| node_with(node, update))
+                store(tx, node, |node| updated_node(node, update))
             }
             Write::Task(report) => {
                 let task = tx.get::<Task>(&report.task_id)?;
-                store(tx, task, |task| task_with(task, report, context))
+                store(tx, task, |task| updated_task(task, report, context))
             }
             Write::Orphan(node_id, task_id) => {
                 if !(context.is_down)(node_id) {
@@ -140,8 +139,8 @@ fn store<T: crate::storage::StoreObject>(
     }
 }
 
-/// The node with an update applied, or `None` if that changes nothing.
-pub fn node_with(node: &Node, update: &NodeUpdate) -> Option<Node> {
+/// Returns the updated node, or `None` if nothing changes.
+pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
     let old_status = node.status.clone().unwrap_or_default();
     let known_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
@@ -161,9 +160,9 @@ pub fn node_with(node: &Node, update: &NodeUpdate) -> Option<Node> {
     Some(node)
 }
 
-/// The task with a reported status, or `None` if the report is void: the task belongs to another
-/// node, its stored state is further on, or nothing else differs but who applied it and when.
-pub fn task_with(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
+/// Returns the task with the reported status, or `None` if the report is redundant, outdated or
+/// from another node.
+pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
     let stored_state = observed(task);
     if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
         return None;
@@ -183,12 +182,10 @@ pub fn task_with(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -
     Some(task)
 }
 
-/// The task of a node that was down too long, or `None` if it was not under way there. Everything
-/// else in its status stays as the node reported it.
+/// Returns the task in state `ORPHANED`, or `None` if it is not active on the node.
 pub fn orphaned(task: &Task, node_id: &str) -> Option<Task> {
-    let under_way =
-        (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&observed(task));
-    if task.node_id != node_id || !under_way {
+    let active = (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&observed(task));
+    if task.node_id != node_id || !active {
         return None;
     }
     let mut task = task.clone();
@@ -196,7 +193,7 @@ pub fn orphaned(task: &Task, node_id: &str) -> Option<Task> {
     Some(task)
 }
 
-/// A task's observed state, as a number that only grows.
+/// Returns a task's observed state.
 pub fn observed(task: &Task) -> i32 {
     task.status
         .as_ref()
@@ -266,16 +263,15 @@ mod tests {
         }
     }
 
-    // 08-A8, the description
     #[test]
-    fn a_ready_node_gets_its_new_address_and_description_and_an_empty_message() {
+    fn ready_update_sets_address_and_description_and_clears_message() {
         let update = NodeUpdate {
             state: NodeState::Ready,
             addr: Some("10.0.0.2".to_owned()),
             description: Some(named("new")),
             ..Default::default()
         };
-        let ready = node_with(&node(), &update).unwrap();
+        let ready = updated_node(&node(), &update).unwrap();
         let status = ready.status.clone().unwrap();
         assert_eq!(status.state(), NodeState::Ready);
         assert_eq!(
@@ -283,11 +279,11 @@ mod tests {
             ("", "10.0.0.2")
         );
         assert_eq!(ready.description, Some(named("new")));
-        assert_eq!(node_with(&ready, &update), None);
+        assert_eq!(updated_node(&ready, &update), None);
     }
 
     #[test]
-    fn an_unknown_address_or_description_keeps_the_stored_one() {
+    fn missing_address_or_description_is_preserved() {
         for addr in [None, Some(String::new())] {
             let update = NodeUpdate {
                 state: NodeState::Down,
@@ -295,14 +291,14 @@ mod tests {
                 addr,
                 ..Default::default()
             };
-            let down = node_with(&node(), &update).unwrap();
+            let down = updated_node(&node(), &update).unwrap();
             assert_eq!(down.status.unwrap().addr, "10.0.0.1");
             assert_eq!(down.description, Some(named("old")));
         }
     }
 
     #[tokio::test]
-    async fn a_node_that_expires_keeps_what_is_queued_for_it() {
+    async fn merge_keeps_older_fields_and_waiters() {
         let (waiter, waiting) = oneshot::channel();
         let (left, _) = oneshot::channel();
         let ready = NodeUpdate {
@@ -324,22 +320,18 @@ mod tests {
         );
         assert_eq!(merged.description, Some(named("new")));
         assert_eq!(merged.addr.as_deref(), Some("10.0.0.2"));
-        assert_eq!(
-            merged.waiters.len(),
-            1,
-            "nobody waits for the other any more"
-        );
+        assert_eq!(merged.waiters.len(), 1, "the closed waiter must be dropped");
         merged.waiters.pop().unwrap().send(Ok(())).unwrap();
         assert!(waiting.await.unwrap().is_ok());
     }
 
     #[test]
-    fn a_report_replaces_the_status_and_is_signed_by_the_leader() {
+    fn report_replaces_status_and_records_leader() {
         let reported = TaskStatus {
             applied_by: "somebody else".to_owned(),
             ..status(TaskState::Running)
         };
-        let updated = task_with(
+        let updated = updated_task(
             &task(TaskState::Starting),
             &report("n1", reported),
             &context(),
@@ -354,27 +346,25 @@ mod tests {
     }
 
     #[test]
-    fn a_report_of_an_earlier_state_or_another_node_is_void() {
+    fn outdated_or_foreign_report_is_ignored() {
         let stored = task(TaskState::Shutdown);
         let earlier = report("n1", status(TaskState::Running));
-        assert_eq!(task_with(&stored, &earlier, &context()), None);
+        assert_eq!(updated_task(&stored, &earlier, &context()), None);
         let foreign = report("n2", status(TaskState::Failed));
-        assert_eq!(task_with(&stored, &foreign, &context()), None);
+        assert_eq!(updated_task(&stored, &foreign, &context()), None);
         let equal = report("n1", status(TaskState::Shutdown));
-        assert!(task_with(&stored, &equal, &context()).is_some());
+        assert!(updated_task(&stored, &equal, &context()).is_some());
     }
 
-    // 08-A25, one task
     #[test]
-    fn the_same_report_again_writes_nothing() {
+    fn duplicate_report_is_ignored() {
         let same = report("n1", status(TaskState::Running));
-        let stored = task_with(&task(TaskState::Starting), &same, &context()).unwrap();
-        assert_eq!(task_with(&stored, &same, &context()), None);
+        let stored = updated_task(&task(TaskState::Starting), &same, &context()).unwrap();
+        assert_eq!(updated_task(&stored, &same, &context()), None);
     }
 
-    // 08-A9, one task of each state
     #[test]
-    fn only_tasks_under_way_on_the_node_are_orphaned() {
+    fn only_active_tasks_of_node_are_orphaned() {
         for (state, expected) in [
             (TaskState::New, false),
             (TaskState::Pending, false),
@@ -384,9 +374,9 @@ mod tests {
             (TaskState::Rejected, false),
             (TaskState::Orphaned, false),
         ] {
-            let given_up = orphaned(&task(state), "n1");
-            assert_eq!(given_up.is_some(), expected, "{state:?}");
-            if let Some(task) = given_up {
+            let result = orphaned(&task(state), "n1");
+            assert_eq!(result.is_some(), expected, "{state:?}");
+            if let Some(task) = result {
                 let status = task.status.unwrap();
                 assert_eq!(status.state(), TaskState::Orphaned);
                 assert_eq!(status.message, "stored");

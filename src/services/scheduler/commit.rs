@@ -1,8 +1,7 @@
-//! Writing decisions, each in a transaction that looks at its task and node once more.
+//! Commits scheduling decisions, revalidating the task and the node in each transaction.
 //!
-//! A decision was taken on what the scheduler knew; until it is written the task may have been withdrawn
-//! and the node drained. What no longer fits is refused and handed back with the task
-//! as it is now.
+//! The task may have been withdrawn or the node drained since the decision. A stale decision is
+//! rejected and returned with the current task.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use crate::storage::{Store, StoreError, Tx};
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
 const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned node";
 
-/// What is to become of one task.
+/// A scheduling decision for one task.
 #[derive(Debug, Clone)]
 pub struct Decision {
     pub task_id: Arc<str>,
@@ -25,7 +24,7 @@ pub struct Decision {
 }
 
 impl AsRef<str> for Decision {
-    /// The task's ID.
+    /// Returns the task ID.
     fn as_ref(&self) -> &str {
         &self.task_id
     }
@@ -33,17 +32,17 @@ impl AsRef<str> for Decision {
 
 #[derive(Debug, Clone)]
 pub enum CommitOutcome {
-    /// It runs on this node.
+    /// Assign the task to this node.
     Assign(Placement),
-    /// It runs on the node that it came with.
+    /// Confirm the task's preassigned node.
     Confirm(Placement),
-    /// It waits, and this is why. With a node: the one it came with.
+    /// Record why the task is pending. `node_id` is its preassigned node, if any.
     Explain { node_id: String, reason: String },
-    /// It was never placed and nobody wants it any more.
+    /// Shut down a task that was withdrawn before it was placed.
     ShutDown,
 }
 
-/// A node, and what the task is given there.
+/// A node and the resources that a task claims on it.
 #[derive(Debug, Clone)]
 pub struct Placement {
     pub node_id: Arc<str>,
@@ -51,16 +50,16 @@ pub struct Placement {
     pub generic: Vec<GenericResource>,
 }
 
-/// What became of a decision.
+/// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum Written {
-    /// It is stored, or was already.
+    /// The decision is stored.
     Done,
-    /// It no longer fits. With it comes the task as it is now, if there still is one.
-    Refused(Option<Arc<Task>>),
+    /// The decision is stale. Holds the current task, if it still exists.
+    Rejected(Option<Arc<Task>>),
 }
 
-/// Writes all decisions and reports on each of them.
+/// Commits the decisions and returns the result for each task.
 pub async fn write(
     store: Store,
     decisions: Vec<Decision>,
@@ -76,7 +75,7 @@ pub async fn write(
         let id = decision.task_id;
         let outcome = match outcome {
             Some(outcome) => outcome,
-            None => Written::Refused(store.view(|view| view.get::<Task>(&id))?),
+            None => Written::Rejected(store.view(|view| view.get::<Task>(&id))?),
         };
         written.push((id, outcome));
     }
@@ -87,8 +86,8 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
     let id = &decision.task_id;
     let edited = match &decision.verdict {
         CommitOutcome::Assign(placement) => {
-            if !is_still_good(tx, placement)? {
-                return refused(tx, id);
+            if !is_still_valid(tx, placement)? {
+                return rejected(tx, id);
             }
             edit_pending(tx, id, "", |task| {
                 task.desired_state <= COMPLETE && {
@@ -99,8 +98,8 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
             })?
         }
         CommitOutcome::Confirm(placement) => {
-            if !is_still_good(tx, placement)? {
-                return refused(tx, id);
+            if !is_still_valid(tx, placement)? {
+                return rejected(tx, id);
             }
             edit_pending(tx, id, &placement.node_id, |task| {
                 task.desired_state <= COMPLETE && {
@@ -128,17 +127,17 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
     };
     match edited {
         Edited::Written => Ok(Written::Done),
-        Edited::Unchanged | Edited::Gone | Edited::Refused => refused(tx, id),
+        Edited::Unchanged | Edited::Gone | Edited::Rejected => rejected(tx, id),
     }
 }
 
-/// Whether the node is still there, still takes tasks and still suits the task.
-fn is_still_good(tx: &Tx, placement: &Placement) -> Result<bool, StoreError> {
+/// Returns whether the node still exists and passes the filters that do not depend on load.
+fn is_still_valid(tx: &Tx, placement: &Placement) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&placement.node_id)?;
-    Ok(node.is_some_and(|node| placement.requirements.refused_by_node(&node).is_none()))
+    Ok(node.is_some_and(|node| placement.requirements.rejected_by_node(&node).is_none()))
 }
 
-/// Changes a task that still waits, with the node that it had when the decision was taken.
+/// Edits a task if it is still pending and still has `node_id`.
 fn edit_pending(
     tx: &mut Tx,
     id: &str,
@@ -161,7 +160,7 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
     });
 }
 
-/// Tells why; says nothing twice.
+/// Sets the pending reason. Returns whether it changed.
 fn explain(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     if status.err == reason {
@@ -172,6 +171,6 @@ fn explain(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     true
 }
 
-fn refused(tx: &Tx, id: &str) -> Result<Written, StoreError> {
-    Ok(Written::Refused(tx.get::<Task>(id)?))
+fn rejected(tx: &Tx, id: &str) -> Result<Written, StoreError> {
+    Ok(Written::Rejected(tx.get::<Task>(id)?))
 }

@@ -1,23 +1,23 @@
-//! When to schedule: soon after the last change of a burst, and never long after the first.
+//! Debouncing of scheduling passes: shortly after a burst of changes, with a bounded delay.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Quiet time after a change before a pass, and how long a burst is waited out.
+/// SwarmKit's quiet period and maximum delay.
 const QUIET: Duration = Duration::from_millis(50);
 const BURST_MAX: Duration = Duration::from_secs(1);
 
-/// The same for a leader that is eager to help.
+/// The shorter values that the leader service uses.
 const EAGER_QUIET: Duration = Duration::from_millis(2);
 const EAGER_BURST_MAX: Duration = Duration::from_millis(20);
 
-/// Collects changes into bursts.
+/// A timer that coalesces a burst of changes.
 #[derive(Debug)]
 pub struct Debounce {
     quiet: Duration,
     burst_max: Duration,
-    /// First change of the burst, and when the burst ends as far as is known.
+    /// The start of the current burst and its deadline.
     burst: Option<(Instant, Instant)>,
 }
 
@@ -32,8 +32,8 @@ impl Default for Debounce {
 }
 
 impl Debounce {
-    /// Hardly waits when there is little to do. When there is much, changes collect by themselves while the
-    /// decisions of the pass before are written.
+    /// Returns a low-latency timer. Under load, changes accumulate anyway while the previous pass
+    /// commits.
     pub fn eager() -> Debounce {
         Debounce {
             quiet: EAGER_QUIET,
@@ -42,15 +42,15 @@ impl Debounce {
         }
     }
 
-    /// The same without any changes.
-    pub fn afresh(&self) -> Debounce {
+    /// Returns an idle timer with the same settings.
+    pub fn from_scratch(&self) -> Debounce {
         Debounce {
             burst: None,
             ..*self
         }
     }
 
-    /// Something has changed.
+    /// Records a change.
     pub fn changed(&mut self, now: Instant) {
         self.burst = Some(match self.burst {
             None => (now, now + self.quiet),
@@ -59,17 +59,12 @@ impl Debounce {
         });
     }
 
-    /// Do not wait: there is more to do.
-    pub fn at_once(&mut self, now: Instant) {
-        self.burst = Some((now, now));
-    }
-
-    /// When the next pass is due.
+    /// Returns when the next pass is due.
     pub fn due(&self) -> Option<Instant> {
         self.burst.map(|(_, due)| due)
     }
 
-    /// A pass has begun.
+    /// Resets the timer at the start of a pass.
     pub fn clear(&mut self) {
         self.burst = None;
     }
@@ -80,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_single_change_waits_for_quiet() {
+    fn single_change_waits_for_quiet_period() {
         let start = Instant::now();
         let mut debounce = Debounce::default();
         debounce.changed(start);
@@ -90,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_burst_is_cut() {
+    fn long_burst_is_bounded() {
         let start = Instant::now();
         let mut debounce = Debounce::default();
         let mut fired = None;

@@ -1,8 +1,7 @@
-//! Which nodes have failed tasks of a service lately.
+//! Recent task failures per service version and node.
 //!
-//! A node on which tasks of one version of a service keep failing ranks behind others for that version;
-//! it is never excluded. Bounded: at most [`FAILURES_MAX`] moments per node and
-//! version, none older than [`LOOK_BACK`] for long.
+//! A node on which a version keeps failing ranks last for that version, but is never excluded.
+//! Memory is bounded by a cap per node and version, and by expiry.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,16 +10,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// How long a failure counts.
-const LOOK_BACK: Duration = Duration::from_secs(5 * 60);
+/// Period for which a failure counts.
+const WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// Failures from which on a node ranks behind others.
+/// Number of failures at which a node is ranked last.
 pub const THRESHOLD: usize = 5;
 
-/// Failures remembered per node and version; nodes with as many are all alike.
+/// Maximum failures recorded per node and version.
 const FAILURES_MAX: usize = 100;
 
-/// A version of a service; 0 for tasks that belong to none.
+/// A service ID and spec version. The version is 0 for tasks without one.
 pub type ServiceVersion = (Arc<str>, u64);
 
 /// Failures by version, then node ID.
@@ -31,7 +30,7 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// A task of this version has failed or been rejected on a node.
+    /// Records that a task failed or was rejected on a node.
     pub fn record(&mut self, version: ServiceVersion, node_id: &Arc<str>, now: Instant) {
         self.purge(now);
         let service = Arc::clone(&version.0);
@@ -51,7 +50,7 @@ impl Failures {
         }
     }
 
-    /// The nodes at or above the threshold, with their counts.
+    /// Returns the nodes at or above the threshold, with their failure counts.
     pub fn faulty(&self, version: &ServiceVersion, now: Instant) -> HashMap<Arc<str>, usize> {
         let nodes = self.versions.get(version).into_iter().flatten();
         let counts = nodes.map(|(node_id, failures)| {
@@ -61,10 +60,10 @@ impl Failures {
         counts.filter(|(_, count)| *count >= THRESHOLD).collect()
     }
 
-    /// Drops what no longer counts, once per look-back.
+    /// Drops expired failures, at most once per [`WINDOW`].
     fn purge(&mut self, now: Instant) {
         let purged = *self.purged.get_or_insert(now);
-        if now.duration_since(purged) < LOOK_BACK {
+        if now.duration_since(purged) < WINDOW {
             return;
         }
         self.purged = Some(now);
@@ -79,7 +78,7 @@ impl Failures {
 }
 
 fn is_recent(at: Instant, now: Instant) -> bool {
-    now.duration_since(at) < LOOK_BACK
+    now.duration_since(at) < WINDOW
 }
 
 fn drop_expired(failures: &mut VecDeque<Instant>, now: Instant) {
@@ -105,9 +104,9 @@ mod tests {
         let now = start + Duration::from_secs(10);
         assert_eq!(failures.faulty(&version(1), now).get(&node), Some(&5));
         assert!(failures.faulty(&version(2), now).is_empty());
-        let later = start + LOOK_BACK;
+        let later = start + WINDOW;
         assert!(failures.faulty(&version(1), later).is_empty());
-        failures.record(version(2), &node, start + 3 * LOOK_BACK);
+        failures.record(version(2), &node, start + 3 * WINDOW);
         assert_eq!(failures.versions.len(), 1);
     }
 }

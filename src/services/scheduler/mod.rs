@@ -1,23 +1,20 @@
-//! Which node runs which task.
+//! The scheduler, which assigns pending tasks to nodes.
 //!
-//! The scheduler takes tasks that are pending and binds each to a node, for good; a task that came with its
-//! node is confirmed there. A task that no node can take stays pending, says why, and is tried again when
-//! something changes that could help it. The scheduler never moves a task.
+//! An assignment is permanent. A task with a preassigned node, such as a global task, is only
+//! confirmed there. A task that fits nowhere stays pending with the reason in its status, and is
+//! retried after a relevant change.
 //!
-//! - [`state`]: what is known of tasks, and how it is learnt
-//! - [`nodes`]: what every node has and what is taken of it
-//! - [`order`]: numbers that stand for node IDs
-//! - [`requirements`]: what a task asks of a node; the filters and their explanations
-//! - [`placement`]: the best node for one task at a time
-//! - [`queue`]: groups of interchangeable tasks that wait
-//! - [`failures`]: nodes on which a service keeps failing
-//! - [`pass`]: from knowledge to decisions; pure
-//! - [`commit`]: decisions become transactions
-//! - [`debounce`]: when to do all that
-//! - [`rebalance`]: which tasks would run elsewhere if they were placed now
-//! - [`survey`]: the same knowledge for people: which nodes refuse a task and why, where tasks would go
+//! The scheduler keeps an in-memory model of the cluster. Each pass makes decisions on the model
+//! without I/O, and the decisions are then revalidated and committed in batches.
 //!
-//! Cluster volumes are not built yet; their filter would be the last one.
+//! - [`state`], [`nodes`], [`order`]: the model of tasks and node usage.
+//! - [`queue`]: pending tasks, in groups of interchangeable ones.
+//! - [`requirements`]: the node filters and their explanations.
+//! - [`placement`], [`failures`]: node ranking.
+//! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
+//! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
+//!
+//! Cluster volumes are not supported.
 
 pub mod commit;
 pub mod debounce;
@@ -52,8 +49,8 @@ use state::State;
 
 const NAME: &str = "scheduler";
 
-/// The states of tasks that wait for a node or hold something of one.
-const CONCERNED: [TaskState; 7] = [
+/// The states in which a task waits for a node or holds resources on one.
+const LIVE_STATES: [TaskState; 7] = [
     TaskState::Pending,
     TaskState::Assigned,
     TaskState::Accepted,
@@ -63,20 +60,20 @@ const CONCERNED: [TaskState; 7] = [
     TaskState::Running,
 ];
 
-/// The leader service. Cheap to clone; clones know the same.
+/// The scheduler's leader service. Clones share their view.
 #[derive(Debug, Default, Clone)]
 pub struct Scheduler {
-    knowledge: SchedulerView,
+    view: SchedulerView,
 }
 
 impl Scheduler {
-    /// What the scheduler of the present term knows, for those who explain it.
+    /// Returns a view of the scheduler's model.
     pub fn knowledge(&self) -> SchedulerView {
-        self.knowledge.clone()
+        self.view.clone()
     }
 }
 
-/// A view of what the scheduler of the present term knows. There is nothing to see while no term has loaded it.
+/// A read-only handle to the current term's model. It is empty until a term has loaded it.
 #[derive(Debug, Default, Clone)]
 pub struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
 
@@ -86,7 +83,7 @@ impl SchedulerView {
         state.unwrap_or_default()
     }
 
-    /// Everything that is counted, to be compared with a recount.
+    /// Returns all counters, for comparison with a recount.
     #[cfg(test)]
     pub fn counts(&self) -> Vec<String> {
         self.state().lock().nodes.counts()
@@ -105,25 +102,25 @@ impl LeaderService for Scheduler {
     }
 }
 
-/// The scheduler between two passes.
+/// The scheduler's reconciler.
 #[derive(Debug, Default)]
 pub struct Scheduling {
-    /// Its own: the scheduler of a term that has ended may go on loading for a while, beside its successor.
+    /// Not shared between terms: an old term's load may still be running beside its successor.
     state: Arc<Mutex<State>>,
-    /// A pass is due even if nothing changes.
+    /// The time of the next pass if nothing changes.
     more_at: Option<Instant>,
 }
 
 impl Scheduling {
-    /// A scheduler that lets others see what it knows.
-    pub fn sharing(knowledge: SchedulerView) -> Scheduling {
+    /// Creates a reconciler whose model is visible through `view`.
+    pub fn sharing(view: SchedulerView) -> Scheduling {
         let scheduling = Scheduling::default();
-        *knowledge.0.lock() = Arc::downgrade(&scheduling.state);
+        *view.0.lock() = Arc::downgrade(&scheduling.state);
         scheduling
     }
 }
 
-/// Decisions on their way into the store.
+/// The decisions of one pass.
 pub struct Pass {
     decisions: Vec<Decision>,
     now: Timestamp,
@@ -149,8 +146,8 @@ impl Reconciler for Scheduling {
         view.each::<Service>(By::All, |service| {
             state.observe_service(service, false);
         })?;
-        for concerned in CONCERNED {
-            view.each::<Task>(By::TaskState(concerned), |task| {
+        for task_state in LIVE_STATES {
+            view.each::<Task>(By::TaskState(task_state), |task| {
                 state.observe_task(task, now.instant);
             })?;
         }
@@ -179,7 +176,7 @@ impl Reconciler for Scheduling {
         state.debounce.clear();
         debug_assert!(
             state.is_balanced(),
-            "accounts of nodes differ from their tasks"
+            "node usage differs from the sum of its tasks"
         );
         let (decisions, more_at) = state.pass(now.instant);
         self.more_at = more_at;
@@ -199,8 +196,8 @@ impl Reconciler for Scheduling {
     fn settle(&mut self, written: Vec<(Arc<str>, Written)>, now: Now) {
         let mut state = self.state.lock();
         for (task_id, written) in written {
-            if let Written::Refused(task) = written {
-                state.refuse(&task_id, task.as_deref(), now.instant);
+            if let Written::Rejected(task) = written {
+                state.reject(&task_id, task.as_deref(), now.instant);
             }
         }
     }

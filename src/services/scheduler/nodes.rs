@@ -1,11 +1,9 @@
-//! What every node has, what is taken of it, and which services run there.
+//! Per-node accounting of resources, host ports and tasks.
 //!
-//! The accounts are kept by adding and removing tasks one by one; they equal what a recount over all tasks
-//! gives (a property test says so). A task holds its reservations and ports until it has ended, even while
-//! it is being stopped, but counts as *active* only as long as it is meant to run.
+//! Usage is updated incrementally and always equals a recount over all tasks. A task holds its
+//! reservations and ports until it terminates, but is *active* only while it is desired to run.
 //!
-//! Tasks may be known before their node is: such an account exists, holds its tasks, and is offered to
-//! nobody.
+//! A task can be seen before its node. Its usage is then tracked, but the node is not a candidate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -18,24 +16,23 @@ use crate::api::generic;
 use crate::api::types::{GenericResource, Node, Resources, Task};
 use crate::services::orchestrator::task::COMPLETE;
 
-/// Number of an account; given to another node once its node is gone and its tasks have ended.
+/// The slot of a node. It is reused once the node is removed and its tasks have terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeIndex(u32);
 
 impl NodeIndex {
-    /// Position in a list with one entry per account.
+    /// Returns the index into a vector of [`Nodes::slots`] entries.
     pub fn position(self) -> usize {
         self.0 as usize
     }
 }
 
-/// A known node's place in the order of preference, as far as it does not depend on the service: the one
-/// with fewer active tasks first, then the one with the lower ID, which its number stands for.
+/// The service-independent sort key of a node: active tasks, then ID order.
 pub type Rank = (u32, u64, NodeIndex);
 
-/// What one task takes from its node.
+/// The resources that one task holds on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hold {
+pub struct TaskUsage {
     pub service: Arc<str>,
     nano_cpus: i64,
     memory_bytes: i64,
@@ -43,11 +40,11 @@ pub struct Hold {
     active: bool,
 }
 
-impl Hold {
-    /// What a stored task takes.
-    pub fn of(service: Arc<str>, task: &Task) -> Hold {
+impl TaskUsage {
+    /// Returns the usage of a stored task.
+    pub fn of(service: Arc<str>, task: &Task) -> TaskUsage {
         let reserved = reservations(task);
-        Hold {
+        TaskUsage {
             service,
             nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
@@ -56,9 +53,9 @@ impl Hold {
         }
     }
 
-    /// What a task with these requirements is going to take.
-    pub fn new(service: Arc<str>, requirements: &Requirements, desired_state: i32) -> Hold {
-        Hold {
+    /// Returns the usage of a task that is about to be placed.
+    pub fn new(service: Arc<str>, requirements: &Requirements, desired_state: i32) -> TaskUsage {
+        TaskUsage {
             service,
             nano_cpus: requirements.nano_cpus,
             memory_bytes: requirements.memory_bytes,
@@ -68,28 +65,28 @@ impl Hold {
     }
 }
 
-/// One node's account.
+/// A node and the resources in use on it.
 #[derive(Debug, Clone)]
-pub struct Account {
+pub struct NodeInfo {
     pub id: Arc<str>,
-    /// Follows the order of the IDs.
+    /// An integer that sorts like the node ID.
     order: u64,
     node: Option<Arc<Node>>,
     nano_cpus_reserved: i128,
     memory_bytes_reserved: i128,
     generic_left: Vec<GenericResource>,
-    /// What was given to tasks, by task ID.
+    /// Assigned generic resources, by task ID.
     generic_assigned: BTreeMap<Arc<str>, Vec<GenericResource>>,
     host_ports: BTreeMap<HostPort, u32>,
-    /// Tasks that hold something.
+    /// Number of tasks that hold resources.
     holding: u32,
-    /// Those of them that are meant to run.
+    /// Number of those that are desired to run.
     active: u32,
 }
 
-impl Account {
-    fn new(id: Arc<str>, order: u64) -> Account {
-        Account {
+impl NodeInfo {
+    fn new(id: Arc<str>, order: u64) -> NodeInfo {
+        NodeInfo {
             id,
             order,
             node: None,
@@ -103,12 +100,12 @@ impl Account {
         }
     }
 
-    /// The node, unless only tasks of it are known.
+    /// Returns the node object, unless only its tasks are known.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.node.as_ref()
     }
 
-    /// May be negative: a node can shrink below what its tasks reserve.
+    /// Returns the unreserved CPU, which is negative if the node has shrunk below its reservations.
     pub fn nano_cpus_left(&self) -> i128 {
         let described = self.described().map_or(0, |all| all.nano_cpus);
         i128::from(described) - self.nano_cpus_reserved
@@ -127,7 +124,7 @@ impl Account {
         self.host_ports.contains_key(&port)
     }
 
-    /// Stands for the ID where accounts are ranked.
+    /// Returns an integer that sorts like the node ID.
     pub fn order(&self) -> u64 {
         self.order
     }
@@ -136,14 +133,15 @@ impl Account {
         self.active
     }
 
-    /// Whether the account is exactly what these tasks hold.
-    pub fn is_sum_of(&self, holds: &[&Hold]) -> bool {
-        let sum =
-            |of: fn(&Hold) -> i64| -> i128 { holds.iter().map(|hold| i128::from(of(hold))).sum() };
-        let active = holds.iter().filter(|hold| hold.active).count();
+    /// Returns whether the node's usage equals the sum over these tasks.
+    pub fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
+        let sum = |of: fn(&TaskUsage) -> i64| -> i128 {
+            usages.iter().map(|hold| i128::from(of(hold))).sum()
+        };
+        let active = usages.iter().filter(|hold| hold.active).count();
         sum(|hold| hold.nano_cpus) == self.nano_cpus_reserved
             && sum(|hold| hold.memory_bytes) == self.memory_bytes_reserved
-            && (holds.len(), active) == (self.holding as usize, self.active as usize)
+            && (usages.len(), active) == (self.holding as usize, self.active as usize)
     }
 
     fn described(&self) -> Option<&Resources> {
@@ -154,7 +152,7 @@ impl Account {
         self.described().map_or(&[], |all| &all.generic)
     }
 
-    /// What is left is what the node describes less what its tasks were given.
+    /// Recomputes the unassigned generic resources.
     fn recount_generic(&mut self) {
         let mut left = self.described_generic().to_vec();
         for assigned in self.generic_assigned.values() {
@@ -164,41 +162,41 @@ impl Account {
     }
 }
 
-/// All accounts.
+/// The usage and ranking of all nodes.
 #[derive(Debug, Default)]
 pub struct Nodes {
-    accounts: Vec<Option<Account>>,
+    infos: Vec<Option<NodeInfo>>,
     free: Vec<NodeIndex>,
     by_id: HashMap<Arc<str>, NodeIndex>,
     order: Order,
     /// Known nodes, best first.
     ranking: BTreeSet<Rank>,
-    /// Active tasks by service and node, where there are any.
+    /// Non-zero active task counts by service and node.
     services: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
-    /// Accounts that have changed since [`Nodes::take_touched`].
+    /// Nodes changed since the last [`Nodes::take_touched`].
     touched: BTreeSet<NodeIndex>,
-    /// How often a node was asked whether it takes a task.
-    asked: AtomicU64,
+    /// Number of filter evaluations.
+    evaluations: AtomicU64,
 }
 
 impl Nodes {
-    /// The same accounts, to try things out on. Only of one service is it known where it runs.
+    /// Returns a copy for simulation that has the task counts of only one service.
     pub fn copy_for(&self, service: &str) -> Nodes {
         let known = self.services.get_key_value(service);
         let known = known.map(|(service, nodes)| (Arc::clone(service), nodes.clone()));
         Nodes {
-            accounts: self.accounts.clone(),
+            infos: self.infos.clone(),
             free: self.free.clone(),
             by_id: self.by_id.clone(),
             order: self.order.clone(),
             ranking: self.ranking.clone(),
             services: known.into_iter().collect(),
             touched: BTreeSet::new(),
-            asked: AtomicU64::new(0),
+            evaluations: AtomicU64::new(0),
         }
     }
 
-    /// The same accounts, and all that runs there.
+    /// Returns a copy for simulation with the task counts of all services.
     pub fn copy(&self) -> Nodes {
         Nodes {
             services: self.services.clone(),
@@ -206,50 +204,49 @@ impl Nodes {
         }
     }
 
-    /// Length of a list with one entry per account.
+    /// Returns the number of slots, including free ones.
     pub fn slots(&self) -> usize {
-        self.accounts.len()
+        self.infos.len()
     }
 
     pub fn find(&self, id: &str) -> Option<NodeIndex> {
         self.by_id.get(id).copied()
     }
 
-    pub fn account(&self, index: NodeIndex) -> Option<&Account> {
-        self.accounts.get(index.position())?.as_ref()
+    pub fn info(&self, index: NodeIndex) -> Option<&NodeInfo> {
+        self.infos.get(index.position())?.as_ref()
     }
 
-    /// A known node and its account.
-    pub fn known(&self, index: NodeIndex) -> Option<(&Arc<Node>, &Account)> {
-        let account = self.account(index)?;
-        Some((account.node()?, account))
+    /// Returns a node and its usage, if the node object is known.
+    pub fn known(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
+        let info = self.info(index)?;
+        Some((info.node()?, info))
     }
 
-    /// Asks a known node whether it can take a task of a service: its account, and the first filter that
-    /// keeps the task off it.
-    pub fn ask(
+    /// Runs the filters on a known node. Returns the node and the first filter that rejects it.
+    pub fn run_filters(
         &self,
         index: NodeIndex,
         service: &str,
         requirements: &Requirements,
-    ) -> Option<(&Account, Option<Filter>)> {
-        let (node, account) = self.known(index)?;
-        self.asked.fetch_add(1, Ordering::Relaxed);
+    ) -> Option<(&NodeInfo, Option<Filter>)> {
+        let (node, info) = self.known(index)?;
+        self.evaluations.fetch_add(1, Ordering::Relaxed);
         let of_service = self.of_service(service, index);
-        Some((account, requirements.refused_by(node, account, of_service)))
+        Some((info, requirements.rejected_by(node, info, of_service)))
     }
 
-    /// How often [`Nodes::ask`] has asked a node.
-    pub fn asked(&self) -> u64 {
-        self.asked.load(Ordering::Relaxed)
+    /// Returns the number of [`Nodes::run_filters`] calls.
+    pub fn evaluations(&self) -> u64 {
+        self.evaluations.load(Ordering::Relaxed)
     }
 
-    /// All known nodes, best first.
+    /// Iterates over the known nodes, best first.
     pub fn ranking(&self) -> impl Iterator<Item = &Rank> {
         self.ranking.iter()
     }
 
-    /// Known nodes that rank behind this one, best first.
+    /// Iterates over the nodes that rank after `rank`, best first.
     pub fn ranked_behind<'a>(
         &'a self,
         rank: Option<&Rank>,
@@ -258,7 +255,7 @@ impl Nodes {
         self.ranking.range::<Rank, _>((from, Unbounded))
     }
 
-    /// Active tasks of a service on a node.
+    /// Returns the number of active tasks of a service on a node.
     pub fn of_service(&self, service: &str, index: NodeIndex) -> u32 {
         let nodes = self.services.get(service);
         nodes
@@ -267,7 +264,7 @@ impl Nodes {
             .unwrap_or(0)
     }
 
-    /// Nodes with active tasks of a service, in no particular order.
+    /// Iterates over the nodes with active tasks of a service, in no particular order.
     pub fn with_service(&self, service: &str) -> impl Iterator<Item = NodeIndex> {
         self.services
             .get(service)
@@ -276,50 +273,50 @@ impl Nodes {
             .map(|(index, _)| *index)
     }
 
-    /// The accounts that have changed since the last call.
+    /// Returns the nodes that have changed since the last call.
     pub fn take_touched(&mut self) -> BTreeSet<NodeIndex> {
         std::mem::take(&mut self.touched)
     }
 
-    /// A node was created or has changed.
+    /// Adds or updates a node.
     pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
         let index = self.index_of(&node.id);
         self.unrank(index);
-        if let Some(account) = self.account_mut(index) {
-            account.node = Some(Arc::clone(node));
-            account.recount_generic();
+        if let Some(info) = self.info_mut(index) {
+            info.node = Some(Arc::clone(node));
+            info.recount_generic();
         }
         self.rank(index);
         index
     }
 
-    /// A node is gone. Its tasks, should there be any, keep their account.
+    /// Removes a node. Its slot remains while tasks hold resources on it.
     pub fn remove_node(&mut self, id: &str) {
         let Some(index) = self.find(id) else {
             return;
         };
         self.unrank(index);
-        if let Some(account) = self.account_mut(index) {
-            account.node = None;
-            account.recount_generic();
+        if let Some(info) = self.info_mut(index) {
+            info.node = None;
+            info.recount_generic();
         }
         self.release_if_empty(index);
     }
 
-    /// The number of a node's account, which is opened if need be.
+    /// Returns the slot of a node, allocating one if needed.
     pub fn index_of(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
         }
         let id: Arc<str> = id.into();
         let index = self.free.pop().unwrap_or_else(|| {
-            self.accounts.push(None);
-            // Nodes are counted in thousands; their number fits long before memory does.
-            NodeIndex((self.accounts.len() - 1) as u32)
+            self.infos.push(None);
+            // Memory runs out long before the node count overflows.
+            NodeIndex((self.infos.len() - 1) as u32)
         });
         let order = self.order.insert(&id);
-        self.accounts[index.position()] =
-            Some(Account::new(Arc::clone(&id), order.unwrap_or_default()));
+        self.infos[index.position()] =
+            Some(NodeInfo::new(Arc::clone(&id), order.unwrap_or_default()));
         self.by_id.insert(id, index);
         if order.is_none() {
             self.renumber();
@@ -327,41 +324,40 @@ impl Nodes {
         index
     }
 
-    /// Gives all accounts new numbers in the order of their IDs, and ranks them by these.
+    /// Reassigns the ID order numbers and rebuilds the ranking.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
             let index = self.by_id.get(id);
-            let account = index.and_then(|index| self.accounts[index.position()].as_mut());
-            if let Some(account) = account {
-                account.order = order;
+            let info = index.and_then(|index| self.infos[index.position()].as_mut());
+            if let Some(info) = info {
+                info.order = order;
             }
         }
         let ranks = self.by_id.values().filter_map(|index| self.rank_of(*index));
         self.ranking = ranks.collect();
     }
 
-    /// Puts a task on a node's account. `assigned` is what it was given of generic resources.
+    /// Adds a task's usage and its `assigned` generic resources to a node.
     pub fn add(
         &mut self,
         index: NodeIndex,
         task_id: &Arc<str>,
-        hold: &Hold,
+        hold: &TaskUsage,
         assigned: &[GenericResource],
     ) {
         self.unrank(index);
-        if let Some(account) = self.account_mut(index) {
-            account.nano_cpus_reserved += i128::from(hold.nano_cpus);
-            account.memory_bytes_reserved += i128::from(hold.memory_bytes);
+        if let Some(info) = self.info_mut(index) {
+            info.nano_cpus_reserved += i128::from(hold.nano_cpus);
+            info.memory_bytes_reserved += i128::from(hold.memory_bytes);
             for port in &hold.host_ports {
-                *account.host_ports.entry(*port).or_default() += 1;
+                *info.host_ports.entry(*port).or_default() += 1;
             }
             if !assigned.is_empty() {
-                generic::consume(&mut account.generic_left, assigned);
-                account
-                    .generic_assigned
+                generic::consume(&mut info.generic_left, assigned);
+                info.generic_assigned
                     .insert(Arc::clone(task_id), assigned.to_vec());
             }
-            account.holding += 1;
+            info.holding += 1;
         }
         if hold.active {
             self.count_active(index, &hold.service, true);
@@ -369,25 +365,25 @@ impl Nodes {
         self.rank(index);
     }
 
-    /// Takes a task off a node's account; exactly what [`Nodes::add`] took is given back.
-    pub fn remove(&mut self, index: NodeIndex, task_id: &str, hold: &Hold) {
+    /// Reverses [`Nodes::add`].
+    pub fn remove(&mut self, index: NodeIndex, task_id: &str, hold: &TaskUsage) {
         self.unrank(index);
-        if let Some(account) = self.account_mut(index) {
-            account.nano_cpus_reserved -= i128::from(hold.nano_cpus);
-            account.memory_bytes_reserved -= i128::from(hold.memory_bytes);
+        if let Some(info) = self.info_mut(index) {
+            info.nano_cpus_reserved -= i128::from(hold.nano_cpus);
+            info.memory_bytes_reserved -= i128::from(hold.memory_bytes);
             for port in &hold.host_ports {
-                if let Some(users) = account.host_ports.get_mut(port) {
+                if let Some(users) = info.host_ports.get_mut(port) {
                     *users -= 1;
                     if *users == 0 {
-                        account.host_ports.remove(port);
+                        info.host_ports.remove(port);
                     }
                 }
             }
-            if account.generic_assigned.remove(task_id).is_some() {
-                // Counted anew, not added up: a node may have shrunk below what its tasks hold.
-                account.recount_generic();
+            if info.generic_assigned.remove(task_id).is_some() {
+                // Recompute instead of adding back: the node may have shrunk.
+                info.recount_generic();
             }
-            account.holding = account.holding.saturating_sub(1);
+            info.holding = info.holding.saturating_sub(1);
         }
         if hold.active {
             self.count_active(index, &hold.service, false);
@@ -396,8 +392,13 @@ impl Nodes {
         self.release_if_empty(index);
     }
 
-    /// Notes whether a task on the account is still meant to run. `true` if it no longer is.
-    pub fn set_active(&mut self, index: NodeIndex, hold: &mut Hold, desired_state: i32) -> bool {
+    /// Updates whether a task is active. Returns true if it has just become inactive.
+    pub fn set_active(
+        &mut self,
+        index: NodeIndex,
+        hold: &mut TaskUsage,
+        desired_state: i32,
+    ) -> bool {
         let active = desired_state <= COMPLETE;
         if active == hold.active {
             return false;
@@ -409,7 +410,7 @@ impl Nodes {
         !active
     }
 
-    /// The members or amounts that a reservation would get on a node now; `None` if it has too little.
+    /// Selects generic resources without assigning them. Returns `None` if the node lacks them.
     pub fn claim(
         &self,
         index: NodeIndex,
@@ -418,28 +419,28 @@ impl Nodes {
         if reservations.is_empty() {
             return Some(Vec::new());
         }
-        let mut left = self.account(index)?.generic_left.clone();
+        let mut left = self.info(index)?.generic_left.clone();
         let mut assigned = Vec::new();
         generic::claim(&mut left, &mut assigned, reservations).ok()?;
         Some(assigned)
     }
 
-    fn account_mut(&mut self, index: NodeIndex) -> Option<&mut Account> {
+    fn info_mut(&mut self, index: NodeIndex) -> Option<&mut NodeInfo> {
         self.touched.insert(index);
-        self.accounts.get_mut(index.position())?.as_mut()
+        self.infos.get_mut(index.position())?.as_mut()
     }
 
-    fn count_active(&mut self, index: NodeIndex, service: &Arc<str>, more: bool) {
-        let Some(account) = self.account_mut(index) else {
+    fn count_active(&mut self, index: NodeIndex, service: &Arc<str>, increment: bool) {
+        let Some(info) = self.info_mut(index) else {
             return;
         };
-        if more {
-            account.active += 1;
+        if increment {
+            info.active += 1;
             let nodes = self.services.entry(Arc::clone(service)).or_default();
             *nodes.entry(index).or_default() += 1;
             return;
         }
-        account.active = account.active.saturating_sub(1);
+        info.active = info.active.saturating_sub(1);
         let Some(nodes) = self.services.get_mut(service) else {
             return;
         };
@@ -454,7 +455,7 @@ impl Nodes {
         }
     }
 
-    /// Takes a node out of the ranking before its account changes; [`Nodes::rank`] puts it back.
+    /// Removes a node from the ranking before its key changes. [`Nodes::rank`] reinserts it.
     fn unrank(&mut self, index: NodeIndex) {
         if let Some(rank) = self.rank_of(index) {
             self.ranking.remove(&rank);
@@ -468,17 +469,17 @@ impl Nodes {
     }
 
     fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
-        let (_, account) = self.known(index)?;
-        Some((account.active, account.order, index))
+        let (_, info) = self.known(index)?;
+        Some((info.active, info.order, index))
     }
 
     fn release_if_empty(&mut self, index: NodeIndex) {
-        let unused = |account: &Account| account.node.is_none() && account.holding == 0;
-        if let Some(account) = self.account(index).filter(|account| unused(account)) {
-            let id = Arc::clone(&account.id);
+        let unused = |info: &NodeInfo| info.node.is_none() && info.holding == 0;
+        if let Some(info) = self.info(index).filter(|info| unused(info)) {
+            let id = Arc::clone(&info.id);
             self.by_id.remove(&id);
             self.order.remove(&id);
-            self.accounts[index.position()] = None;
+            self.infos[index.position()] = None;
             self.free.push(index);
         }
     }
@@ -486,35 +487,35 @@ impl Nodes {
 
 #[cfg(test)]
 impl Nodes {
-    /// Everything that is counted, one line per account and one per service, to be compared with a recount.
+    /// Formats all counters, for comparison with a recount.
     pub fn counts(&self) -> Vec<String> {
-        let accounts = self.accounts.iter().flatten();
-        let mut lines: Vec<String> = accounts
-            .map(|account| {
+        let infos = self.infos.iter().flatten();
+        let mut lines: Vec<String> = infos
+            .map(|info| {
                 let mut generic: Vec<String> =
-                    account.generic_left.iter().map(|entry| format!("{entry:?}")).collect();
+                    info.generic_left.iter().map(|entry| format!("{entry:?}")).collect();
                 generic.sort();
                 format!(
                     "{} known={} cpus={} memory={} generic={generic:?} ports={:?} holding={} active={}",
-                    account.id,
-                    account.node.is_some(),
-                    account.nano_cpus_left(),
-                    account.memory_bytes_left(),
-                    account.host_ports,
-                    account.holding,
-                    account.active,
+                    info.id,
+                    info.node.is_some(),
+                    info.nano_cpus_left(),
+                    info.memory_bytes_left(),
+                    info.host_ports,
+                    info.holding,
+                    info.active,
                 )
             })
             .collect();
         for (service, nodes) in &self.services {
             for (index, count) in nodes {
-                let id = self.account(*index).map(|account| account.id.to_string());
+                let id = self.info(*index).map(|info| info.id.to_string());
                 lines.push(format!("service {service} on {id:?}: {count}"));
             }
         }
         let ranks = self.ranking.iter().filter_map(|(active, _, index)| {
-            let (_, account) = self.known(*index)?;
-            Some(format!("rank {active} {}", account.id))
+            let (_, info) = self.known(*index)?;
+            Some(format!("rank {active} {}", info.id))
         });
         lines.extend(ranks);
         lines.sort();

@@ -1,23 +1,23 @@
-//! Numbers that stand for node IDs wherever only their order counts.
+//! Integers that sort like node IDs.
 //!
-//! Nodes are ranked again with every task that is placed. To compare two numbers takes no look at the IDs, which lie
-//! all over the memory.
+//! Nodes are re-ranked after every placement, and comparing integers avoids the cache misses of
+//! comparing strings.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-/// Distance between two neighbours where there is room.
+/// Initial gap between neighboring numbers.
 const STEP: u64 = 1 << 32;
 
-/// A number for each ID: the lower the ID, the lower the number.
+/// An order-preserving map from IDs to integers.
 #[derive(Debug, Default, Clone)]
 pub struct Order {
     numbers: BTreeMap<Arc<str>, u64>,
 }
 
 impl Order {
-    /// The number of a new ID; `None` if none is left between its neighbours. Then all have to be given new ones.
+    /// Numbers a new ID. Returns `None` if there is no gap left, which requires a renumbering.
     pub fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
         let mut below = self.numbers.range::<str, _>((Unbounded, Excluded(&**id)));
         let below = below.next_back().map_or(0, |(_, number)| *number);
@@ -34,7 +34,7 @@ impl Order {
         self.numbers.remove(id);
     }
 
-    /// Gives all IDs new numbers, with room between them.
+    /// Spreads the numbers evenly and yields the new assignments.
     pub fn renumber(&mut self) -> impl Iterator<Item = (&Arc<str>, u64)> {
         let numbers = self.numbers.iter_mut().zip(1..);
         numbers.map(|((id, number), place)| {
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_room_for_ever() {
+    fn exhausted_gap_requires_renumbering() {
         let mut order = Order::default();
         let (first, last) = ("a".into(), "b".into());
         assert!(order.insert(&first).is_some());
@@ -76,7 +76,7 @@ mod tests {
         let mut id = "a".to_owned();
         let renumbered = (0..100).filter(|_| {
             id.push('a');
-            // Each stands between the one before and the last.
+            // Each ID sorts between the previous one and "b".
             let full = order.insert(&id.as_str().into()).is_none();
             if full {
                 order.renumber().for_each(drop);

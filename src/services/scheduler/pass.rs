@@ -1,8 +1,7 @@
-//! One scheduling pass: from what is known to decisions.
+//! One scheduling pass over the [`State`], without I/O.
 //!
-//! Pure: it reads and changes the [`State`] and nothing else. Preassigned tasks are confirmed first, then the
-//! queue is served group by group; whatever is decided counts for everything decided after it. A pass takes
-//! a bounded number of decisions, and says when the next one is due if there is more.
+//! Preassigned tasks are confirmed first, and then the queue is placed group by group. Each
+//! decision counts towards later ones. A pass makes a bounded number of decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,25 +9,23 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::commit::{CommitOutcome, Decision, Placement};
-use super::nodes::{Hold, NodeIndex};
+use super::nodes::{NodeIndex, TaskUsage};
 use super::placement::{Candidates, Ranking};
 use super::queue::{Blocked, Group};
 use super::requirements::{Filter, FilterCounts};
 use super::state::State;
 use crate::services::orchestrator::task::RUNNING;
 
-/// Tasks placed or confirmed in one pass, or one for every node where there are more nodes, and tasks told
-/// why they wait. A pass of this size takes a fraction of a second; until it is committed, changes are heard
-/// but not acted upon. A pass may have to sort all nodes once, which a pass much smaller than their number
-/// would pay again and again.
+/// Limits that keep a pass to a fraction of a second, since no other runs until it is committed.
+/// The placement limit is raised to the node count, to amortize sorting the nodes.
 const PLACEMENTS_MAX: usize = 10_000;
 const EXPLANATIONS_MAX: usize = 2_000;
 
-/// What a pass may still do.
+/// The remaining budget of a pass.
 struct Budget {
     placements: usize,
     explanations: usize,
-    /// When there is more to do.
+    /// The time of the next pass, if work remains.
     more_at: Option<Instant>,
 }
 
@@ -39,7 +36,7 @@ impl Budget {
 }
 
 impl State {
-    /// Decides whatever can be decided now. The second value tells when to come back at the latest.
+    /// Runs a pass. Returns its decisions and, if work remains, the time of the next pass.
     pub fn pass(&mut self, now: Instant) -> (Vec<Decision>, Option<Instant>) {
         let touched = self.nodes.take_touched();
         let mut decisions = Vec::new();
@@ -52,14 +49,14 @@ impl State {
         self.confirm(now, &mut budget, &mut decisions);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
-                self.serve(&mut group, &touched, now, &mut budget, &mut decisions);
+                self.schedule_group(&mut group, &touched, now, &mut budget, &mut decisions);
                 self.queue.put_back(id, group);
             }
         }
         (decisions, budget.more_at)
     }
 
-    /// Tasks of an old revision that nobody wants and that never got a node would wait for ever.
+    /// Shuts down withdrawn, unplaced tasks of old spec versions, which would stay pending forever.
     fn shut_down_outdated(&mut self, decisions: &mut Vec<Decision>) {
         let mut outdated: Vec<Arc<str>> = Vec::new();
         for (service, tasks) in &self.withdrawn {
@@ -76,7 +73,7 @@ impl State {
         }
     }
 
-    /// Checks tasks that came with a node.
+    /// Confirms preassigned tasks.
     fn confirm(&mut self, now: Instant, budget: &mut Budget, decisions: &mut Vec<Decision>) {
         while let Some(task_id) = self.unconfirmed.due.pop_first() {
             if budget.placements == 0 {
@@ -93,9 +90,11 @@ impl State {
         let waiting = self.unconfirmed.get_mut(&task_id)?;
         let index = self.nodes.find(&waiting.node_id)?;
         let requirements = &waiting.requirements;
-        let (account, refused) = self.nodes.ask(index, &waiting.service, requirements)?;
-        if let Some(filter) = refused {
-            if waiting.told.replace(filter) == Some(filter) {
+        let (info, rejected) = self
+            .nodes
+            .run_filters(index, &waiting.service, requirements)?;
+        if let Some(filter) = rejected {
+            if waiting.reported.replace(filter) == Some(filter) {
                 return None;
             }
             let node_id = waiting.node_id.clone();
@@ -105,13 +104,13 @@ impl State {
                 verdict: CommitOutcome::Explain { node_id, reason },
             });
         }
-        let hold = Hold::new(
+        let hold = TaskUsage::new(
             Arc::clone(&waiting.service),
             requirements,
             waiting.desired_state,
         );
         let placement = Placement {
-            node_id: Arc::clone(&account.id),
+            node_id: Arc::clone(&info.id),
             requirements: Arc::clone(requirements),
             generic: self.nodes.claim(index, &requirements.generic)?,
         };
@@ -122,8 +121,8 @@ impl State {
         })
     }
 
-    /// Places what can be placed of a group and tells the rest why it waits.
-    fn serve(
+    /// Places as many tasks of a group as possible and explains the rest.
+    fn schedule_group(
         &mut self,
         group: &mut Group,
         touched: &BTreeSet<NodeIndex>,
@@ -190,7 +189,7 @@ impl State {
                 return;
             };
             budget.placements -= 1;
-            let hold = Hold::new(Arc::clone(&group.key.0), &group.requirements, RUNNING);
+            let hold = TaskUsage::new(Arc::clone(&group.key.0), &group.requirements, RUNNING);
             self.decide(&task_id, index, hold, &placement.generic);
             candidates.placed(&self.nodes, index);
             decisions.push(Decision {
@@ -206,7 +205,7 @@ impl State {
         Candidates::new(ranking, &group.requirements.spread, &self.nodes)
     }
 
-    /// How nodes are ranked for tasks of a service and version.
+    /// Returns the node ranking for a service version.
     pub fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> Ranking {
         let version = (Arc::clone(service), version);
         let faulty = self.failures.faulty(&version, now).into_iter();
@@ -220,7 +219,7 @@ impl State {
         }
     }
 
-    /// The best node that takes a task of the group, and what the task gets there. Notes why others do not.
+    /// Returns the best node for a task of the group, recording rejections in `reasons`.
     fn best_node(
         &self,
         candidates: &mut Candidates,
@@ -229,11 +228,12 @@ impl State {
     ) -> Option<(NodeIndex, Placement)> {
         let requirements = &group.requirements;
         while let Some(index) = candidates.next(&self.nodes) {
-            let Some((account, refused)) = self.nodes.ask(index, &group.key.0, requirements) else {
+            let Some((info, rejected)) = self.nodes.run_filters(index, &group.key.0, requirements)
+            else {
                 continue;
             };
-            if refused.is_some() {
-                reasons[index.position()] = refused;
+            if rejected.is_some() {
+                reasons[index.position()] = rejected;
                 continue;
             }
             let Some(generic) = self.nodes.claim(index, &requirements.generic) else {
@@ -241,7 +241,7 @@ impl State {
                 continue;
             };
             let placement = Placement {
-                node_id: Arc::clone(&account.id),
+                node_id: Arc::clone(&info.id),
                 requirements: Arc::clone(requirements),
                 generic,
             };

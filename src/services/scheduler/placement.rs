@@ -1,15 +1,14 @@
-//! The best node for one task at a time.
+//! Node ranking, for one task at a time.
 //!
-//! The rule: descend the preference tree, at each level into the branch with the fewest
-//! tasks of the service among those that can still take one; in the leaf take the best-ranked node that
-//! passes the filters; count the task; repeat. Better ranked is the node with fewer recent failures (once
-//! they are many), then with fewer active tasks of the service, then with fewer at all, then with the lower
-//! ID.
+//! For each task, descend the spread preference tree into the branch with the fewest tasks of the
+//! service that can still accept one. In the leaf, pick the best node that passes the filters.
+//! Nodes are ordered by recent failures (above a threshold), active tasks of the service, total
+//! active tasks, and ID.
 //!
-//! Two structures follow that rule. [`Candidates::Flat`] serves groups without preferences and looks at as few
-//! nodes as it can: nodes without the service come straight from the overall ranking. A [`Tree`] keeps one line
-//! per leaf. While a group is placed, a node's key changes only when it gets a task, and a node that once
-//! refused keeps refusing; so each node is offered once, plus once per task it takes.
+//! [`Flat`] handles groups without preferences lazily, taking nodes without the service straight
+//! from the global ranking. [`Tree`] keeps a queue per leaf. While a group is placed, a node's key
+//! changes only when it gets a task, and a rejected node stays rejected. Each node is thus
+//! evaluated once, plus once per task it receives.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -18,19 +17,19 @@ use std::sync::Arc;
 use super::nodes::{NodeIndex, Nodes, Rank};
 use super::requirements::SpreadLabel;
 
-/// A node's place in the order of preference for one service: lower is better.
+/// A node's sort key for one service. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     /// 0 below the threshold.
     failures: usize,
     of_service: u32,
     active: u32,
-    /// Stands for the ID.
+    /// Sorts like the node ID.
     order: u64,
     index: NodeIndex,
 }
 
-/// For whom nodes are ranked.
+/// The service-specific inputs of the ranking.
 #[derive(Debug, Clone)]
 pub struct Ranking {
     pub service: Arc<str>,
@@ -40,26 +39,26 @@ pub struct Ranking {
 
 impl Ranking {
     fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<Key> {
-        let (_, account) = nodes.known(index)?;
+        let (_, info) = nodes.known(index)?;
         Some(Key {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
             of_service: nodes.of_service(&self.service, index),
-            active: account.active(),
-            order: account.order(),
+            active: info.active(),
+            order: info.order(),
             index,
         })
     }
 }
 
-/// Nodes that wait, the best first. A node that gets a task goes behind those that had as many, so most keys come in
-/// their order and cost nothing to sort; only the others need a heap.
+/// A priority queue of nodes. Keys mostly arrive in order, because a node that gets a task moves
+/// behind its peers, so only the exceptions go into a heap.
 #[derive(Debug, Default)]
-struct Line {
+struct NodeQueue {
     in_order: VecDeque<Key>,
     others: BinaryHeap<Reverse<Key>>,
 }
 
-impl Line {
+impl NodeQueue {
     fn push(&mut self, key: Key) {
         match self.in_order.back() {
             Some(last) if *last > key => self.others.push(Reverse(key)),
@@ -77,19 +76,19 @@ impl Line {
     }
 }
 
-impl FromIterator<Key> for Line {
-    fn from_iter<I: IntoIterator<Item = Key>>(keys: I) -> Line {
+impl FromIterator<Key> for NodeQueue {
+    fn from_iter<I: IntoIterator<Item = Key>>(keys: I) -> NodeQueue {
         let mut keys: Vec<Key> = keys.into_iter().collect();
         keys.sort_unstable();
-        Line {
+        NodeQueue {
             in_order: keys.into(),
             others: BinaryHeap::new(),
         }
     }
 }
 
-/// Offers nodes, best first. Whoever is offered one either takes it ([`Candidates::placed`]) or has refused
-/// it for good.
+/// An iterator over candidate nodes, best first. A node is yielded again only after
+/// [`Candidates::placed`].
 #[derive(Debug)]
 pub enum Candidates {
     Flat(Flat),
@@ -105,7 +104,7 @@ impl Candidates {
         }
     }
 
-    /// The best node that has not refused; `None` when all have.
+    /// Returns the best remaining node.
     pub fn next(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         match self {
             Candidates::Flat(flat) => flat.next(nodes),
@@ -113,7 +112,7 @@ impl Candidates {
         }
     }
 
-    /// The node offered last got a task, which is on its account by now.
+    /// Requeues the last candidate after a task has been added to it.
     pub fn placed(&mut self, nodes: &Nodes, index: NodeIndex) {
         match self {
             Candidates::Flat(flat) => flat.placed(nodes, index),
@@ -122,26 +121,26 @@ impl Candidates {
     }
 }
 
-/// All nodes in one leaf.
+/// The candidates of a group without spread preferences.
 #[derive(Debug)]
 pub struct Flat {
     ranking: Ranking,
-    /// How far the nodes without the service have been offered; they beat all others. Whoever gets a task
-    /// meanwhile has the service from then on.
-    behind: Option<Rank>,
+    /// Cursor over the nodes without the service, which rank first. A node that gets a task leaves
+    /// this set.
+    cursor: Option<Rank>,
     /// Nodes with the service, once those without are used up.
-    with_service: Option<Line>,
+    with_service: Option<NodeQueue>,
     /// Nodes with many failures come after all others.
-    faulty: Line,
+    faulty: NodeQueue,
 }
 
 impl Flat {
     fn new(ranking: Ranking) -> Flat {
         Flat {
             ranking,
-            behind: None,
+            cursor: None,
             with_service: None,
-            faulty: Line::default(),
+            faulty: NodeQueue::default(),
         }
     }
 
@@ -159,13 +158,13 @@ impl Flat {
 
     fn next_without_service(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         let ranking = &self.ranking;
-        let mut behind = nodes.ranked_behind(self.behind.as_ref());
-        let found = behind.find(|(_, _, index)| {
+        let mut rest = nodes.ranked_behind(self.cursor.as_ref());
+        let found = rest.find(|(_, _, index)| {
             !ranking.faulty.contains_key(index) && nodes.of_service(&ranking.service, *index) == 0
         });
         let found = *found?;
         let index = found.2;
-        self.behind = Some(found);
+        self.cursor = Some(found);
         Some(index)
     }
 
@@ -194,7 +193,7 @@ impl Flat {
     }
 }
 
-/// Nodes grouped by the values of their labels, level by level.
+/// Candidates grouped by their spread labels, one level per label.
 #[derive(Debug)]
 pub struct Tree {
     ranking: Ranking,
@@ -206,14 +205,14 @@ pub struct Tree {
 #[derive(Debug, Default)]
 struct Vertex {
     parent: Option<usize>,
-    /// Value of the label that this vertex stands for.
+    /// The label value of this branch.
     label: String,
     /// Active tasks of the service on all nodes below, whether or not they can take another.
     of_service: u64,
-    /// Children that can still take a task: tasks of the service, label value, vertex.
+    /// Children that may accept a task, as (tasks of the service, label value, vertex).
     open: BTreeSet<(u64, String, usize)>,
-    /// Nodes, in leaves.
-    line: Line,
+    /// The nodes of a leaf.
+    queue: NodeQueue,
 }
 
 const ROOT: usize = 0;
@@ -259,7 +258,7 @@ impl Tree {
             return;
         };
         let count = u64::from(key.of_service);
-        self.vertices[leaf].line.push(key);
+        self.vertices[leaf].queue.push(key);
         self.leaf_of.insert(index, leaf);
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
@@ -274,7 +273,7 @@ impl Tree {
             while let Some((_, _, child)) = self.vertices[vertex].open.first() {
                 vertex = *child;
             }
-            if let Some(key) = self.vertices[vertex].line.pop() {
+            if let Some(key) = self.vertices[vertex].queue.pop() {
                 return Some(key.index);
             }
             if vertex == ROOT {
@@ -289,7 +288,7 @@ impl Tree {
             return;
         };
         if let Some(key) = self.ranking.key(nodes, index) {
-            self.vertices[leaf].line.push(key);
+            self.vertices[leaf].queue.push(key);
         }
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
@@ -300,8 +299,7 @@ impl Tree {
         }
     }
 
-    /// Offers a branch to its parent. An inner branch whose children are all closed is closed by the next
-    /// descent that ends in it.
+    /// Makes a branch selectable. One with no open children is closed lazily by the next descent.
     fn open(&mut self, vertex: usize) {
         if let Some((parent, entry)) = self.entry(vertex) {
             self.vertices[parent].open.insert(entry);

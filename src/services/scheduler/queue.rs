@@ -1,9 +1,7 @@
-//! Tasks that wait for a node, in groups of interchangeable ones.
+//! The queue of pending tasks, grouped by service version and requirements.
 //!
-//! A group is made of the tasks of one service and version that ask the same of a node. It is placed as a
-//! whole; if no node can take another of its tasks it is *blocked*, and remembers which filter every node
-//! failed at, so that a change of one node costs one look at that node. Groups are
-//! served in the order in which their oldest task arrived.
+//! Groups are scheduled in the order of their oldest task. A group that fits on no node is
+//! *blocked* and caches the filter that rejected each node, so a node change costs one evaluation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,23 +12,23 @@ use tokio::time::Instant;
 use super::nodes::{NodeIndex, Nodes};
 use super::requirements::{Filter, FilterCounts, Requirements};
 
-/// Number of a group.
+/// The identifier of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(u64);
 
-/// Number of an arrival; tasks of a group are placed in this order.
+/// A task's sequence number, which orders placement within its group.
 pub type Arrival = u64;
 
 /// Service ID and index of the spec version.
 pub type GroupKey = (Arc<str>, Option<u64>);
 
-/// Shortest time between two rewritings of a group's explanation, plus this much per task: explanations
-/// of a hundred thousand tasks are not rewritten whenever a node comes or goes.
-const RETELL_MIN: Duration = Duration::from_secs(1);
-const RETELL_PER_TASK: Duration = Duration::from_millis(1);
+/// Minimum interval between rewrites of a group's explanation, plus an amount per task. It keeps
+/// node churn from rewriting a large group repeatedly.
+const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
-/// Memory for the per-node reasons of all blocked groups together. Groups beyond it are tried on all
-/// nodes in every pass instead.
+/// Memory limit for the cached rejections of all groups. Groups over it are reevaluated on all
+/// nodes in every pass.
 const REASONS_BYTES_MAX: usize = 32 << 20;
 
 /// Interchangeable tasks.
@@ -40,38 +38,38 @@ pub struct Group {
     pub requirements: Arc<Requirements>,
     pub tasks: BTreeMap<Arrival, Arc<str>>,
     pub blocked: Option<Blocked>,
-    told: Told,
+    reported: Reported,
 }
 
-/// What the tasks of a blocked group have been told.
+/// The explanation last written to a blocked group's tasks.
 #[derive(Debug, Default)]
-struct Told {
-    /// Empty if they have not all been told the same.
+struct Reported {
+    /// Empty if the tasks have different explanations.
     text: String,
-    /// Tasks that have not been told it.
+    /// Tasks that still need it.
     missing: BTreeSet<Arrival>,
-    /// When it may be changed for all of them.
-    changeable: Option<Instant>,
+    /// The earliest time at which it may be rewritten.
+    next_rewrite: Option<Instant>,
 }
 
-/// Why no node takes a task of a group.
+/// The reasons why a group fits on no node.
 #[derive(Debug)]
 pub struct Blocked {
-    /// Per account, the filter that refused; `None` when there is no memory for it.
+    /// The rejecting filter per node slot, or `None` if over the memory limit.
     reasons: Option<Vec<Option<Filter>>>,
-    blame: FilterCounts,
+    filter_counts: FilterCounts,
 }
 
 impl Blocked {
-    /// `reasons` has one entry per account.
+    /// Counts `reasons`, which has one entry per node slot.
     pub fn new(reasons: Vec<Option<Filter>>) -> Blocked {
-        let mut blame = FilterCounts::default();
+        let mut filter_counts = FilterCounts::default();
         for filter in reasons.iter().flatten() {
-            blame.add(*filter);
+            filter_counts.add(*filter);
         }
         Blocked {
             reasons: Some(reasons),
-            blame,
+            filter_counts,
         }
     }
 
@@ -79,7 +77,7 @@ impl Blocked {
         self.reasons.as_ref().map_or(0, Vec::len)
     }
 
-    /// Looks at the nodes that have changed. `false`: one of them takes a task now, or it is not known.
+    /// Reevaluates the changed nodes. Returns false if one now fits or the cache was dropped.
     pub fn still_blocked(
         &mut self,
         nodes: &Nodes,
@@ -92,24 +90,24 @@ impl Blocked {
         };
         reasons.resize(nodes.slots(), None);
         for index in touched {
-            let reason = match nodes.ask(*index, &key.0, requirements) {
+            let reason = match nodes.run_filters(*index, &key.0, requirements) {
                 Some((_, None)) => return false,
-                Some((_, refused)) => refused,
+                Some((_, rejected)) => rejected,
                 None => None,
             };
             let before = std::mem::replace(&mut reasons[index.position()], reason);
             if let Some(before) = before {
-                self.blame.remove(before);
+                self.filter_counts.remove(before);
             }
             if let Some(reason) = reason {
-                self.blame.add(reason);
+                self.filter_counts.add(reason);
             }
         }
         true
     }
 }
 
-/// Explanations to be written, and when there may be more.
+/// The explanations to write now, and when more are due.
 #[derive(Debug, Default)]
 pub struct Explanations {
     pub tasks: Vec<(Arc<str>, String)>,
@@ -117,48 +115,51 @@ pub struct Explanations {
 }
 
 impl Group {
-    /// What the tasks of a blocked group have to be told now, `limit` of them at most. Newcomers are told at
-    /// once, a changed reason is told to the others after a while.
+    /// Returns up to `limit` explanations to write. New tasks get theirs immediately, whereas
+    /// rewrites are rate-limited.
     pub fn explain(&mut self, now: Instant, limit: usize) -> Explanations {
         let mut explanations = Explanations::default();
         let Some(blocked) = &self.blocked else {
             return explanations;
         };
-        let text = match blocked.blame.to_string() {
+        let text = match blocked.filter_counts.to_string() {
             none if none.is_empty() => "no suitable node".to_owned(),
             reasons => format!("no suitable node ({reasons})"),
         };
-        if text != self.told.text {
-            match self.told.changeable {
-                Some(changeable) if now < changeable => explanations.more_at = Some(changeable),
+        if text != self.reported.text {
+            match self.reported.next_rewrite {
+                Some(next_rewrite) if now < next_rewrite => {
+                    explanations.more_at = Some(next_rewrite)
+                }
                 _ => {
                     let tasks = u32::try_from(self.tasks.len()).unwrap_or(u32::MAX);
-                    let pause = RETELL_MIN + RETELL_PER_TASK.saturating_mul(tasks);
-                    self.told.text.clone_from(&text);
-                    self.told.missing = self.tasks.keys().copied().collect();
-                    self.told.changeable = Some(now + pause);
+                    let interval =
+                        REWRITE_INTERVAL_MIN + REWRITE_INTERVAL_PER_TASK.saturating_mul(tasks);
+                    self.reported.text.clone_from(&text);
+                    self.reported.missing = self.tasks.keys().copied().collect();
+                    self.reported.next_rewrite = Some(now + interval);
                 }
             }
         }
         while explanations.tasks.len() < limit
-            && let Some(arrival) = self.told.missing.pop_first()
+            && let Some(arrival) = self.reported.missing.pop_first()
         {
             if let Some(task_id) = self.tasks.get(&arrival) {
                 explanations.tasks.push((Arc::clone(task_id), text.clone()));
             }
         }
-        if !explanations.tasks.is_empty() && text != self.told.text {
-            // Whatever the reason is when it may be changed: some have heard another one last.
-            self.told.text.clear();
+        if !explanations.tasks.is_empty() && text != self.reported.text {
+            // The tasks now disagree, so force a rewrite even if the reason reverts.
+            self.reported.text.clear();
         }
-        if !self.told.missing.is_empty() {
+        if !self.reported.missing.is_empty() {
             explanations.more_at = Some(now);
         }
         explanations
     }
 }
 
-/// All groups.
+/// The pending groups.
 #[derive(Debug, Default)]
 pub struct Queue {
     groups: BTreeMap<GroupId, Group>,
@@ -173,44 +174,44 @@ impl Queue {
         self.groups.is_empty()
     }
 
-    /// Queues a task with its like.
+    /// Adds a task to the matching group, creating it if needed.
     pub fn push(
         &mut self,
         task_id: &Arc<str>,
         key: &GroupKey,
         requirements: Requirements,
     ) -> (GroupId, Arrival) {
-        let alike = self.by_key.get(key).into_iter().flatten().copied();
-        let mut alike = alike.filter(|id| {
+        let same_key = self.by_key.get(key).into_iter().flatten().copied();
+        let mut same_key = same_key.filter(|id| {
             let group = self.groups.get(id);
             group.is_some_and(|group| *group.requirements == requirements)
         });
-        let id = match alike.next() {
+        let id = match same_key.next() {
             Some(id) => id,
-            None => self.open(key, requirements),
+            None => self.create_group(key, requirements),
         };
         let arrival = self.next_arrival;
         self.next_arrival += 1;
         if let Some(group) = self.groups.get_mut(&id) {
             group.tasks.insert(arrival, Arc::clone(task_id));
-            group.told.missing.insert(arrival);
+            group.reported.missing.insert(arrival);
         }
         (id, arrival)
     }
 
-    /// Takes a task out of its group.
+    /// Removes a task from its group.
     pub fn remove(&mut self, id: GroupId, arrival: Arrival) {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
         group.tasks.remove(&arrival);
-        group.told.missing.remove(&arrival);
+        group.reported.missing.remove(&arrival);
         if group.tasks.is_empty() {
             self.take(id);
         }
     }
 
-    /// The groups, oldest task first.
+    /// Returns the groups, ordered by their oldest task.
     pub fn in_order(&self) -> Vec<GroupId> {
         let groups = self.groups.iter();
         let mut order: Vec<(Arrival, GroupId)> = groups
@@ -220,20 +221,20 @@ impl Queue {
         order.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Takes a group out, to work on it; [`Queue::put_back`] returns it.
+    /// Removes a group for processing; see [`Queue::put_back`].
     pub fn take(&mut self, id: GroupId) -> Option<Group> {
         let group = self.groups.remove(&id)?;
         self.reasons_bytes -= group.blocked.as_ref().map_or(0, Blocked::bytes);
-        if let Some(alike) = self.by_key.get_mut(&group.key) {
-            alike.retain(|other| *other != id);
-            if alike.is_empty() {
+        if let Some(same_key) = self.by_key.get_mut(&group.key) {
+            same_key.retain(|other| *other != id);
+            if same_key.is_empty() {
                 self.by_key.remove(&group.key);
             }
         }
         Some(group)
     }
 
-    /// Returns a group. One without tasks is dropped.
+    /// Reinserts a group unless it is empty.
     pub fn put_back(&mut self, id: GroupId, mut group: Group) {
         if group.tasks.is_empty() {
             return;
@@ -248,7 +249,7 @@ impl Queue {
         self.groups.insert(id, group);
     }
 
-    fn open(&mut self, key: &GroupKey, requirements: Requirements) -> GroupId {
+    fn create_group(&mut self, key: &GroupKey, requirements: Requirements) -> GroupId {
         let id = GroupId(self.next_group);
         self.next_group += 1;
         let group = Group {
@@ -256,7 +257,7 @@ impl Queue {
             requirements: Arc::new(requirements),
             tasks: BTreeMap::new(),
             blocked: None,
-            told: Told::default(),
+            reported: Reported::default(),
         };
         self.by_key.entry(key.clone()).or_default().push(id);
         self.groups.insert(id, group);

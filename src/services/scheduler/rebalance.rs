@@ -1,9 +1,8 @@
-//! Which tasks would run elsewhere if they were placed now.
+//! Planning of task moves that improve the spread.
 //!
-//! On a copy of what is known, one task after the other is taken from the node that the scheduler's rule likes least
-//! among those that run the service, and placed anew by that same rule. It is a move only if the new place is truly
-//! better: fewer tasks of the service in its branch of the preferences, or else on the node, or else fewer tasks at
-//! all. Each move makes the whole more even, so there is an end to it.
+//! On a copy of the model, a task is removed from the service's most loaded node and placed again
+//! by the normal rules. The move is kept only if it strictly lowers the spread score, which
+//! guarantees termination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,22 +10,22 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::SchedulerView;
-use super::nodes::{Hold, NodeIndex, Nodes};
+use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::placement::Candidates;
 use super::requirements::{Requirements, SpreadLabel};
 use super::state::State;
 use crate::api::types::Task;
 
-/// The tasks of a service that may move. They are interchangeable.
+/// The interchangeable tasks of a service that may be moved.
 #[derive(Debug)]
 pub struct Movable {
-    /// One of them, placed as a new one would be.
+    /// A representative task.
     pub example: Arc<Task>,
-    /// All of them, by node.
+    /// Task IDs by node.
     pub tasks: BTreeMap<String, Vec<Arc<str>>>,
 }
 
-/// A task that would get another node.
+/// A planned move of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
     pub task_id: Arc<str>,
@@ -34,12 +33,12 @@ pub struct Move {
     pub to: Arc<str>,
 }
 
-/// How crowded a node is for a service: tasks of the service in each branch that it belongs to, on the node, and all
-/// tasks there.
+/// A node's load for a service, compared in order: the service's tasks in each enclosing branch,
+/// its tasks on the node, and all tasks on the node.
 type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
-    /// Plans moves for these services, one service after the other. `None` while nothing is known.
+    /// Plans up to `moves_max` moves, service by service. Returns `None` if no model is loaded.
     pub fn rebalance(&self, services: Vec<Movable>, moves_max: usize) -> Option<Vec<Move>> {
         let known = self.state();
         let known = known.lock();
@@ -63,10 +62,10 @@ impl State {
         let example = Arc::clone(&service.example);
         let id: Arc<str> = example.service_id.as_str().into();
         let requirements = Requirements::of(&example);
-        let from = self.most_crowded(service, &id, &requirements.spread)?;
-        let from_id = Arc::clone(&self.nodes.account(from)?.id);
+        let from = self.most_loaded(service, &id, &requirements.spread)?;
+        let from_id = Arc::clone(&self.nodes.info(from)?.id);
         let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
-        let hold = Hold::of(Arc::clone(&id), &example);
+        let hold = TaskUsage::of(Arc::clone(&id), &example);
         self.nodes.remove(from, &task_id, &hold);
 
         let version = example.spec_version.map_or(0, |version| version.index);
@@ -74,16 +73,16 @@ impl State {
         let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
         let mut found = None;
         while let Some(index) = candidates.next(&self.nodes) {
-            let asked = self.nodes.ask(index, &id, &requirements);
-            let takes = asked.is_some_and(|(_, refused)| refused.is_none());
-            if takes && let Some(generic) = self.nodes.claim(index, &requirements.generic) {
+            let result = self.nodes.run_filters(index, &id, &requirements);
+            let fits = result.is_some_and(|(_, rejected)| rejected.is_none());
+            if fits && let Some(generic) = self.nodes.claim(index, &requirements.generic) {
                 found = Some((index, generic));
                 break;
             }
         }
         let branches = Branches::count(&self.nodes, &id, &requirements.spread);
-        let crowd = |index| branches.crowd(&self.nodes, &id, &requirements.spread, index);
-        let better = found.filter(|(to, _)| *to != from && crowd(*to) < crowd(from));
+        let score = |index| branches.score(&self.nodes, &id, &requirements.spread, index);
+        let better = found.filter(|(to, _)| *to != from && score(*to) < score(from));
         let Some((to, generic)) = better else {
             let generic = self.nodes.claim(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
@@ -94,12 +93,12 @@ impl State {
         Some(Move {
             task_id,
             from: from_id,
-            to: Arc::clone(&self.nodes.account(to)?.id),
+            to: Arc::clone(&self.nodes.info(to)?.id),
         })
     }
 
-    /// The most crowded node with a task that may move.
-    fn most_crowded(
+    /// Returns the highest-scoring node that has a movable task.
+    fn most_loaded(
         &self,
         service: &Movable,
         id: &str,
@@ -110,13 +109,13 @@ impl State {
             let index = self.nodes.find(node_id)?;
             self.nodes.known(index)?;
             let may_move = !tasks.is_empty();
-            may_move.then(|| (branches.crowd(&self.nodes, id, spread, index), index))
+            may_move.then(|| (branches.score(&self.nodes, id, spread, index), index))
         });
         nodes.max().map(|(_, index)| index)
     }
 }
 
-/// Tasks of a service by branch: the values of the labels down to it.
+/// Task counts of a service by branch, keyed by the path of label values.
 struct Branches(BTreeMap<Vec<String>, u64>);
 
 impl Branches {
@@ -133,7 +132,7 @@ impl Branches {
         Branches(counts)
     }
 
-    fn crowd(
+    fn score(
         &self,
         nodes: &Nodes,
         service: &str,
@@ -142,12 +141,12 @@ impl Branches {
     ) -> SpreadScore {
         let branches = branches_of(nodes, spread, index).into_iter();
         let counts = branches.map(|branch| self.0.get(&branch).copied().unwrap_or(0));
-        let active = nodes.account(index).map_or(0, |account| account.active());
+        let active = nodes.info(index).map_or(0, |info| info.active());
         (counts.collect(), nodes.of_service(service, index), active)
     }
 }
 
-/// The branches that a node belongs to, from the top.
+/// Returns the branches that contain a node, outermost first.
 fn branches_of(nodes: &Nodes, spread: &[SpreadLabel], index: NodeIndex) -> Vec<Vec<String>> {
     let Some((node, _)) = nodes.known(index) else {
         return Vec::new();

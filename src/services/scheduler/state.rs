@@ -1,9 +1,8 @@
-//! What the scheduler knows of tasks, and how it learns it.
+//! The scheduler's model of tasks and nodes.
 //!
-//! Every task in PENDING to RUNNING is known here: as waiting in the queue, as waiting for its preassigned
-//! node to be confirmed, or as holding something of a node. Changes arrive in log order, mixed with the
-//! scheduler's own decisions: a decision counts on the node's account from the moment it is taken, and is
-//! certain once its own change has come by. Until then, older news of the task is not believed.
+//! Every task from `PENDING` to `RUNNING` is queued, awaiting confirmation on its preassigned node,
+//! withdrawn, or holding resources. A decision counts against its node immediately and is tentative
+//! until its own event arrives. Until then, older events for that task are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,73 +11,73 @@ use tokio::time::Instant;
 
 use super::debounce::Debounce;
 use super::failures::Failures;
-use super::nodes::{Hold, NodeIndex, Nodes};
+use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{Arrival, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
 use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, PENDING, REJECTED, RUNNING};
 use crate::storage::{Action, AnyObject, Change};
 
-/// Tasks that an assertion counts anew.
+/// Maximum number of tasks that [`State::is_balanced`] recounts.
 const RECOUNT_MAX: usize = 1000;
 
-/// The scheduler's knowledge.
+/// The scheduler's model.
 #[derive(Debug, Default)]
 pub struct State {
-    /// It holds what the store held at some moment, and what has changed since.
+    /// Whether the initial load has completed.
     pub loaded: bool,
     pub nodes: Nodes,
     pub queue: Queue,
     pub failures: Failures,
     pub debounce: Debounce,
-    tasks: HashMap<Arc<str>, Known>,
+    tasks: HashMap<Arc<str>, TrackedTask>,
     /// Index of the spec version of every service, if it has one.
     pub services: HashMap<Arc<str>, Option<u64>>,
     pub unconfirmed: Unconfirmed,
-    /// Tasks that wait although nobody wants them any more, by service, with their spec version.
+    /// Pending tasks that are no longer desired, by service, with their spec version.
     pub withdrawn: HashMap<Arc<str>, BTreeMap<Arc<str>, u64>>,
 }
 
 #[derive(Debug)]
-struct Known {
-    place: Place,
-    /// It came with its node. Never changes.
+struct TrackedTask {
+    stage: Stage,
+    /// Whether the task was created with a node.
     preassigned: bool,
 }
 
 #[derive(Debug)]
-enum Place {
+enum Stage {
     Queued(GroupId, Arrival),
-    /// Waits for its own node.
+    /// Awaiting confirmation on its preassigned node.
     Unconfirmed,
-    /// Waits, and is not to be placed.
+    /// Pending but no longer desired. Holds the service ID.
     Withdrawn(Arc<str>),
     Holding {
         index: NodeIndex,
-        hold: Hold,
-        /// Placed by a decision whose change has not come by yet.
-        undecided: bool,
+        hold: TaskUsage,
+        /// Placed by a decision whose event has not arrived yet.
+        tentative: bool,
     },
 }
 
-/// Tasks that came with a node and have not been confirmed there.
+/// The preassigned tasks that await confirmation.
 #[derive(Debug, Default)]
 pub struct Unconfirmed {
     tasks: HashMap<Arc<str>, Preassigned>,
     by_node: HashMap<String, BTreeSet<Arc<str>>>,
-    /// Those to look at in the next pass.
+    /// Tasks to evaluate in the next pass.
     pub due: BTreeSet<Arc<str>>,
 }
 
-/// One of them.
+/// A task that awaits confirmation.
 #[derive(Debug)]
 pub struct Preassigned {
     pub node_id: String,
     pub service: Arc<str>,
     pub requirements: Arc<Requirements>,
     pub desired_state: i32,
-    /// What it has been told.
-    pub told: Option<Filter>,
+    /// The rejection last written to its status.
+    pub reported: Option<Filter>,
 }
 
 impl Unconfirmed {
@@ -86,7 +85,7 @@ impl Unconfirmed {
         self.tasks.get_mut(task_id)
     }
 
-    /// A node has changed: its tasks are looked at again. `true` if there are any.
+    /// Schedules the tasks of a changed node for reevaluation. Returns whether there are any.
     pub fn touch(&mut self, node_id: &str) -> bool {
         let Some(on_node) = self.by_node.get(node_id) else {
             return false;
@@ -117,16 +116,16 @@ impl Unconfirmed {
 }
 
 impl State {
-    /// Forgets everything but recent failures, which the store does not know.
+    /// Clears everything but the recent failures, which cannot be reloaded from the store.
     pub fn reset(&mut self) {
         *self = State {
             failures: std::mem::take(&mut self.failures),
-            debounce: self.debounce.afresh(),
+            debounce: self.debounce.from_scratch(),
             ..State::default()
         };
     }
 
-    /// The same nodes, and what is on them, without the tasks one by one: to try a service on.
+    /// Copies the node usage, without individual tasks, to simulate one service.
     pub fn copy_for(&self, service: &str) -> State {
         State {
             nodes: self.nodes.copy_for(service),
@@ -135,7 +134,7 @@ impl State {
         }
     }
 
-    /// The same nodes, and all that is on them, without the tasks one by one.
+    /// Copies the node usage of all services, without individual tasks.
     pub fn copy(&self) -> State {
         State {
             nodes: self.nodes.copy(),
@@ -144,7 +143,7 @@ impl State {
         }
     }
 
-    /// Hears of one change.
+    /// Applies one store change.
     pub fn observe(&mut self, change: &Change, now: Instant) {
         let removed = change.action == Action::Remove;
         let dirty = match &change.object {
@@ -159,18 +158,18 @@ impl State {
         }
     }
 
-    /// A node was created, has changed or is gone. `true` if a pass may find something to do.
+    /// Applies a node change. Returns whether a pass is needed.
     pub fn observe_node(&mut self, node: &Arc<Node>, removed: bool) -> bool {
         if removed {
             self.nodes.remove_node(&node.id);
-            // What waits has to be told of one node less.
+            // The explanations of pending tasks include node counts.
             return !self.queue.is_empty();
         }
         self.nodes.set_node(node);
         self.unconfirmed.touch(&node.id) || !self.queue.is_empty()
     }
 
-    /// A service was created, has changed or is gone. `true` if a pass may find something to do.
+    /// Applies a service change. Returns whether a pass is needed.
     pub fn observe_service(&mut self, service: &Service, removed: bool) -> bool {
         let id: Arc<str> = service.id.as_str().into();
         let has_withdrawn = self.withdrawn.contains_key(&id);
@@ -184,7 +183,7 @@ impl State {
         has_withdrawn
     }
 
-    /// A task was created or has changed. `true` if a pass may find something to do.
+    /// Applies a task creation or update. Returns whether a pass is needed.
     pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed(task);
         if state < PENDING {
@@ -196,7 +195,7 @@ impl State {
             }
             return self.forget(&task.id);
         }
-        if self.is_undecided(&task.id) && (state == PENDING || task.node_id.is_empty()) {
+        if self.is_tentative(&task.id) && (state == PENDING || task.node_id.is_empty()) {
             return false;
         }
         let id = self.shared_id(&task.id);
@@ -204,33 +203,33 @@ impl State {
             return self.withdraw(&id, task);
         }
         if !task.node_id.is_empty() && state > PENDING {
-            return self.hold(&id, task);
+            return self.track_assigned(&id, task);
         }
         if !task.node_id.is_empty() {
             return self.await_confirmation(&id, task);
         }
         if state > PENDING {
-            // Past scheduling without ever having had a node: nothing to be accounted for.
+            // The task was never assigned, so it holds nothing.
             return self.forget(&task.id);
         }
         self.enqueue(&id, task)
     }
 
-    /// A task is gone or has ended. `true` if something became free that others may wait for.
+    /// Removes a deleted or terminated task. Returns whether that may unblock others.
     pub fn forget(&mut self, task_id: &str) -> bool {
-        let Some(known) = self.tasks.remove(task_id) else {
+        let Some(tracked) = self.tasks.remove(task_id) else {
             return false;
         };
-        match known.place {
-            Place::Queued(group, arrival) => {
+        match tracked.stage {
+            Stage::Queued(group, arrival) => {
                 self.queue.remove(group, arrival);
                 false
             }
-            Place::Unconfirmed => {
+            Stage::Unconfirmed => {
                 self.unconfirmed.remove(task_id);
                 false
             }
-            Place::Withdrawn(service) => {
+            Stage::Withdrawn(service) => {
                 if let Some(tasks) = self.withdrawn.get_mut(&service) {
                     tasks.remove(task_id);
                     if tasks.is_empty() {
@@ -239,11 +238,8 @@ impl State {
                 }
                 false
             }
-            Place::Holding { index, hold, .. } => {
-                let node = self
-                    .nodes
-                    .account(index)
-                    .map(|account| Arc::clone(&account.id));
+            Stage::Holding { index, hold, .. } => {
+                let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove(index, task_id, &hold);
                 let waiting = node.is_some_and(|node| self.unconfirmed.touch(&node));
                 waiting || !self.queue.is_empty()
@@ -251,50 +247,49 @@ impl State {
         }
     }
 
-    /// Whether the accounts of the nodes equal a recount of the tasks on them, for assertions. Of very many tasks
-    /// it is taken for granted.
+    /// Checks node usage against a recount, for assertions. Skipped if there are many tasks.
     pub fn is_balanced(&self) -> bool {
         if self.tasks.len() > RECOUNT_MAX {
             return true;
         }
-        let mut on_nodes: BTreeMap<NodeIndex, Vec<&Hold>> = BTreeMap::new();
-        for known in self.tasks.values() {
-            if let Place::Holding { index, hold, .. } = &known.place {
+        let mut on_nodes: BTreeMap<NodeIndex, Vec<&TaskUsage>> = BTreeMap::new();
+        for tracked in self.tasks.values() {
+            if let Stage::Holding { index, hold, .. } = &tracked.stage {
                 on_nodes.entry(*index).or_default().push(hold);
             }
         }
-        on_nodes.iter().all(|(index, holds)| {
-            let account = self.nodes.account(*index);
-            account.is_some_and(|account| account.is_sum_of(holds))
+        on_nodes.iter().all(|(index, usages)| {
+            let info = self.nodes.info(*index);
+            info.is_some_and(|info| info.is_sum_of(usages))
         })
     }
 
-    /// A decision to run a task on a node: it counts from now on.
+    /// Tentatively places a task on a node.
     pub fn decide(
         &mut self,
         task_id: &Arc<str>,
         index: NodeIndex,
-        hold: Hold,
+        hold: TaskUsage,
         generic: &[GenericResource],
     ) {
         self.nodes.add(index, task_id, &hold, generic);
-        let place = Place::Holding {
+        let stage = Stage::Holding {
             index,
             hold,
-            undecided: true,
+            tentative: true,
         };
         let preassigned = self
             .tasks
             .get(task_id)
-            .is_some_and(|known| known.preassigned);
+            .is_some_and(|tracked| tracked.preassigned);
         self.unconfirmed.remove(task_id);
         self.tasks
-            .insert(Arc::clone(task_id), Known { place, preassigned });
+            .insert(Arc::clone(task_id), TrackedTask { stage, preassigned });
     }
 
-    /// A decision was refused; `task` is what the store had instead.
-    pub fn refuse(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
-        if !self.is_undecided(task_id) {
+    /// Rolls back a rejected decision. `task` is the stored version.
+    pub fn reject(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
+        if !self.is_tentative(task_id) {
             return;
         }
         self.forget(task_id);
@@ -304,18 +299,18 @@ impl State {
         self.debounce.changed(now);
     }
 
-    /// Drops a task that was taken out of its group; its service is gone.
+    /// Forgets a task of a removed service, after it was taken from its group.
     pub fn drop_queued(&mut self, task_id: &str) {
         self.tasks.remove(task_id);
     }
 
-    fn is_undecided(&self, task_id: &str) -> bool {
-        let known = self.tasks.get(task_id);
-        known.is_some_and(|known| {
+    fn is_tentative(&self, task_id: &str) -> bool {
+        let tracked = self.tasks.get(task_id);
+        tracked.is_some_and(|tracked| {
             matches!(
-                known.place,
-                Place::Holding {
-                    undecided: true,
+                tracked.stage,
+                Stage::Holding {
+                    tentative: true,
                     ..
                 }
             )
@@ -323,8 +318,8 @@ impl State {
     }
 
     fn enqueue(&mut self, id: &Arc<str>, task: &Task) -> bool {
-        if let Some(Known {
-            place: Place::Queued(..),
+        if let Some(TrackedTask {
+            stage: Stage::Queued(..),
             ..
         }) = self.tasks.get(id)
         {
@@ -333,8 +328,8 @@ impl State {
         self.forget(id);
         let key = group_key(task);
         let (group, arrival) = self.queue.push(id, &key, Requirements::of(task));
-        let place = Place::Queued(group, arrival);
-        self.insert(id, place, false);
+        let stage = Stage::Queued(group, arrival);
+        self.insert(id, stage, false);
         true
     }
 
@@ -349,10 +344,10 @@ impl State {
             service: task.service_id.as_str().into(),
             requirements: Arc::new(Requirements::of(task)),
             desired_state: task.desired_state,
-            told: None,
+            reported: None,
         };
         self.unconfirmed.insert(id, waiting);
-        self.insert(id, Place::Unconfirmed, true);
+        self.insert(id, Stage::Unconfirmed, true);
         true
     }
 
@@ -361,7 +356,7 @@ impl State {
         let (service, version) = group_key(task);
         self.insert(
             id,
-            Place::Withdrawn(Arc::clone(&service)),
+            Stage::Withdrawn(Arc::clone(&service)),
             !task.node_id.is_empty(),
         );
         let Some(version) = version.filter(|_| task.node_id.is_empty()) else {
@@ -372,79 +367,81 @@ impl State {
         self.is_outdated(&service, version)
     }
 
-    /// Whether a service has moved on from a spec version.
+    /// Returns whether the service has a newer spec version.
     pub fn is_outdated(&self, service: &str, version: u64) -> bool {
         let current = self.services.get(service).copied().flatten();
         current.is_some_and(|current| current > version)
     }
 
-    fn hold(&mut self, id: &Arc<str>, task: &Task) -> bool {
+    fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
         let on_node = self.nodes.index_of(&task.node_id);
-        if let Some(Known {
-            place:
-                Place::Holding {
+        if let Some(TrackedTask {
+            stage:
+                Stage::Holding {
                     index,
                     hold,
-                    undecided,
+                    tentative,
                 },
             ..
         }) = self.tasks.get_mut(id)
             && *index == on_node
         {
-            *undecided = false;
-            let fewer = self.nodes.set_active(on_node, hold, task.desired_state);
-            return fewer && !self.queue.is_empty();
+            *tentative = false;
+            let deactivated = self.nodes.set_active(on_node, hold, task.desired_state);
+            return deactivated && !self.queue.is_empty();
         }
-        let preassigned = self.tasks.get(id).is_some_and(|known| known.preassigned);
-        // The account is opened again in case this was its last task.
+        let preassigned = self
+            .tasks
+            .get(id)
+            .is_some_and(|tracked| tracked.preassigned);
+        // Forgetting the task may release the node's slot, so look it up again.
         self.forget(id);
         let index = self.nodes.index_of(&task.node_id);
-        let hold = Hold::of(self.shared_service(&task.service_id), task);
+        let hold = TaskUsage::of(self.shared_service(&task.service_id), task);
         self.nodes
             .add(index, id, &hold, &task.assigned_generic_resources);
-        let place = Place::Holding {
+        let stage = Stage::Holding {
             index,
             hold,
-            undecided: false,
+            tentative: false,
         };
-        self.insert(id, place, preassigned);
+        self.insert(id, stage, preassigned);
         false
     }
 
     fn record_failure(&mut self, task: &Task, now: Instant) {
-        let Some(known) = self.tasks.get(task.id.as_str()) else {
+        let Some(tracked) = self.tasks.get(task.id.as_str()) else {
             return;
         };
-        let Place::Holding { index, hold, .. } = &known.place else {
+        let Stage::Holding { index, hold, .. } = &tracked.stage else {
             return;
         };
-        if known.preassigned {
+        if tracked.preassigned {
             return;
         }
-        if let Some(account) = self.nodes.account(*index) {
+        if let Some(info) = self.nodes.info(*index) {
             let version = task.spec_version.map_or(0, |version| version.index);
             let version = (Arc::clone(&hold.service), version);
-            self.failures.record(version, &account.id, now);
+            self.failures.record(version, &info.id, now);
         }
     }
 
-    fn insert(&mut self, id: &Arc<str>, place: Place, preassigned: bool) {
+    fn insert(&mut self, id: &Arc<str>, stage: Stage, preassigned: bool) {
         self.tasks
-            .insert(Arc::clone(id), Known { place, preassigned });
+            .insert(Arc::clone(id), TrackedTask { stage, preassigned });
     }
 
     fn shared_id(&self, id: &str) -> Arc<str> {
-        let known = self.tasks.get_key_value(id);
-        known.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
+        let tracked = self.tasks.get_key_value(id);
+        tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 
     fn shared_service(&self, id: &str) -> Arc<str> {
-        let known = self.services.get_key_value(id);
-        known.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
+        let tracked = self.services.get_key_value(id);
+        tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 }
 
-/// Which tasks may be interchangeable with this one.
 fn group_key(task: &Task) -> GroupKey {
     let version = task.spec_version.map(|version| version.index);
     (task.service_id.as_str().into(), version)

@@ -1,8 +1,8 @@
-//! What the scheduler knows, for people who wonder about it.
+//! Read-only queries on the scheduler's model, for explanations and dry runs.
 //!
-//! [`SchedulerView::survey`] asks every node once, with the scheduler's own filters, and groups the refusals.
-//! [`SchedulerView::trial`] is a copy on which tasks can be placed for a try, with the scheduler's own pass.
-//! Nothing here changes what is known, and the lock that passes need is held for one walk over the nodes.
+//! [`SchedulerView::survey`] runs the filters on every node and groups the rejections.
+//! [`SchedulerView::trial`] copies the model to run a real pass on it. Both hold the scheduler's
+//! lock for only one traversal of the nodes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -18,27 +18,27 @@ use super::requirements::{Filter, Requirements};
 use super::state::State;
 use crate::api::types::{Node, Service, Task};
 
-/// Nodes that are named for one reason.
+/// Maximum example nodes per reason.
 pub const EXAMPLES_MAX: usize = 5;
 
-/// What all nodes say to a task.
+/// The filter results of all nodes for one task.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// Nodes that were asked.
+    /// Number of nodes evaluated.
     pub nodes: u32,
-    /// Those that would take it.
+    /// Number of nodes that pass all filters.
     pub suitable: u32,
-    /// Why the others do not, most frequent reason first.
+    /// The rejections, most frequent first.
     pub refusals: Vec<Refusals>,
 }
 
-/// Nodes that refuse for the same reason.
+/// The nodes rejected for one reason.
 #[derive(Debug)]
 pub struct Refusals {
     pub filter: Filter,
     pub reason: Reason,
     pub nodes: u32,
-    /// The first of them; where something is short, those that come closest.
+    /// The nodes with the smallest shortage, then the lowest IDs.
     pub examples: Vec<Example>,
 }
 
@@ -49,7 +49,7 @@ pub struct Example {
 }
 
 impl Example {
-    /// How far the node is from taking the task, resource by resource; fewer is closer.
+    /// Returns the sort key: the missing amount of each resource, then the node ID.
     fn distance(&self) -> (Vec<i128>, &str) {
         let shortages = self.shortages.iter();
         let missing = shortages.map(|shortage| shortage.needed - shortage.free);
@@ -58,8 +58,8 @@ impl Example {
 }
 
 impl SchedulerView {
-    /// Asks all nodes, or only the one that a task came with, whether they take a task of a service. `None`
-    /// while nothing is known.
+    /// Evaluates all nodes, or only the preassigned `own_node`. Returns `None` if no model is
+    /// loaded.
     pub fn survey(
         &self,
         service: &str,
@@ -74,7 +74,7 @@ impl SchedulerView {
         })
     }
 
-    /// A copy of what is known, to try out a service on. `None` while nothing is known.
+    /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
     pub fn trial(&self, service: &Service) -> Option<Trial> {
         let known = self.state();
         let known = known.lock();
@@ -85,12 +85,12 @@ impl SchedulerView {
     }
 }
 
-/// A copy of the nodes and their accounts.
+/// A copy of the model for a dry run.
 #[derive(Debug)]
 pub struct Trial(State);
 
 impl Trial {
-    /// Places tasks as the scheduler would: task and node of those that find one. They stay on the copy.
+    /// Places tasks on the copy and returns (task ID, node ID) for those that fit.
     pub fn place(&mut self, tasks: &[Task], now: Instant) -> Vec<(Arc<str>, Arc<str>)> {
         for task in tasks {
             self.0.observe_task(task, now);
@@ -107,7 +107,7 @@ impl Trial {
         placed.collect()
     }
 
-    /// What the nodes that are not in `except` say to one more task.
+    /// Evaluates the nodes outside `except` for one more task.
     pub fn survey(
         &self,
         service: &str,
@@ -119,17 +119,17 @@ impl Trial {
         })
     }
 
-    /// A node and the number of its tasks that are meant to run.
+    /// Returns a node and its number of active tasks.
     pub fn node(&self, id: &str) -> Option<(&Arc<Node>, u32)> {
-        let (node, account) = self.0.nodes.known(self.0.nodes.find(id)?)?;
-        Some((node, account.active()))
+        let (node, info) = self.0.nodes.known(self.0.nodes.find(id)?)?;
+        Some((node, info.active()))
     }
 
-    /// IDs of all nodes, best first.
+    /// Iterates over the node IDs, best first.
     pub fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
         let nodes = &self.0.nodes;
         let known = nodes.ranking().filter_map(|rank| nodes.known(rank.2));
-        known.map(|(_, account)| &account.id)
+        known.map(|(_, info)| &info.id)
     }
 }
 
@@ -142,21 +142,21 @@ fn survey(
     let mut survey = Survey::default();
     let mut groups: BTreeMap<Reason, Refusals> = BTreeMap::new();
     for (_, _, index) in nodes.ranking() {
-        let account = nodes.account(*index).filter(|account| !skip(&account.id));
-        let Some((account, refused)) =
-            account.and_then(|_| nodes.ask(*index, service, requirements))
+        let info = nodes.info(*index).filter(|info| !skip(&info.id));
+        let Some((info, rejected)) =
+            info.and_then(|_| nodes.run_filters(*index, service, requirements))
         else {
             continue;
         };
         survey.nodes += 1;
-        let Some(filter) = refused else {
+        let Some(filter) = rejected else {
             survey.suitable += 1;
             continue;
         };
-        let Some(node) = account.node() else {
+        let Some(node) = info.node() else {
             continue;
         };
-        let (reason, shortages) = requirements.refusal(filter, node, account);
+        let (reason, shortages) = requirements.rejection_reason(filter, node, info);
         let group = groups.entry(reason.clone()).or_insert_with(|| Refusals {
             filter,
             reason,
@@ -164,22 +164,22 @@ fn survey(
             examples: Vec::new(),
         });
         group.nodes += 1;
-        group.note(Example {
+        group.add_example(Example {
             node: Arc::clone(node),
             shortages,
         });
     }
     survey.refusals = groups.into_values().collect();
-    // Stable: equal numbers stay in the order of the reasons.
+    // The sort is stable, so ties stay in reason order.
     survey.refusals.sort_by_key(|group| Reverse(group.nodes));
     survey
 }
 
 impl Refusals {
-    /// Keeps the closest nodes, in order.
-    fn note(&mut self, example: Example) {
-        let behind = |other: &Example| other.distance() <= example.distance();
-        let at = self.examples.partition_point(behind);
+    /// Adds an example, keeping only the closest ones.
+    fn add_example(&mut self, example: Example) {
+        let is_closer = |other: &Example| other.distance() <= example.distance();
+        let at = self.examples.partition_point(is_closer);
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);
             self.examples.truncate(EXAMPLES_MAX);

@@ -95,7 +95,7 @@ fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
         .view(|view| view.find::<Task>(By::NodeId(id.to_owned())));
     let mut set = AssignmentSet::default();
     let tasks: Result<_, StoreError> = tasks;
-    set.resynchronise(&tasks.expect("tasks"), &NoDependencies)
+    set.resync(&tasks.expect("tasks"), &NoDependencies)
         .expect("assignments");
     let changes = set.take_message().changes.into_iter();
     let items = changes.filter_map(|change| change.assignment?.item);

@@ -1,4 +1,4 @@
-//! The streams of assignments and of tasks over a store that changes.
+//! Tests of the `Assignments` and `Tasks` streams.
 
 use super::*;
 use crate::api::types::assignment::Item;
@@ -12,7 +12,7 @@ use crate::api::types::{
 
 const READY: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
-/// `+id` for each update and `-id` for each removal, whatever the kind.
+/// Returns `+id` for each update and `-id` for each removal.
 fn changes(message: &AssignmentsMessage) -> Vec<String> {
     let short = |change: &crate::api::types::AssignmentChange| {
         let sign = match change.action() {
@@ -80,7 +80,7 @@ fn with_payloads(mut task: Task) -> Task {
 }
 
 impl World {
-    /// Opens the assignments of a freshly registered `n1` and reads the complete set.
+    /// Registers `n1`, opens its assignment stream and reads the first message.
     async fn assigned(&self) -> (AssignmentsMessage, Feed<AssignmentsMessage>, String) {
         let (session_id, _) = self.register("n1").await;
         let mut feed = self.assignments("n1", &session_id).await.unwrap();
@@ -89,7 +89,7 @@ impl World {
         (first, feed, session_id)
     }
 
-    /// Makes a task of `n1` known to it, or touches one that is.
+    /// Sets a task's state to `ASSIGNED`.
     async fn assign(&self, id: &str) {
         self.change::<Task>(id, |task| {
             task.status.get_or_insert_default().state = TaskState::Assigned as i32;
@@ -99,7 +99,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_tasks_gets_an_empty_set_and_then_changes() {
+async fn empty_set_is_followed_by_changes() {
     let world = World::leading(Settings::default(), READY).await;
     world.create(task("t1", "n1", TaskState::Pending)).await;
     world.create(task("t2", "n2", TaskState::Running)).await;
@@ -120,7 +120,7 @@ async fn a_node_without_tasks_gets_an_empty_set_and_then_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn secrets_and_configs_travel_with_their_tasks() {
+async fn secrets_and_configs_are_sent_with_tasks() {
     let world = World::leading(Settings::default(), READY).await;
     world.create(secret("secret")).await;
     world.create(config("config")).await;
@@ -149,7 +149,7 @@ async fn secrets_and_configs_travel_with_their_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_that_do_not_concern_the_agent_are_not_told() {
+async fn irrelevant_changes_are_not_sent() {
     let world = World::leading(Settings::default(), READY).await;
     world.create(secret("secret")).await;
     world.create(config("config")).await;
@@ -169,14 +169,14 @@ async fn changes_that_do_not_concern_the_agent_are_not_told() {
             task.status.get_or_insert_default().state = TaskState::Failed as i32;
         })
         .await;
-    // Created as assigned, which no task is; and one that is on no node.
+    // Create events and unassigned tasks are ignored.
     world.create(task("t3", "n1", TaskState::Assigned)).await;
     world.create(task("t4", "", TaskState::Pending)).await;
-    assert!(silent(&mut feed, millis(250)).await);
+    assert!(is_idle(&mut feed, millis(250)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_that_come_and_go_within_a_batch_are_removed() {
+async fn task_created_and_deleted_in_one_batch_is_removed() {
     let world = World::leading(Settings::default(), READY).await;
     let (_, mut feed, _) = world.assigned().await;
     for id in ["t1", "t2"] {
@@ -185,11 +185,11 @@ async fn tasks_that_come_and_go_within_a_batch_are_removed() {
         world.delete::<Task>(id).await;
     }
     assert_eq!(changes(&next(&mut feed).await), ["-t1", "-t2"]);
-    assert!(silent(&mut feed, seconds(1)).await);
+    assert!(is_idle(&mut feed, seconds(1)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_is_cut_into_chained_messages() {
+async fn burst_is_split_into_chained_messages() {
     let world = World::leading(Settings::default(), READY).await;
     let ids: Vec<String> = (0..1000).map(|number| format!("t{number:04}")).collect();
     let created = world.store.update(|tx| {
@@ -212,19 +212,19 @@ async fn a_burst_is_cut_into_chained_messages() {
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
 
     let mut at = first.results_in;
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let mut messages = 0;
-    while told.len() < ids.len() {
+    while received.len() < ids.len() {
         let message = next(&mut feed).await;
         assert!(message.changes.len() <= 100);
         assert_eq!(message.applies_to, at);
         at = message.results_in.clone();
-        told.extend(changes(&message));
+        received.extend(changes(&message));
         messages += 1;
     }
     assert!(messages >= 10);
     let expected: Vec<String> = ids.iter().map(|id| format!("+{id}")).collect();
-    assert_eq!(told, expected);
+    assert_eq!(received, expected);
 
     let start = Instant::now();
     world.assign("t0500").await;
@@ -233,7 +233,7 @@ async fn a_burst_is_cut_into_chained_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_reads_too_slowly_is_brought_up_to_date_without_a_gap() {
+async fn slow_agent_catches_up_without_gap() {
     let world = World::leading(Settings::default(), READY).await;
     let created = world.store.update(|tx| {
         for id in ["gone", "kept", "last"] {
@@ -246,14 +246,14 @@ async fn an_agent_that_reads_too_slowly_is_brought_up_to_date_without_a_gap() {
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
     let (first, mut feed, _) = world.assigned().await;
 
-    // The agent reads nothing while the queues fill up: every round is a message of its own.
+    // Fill the stream's queue with one message per round.
     for round in 0..5 {
         world
             .change::<Task>("kept", |task| task.slot = 10 + round)
             .await;
         tokio::time::sleep(millis(200)).await;
     }
-    // More changes in one go than a subscription holds.
+    // Overflow the store subscription.
     for round in 0..11 {
         let flood = world.store.update(|tx| {
             for step in 0..1000 {
@@ -271,22 +271,22 @@ async fn an_agent_that_reads_too_slowly_is_brought_up_to_date_without_a_gap() {
     world.change::<Task>("last", |task| task.slot = 99).await;
 
     let mut at = first.results_in;
-    let mut told = Vec::new();
-    while !told.contains(&"+last".to_owned()) {
+    let mut received = Vec::new();
+    while !received.contains(&"+last".to_owned()) {
         let message = next(&mut feed).await;
         assert_eq!(
             (message.r#type(), &message.applies_to),
             (Type::Incremental, &at)
         );
         at = message.results_in.clone();
-        told.extend(changes(&message));
+        received.extend(changes(&message));
     }
-    assert!(told.contains(&"-gone".to_owned()));
-    assert!(silent(&mut feed, seconds(1)).await);
+    assert!(received.contains(&"-gone".to_owned()));
+    assert!(is_idle(&mut feed, seconds(1)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_older_stream_repeats_the_whole_list() {
+async fn legacy_stream_sends_full_list() {
     let world = World::leading(Settings::default(), READY).await;
     world.create(task("t1", "n1", TaskState::Running)).await;
     world.create(task("t2", "n1", TaskState::Pending)).await;
@@ -308,7 +308,7 @@ async fn the_older_stream_repeats_the_whole_list() {
             })
             .await;
     }
-    assert!(silent(&mut feed, seconds(1)).await);
+    assert!(is_idle(&mut feed, seconds(1)).await);
     world.delete::<Task>("t1").await;
     assert_eq!(ids(next(&mut feed).await), ["t2", "t3"]);
 }

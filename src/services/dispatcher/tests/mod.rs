@@ -1,4 +1,4 @@
-//! The whole dispatcher over a real store, called as the transport would call it, in virtual time.
+//! Tests of the dispatcher's RPCs over a real store, in virtual time.
 
 mod assignments;
 mod nodes;
@@ -41,7 +41,7 @@ fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Settings under which a node may register as often as it likes.
+/// Returns settings without a registration rate limit.
 fn unlimited() -> Settings {
     Settings {
         rate_limit_period: Duration::ZERO,
@@ -106,7 +106,7 @@ fn described(hostname: &str) -> Option<NodeDescription> {
     })
 }
 
-/// A request of a node that calls from `10.0.0.7`.
+/// Returns a request from a node at `10.0.0.7`.
 fn from<T>(node_id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Caller {
@@ -121,7 +121,7 @@ fn from<T>(node_id: &str, message: T) -> Request<T> {
 }
 
 #[track_caller]
-fn refused<T>(result: Result<T, Status>, code: Code, text: &str) {
+fn assert_status<T>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.map(|_| ()).unwrap_err();
     assert_eq!((status.code(), status.message()), (code, text));
 }
@@ -131,7 +131,7 @@ struct Leadership {
     task: JoinHandle<anyhow::Result<()>>,
 }
 
-/// A cluster with a store, a dispatcher and its surroundings.
+/// A store and a dispatcher.
 struct World {
     store: TestStore,
     dispatcher: Dispatcher,
@@ -140,7 +140,7 @@ struct World {
 }
 
 impl World {
-    /// A store with the cluster and these nodes; nobody leads.
+    /// Creates the cluster and nodes without starting a term.
     async fn new(settings: Settings, nodes: &[(&str, NodeState)]) -> World {
         World::over(TestStore::new(), settings, nodes).await
     }
@@ -160,7 +160,7 @@ impl World {
         world
     }
 
-    /// The same, and the dispatcher leads.
+    /// Creates the cluster and nodes and starts a term.
     async fn leading(settings: Settings, nodes: &[(&str, NodeState)]) -> World {
         let mut world = World::new(settings, nodes).await;
         world.lead().await;
@@ -228,7 +228,7 @@ impl World {
         self.get::<Task>(id).status.as_ref().unwrap().state()
     }
 
-    /// Number of the last change of anything.
+    /// Returns the number of log entries written.
     fn writes(&self) -> usize {
         self.store.proposer().history().len()
     }
@@ -254,7 +254,7 @@ impl World {
         (first.session_id, feed)
     }
 
-    async fn beat(&self, node_id: &str, session_id: &str) -> Result<Duration, Status> {
+    async fn heartbeat(&self, node_id: &str, session_id: &str) -> Result<Duration, Status> {
         let request = HeartbeatRequest {
             session_id: session_id.to_owned(),
         };
@@ -301,7 +301,7 @@ fn update(task_id: &str, state: TaskState) -> TaskStatusUpdate {
     }
 }
 
-/// The next message of a stream that goes on.
+/// Returns the next message. Panics if the stream ends.
 async fn next<T>(feed: &mut Feed<T>) -> T {
     let message = tokio::time::timeout(seconds(60), feed.next()).await;
     message
@@ -310,13 +310,13 @@ async fn next<T>(feed: &mut Feed<T>) -> T {
         .expect("no error")
 }
 
-/// Whether the stream has nothing to say for a while.
-async fn silent<T>(feed: &mut Feed<T>, time: Duration) -> bool {
+/// Returns whether the stream yields nothing for `time`.
+async fn is_idle<T>(feed: &mut Feed<T>, time: Duration) -> bool {
     tokio::time::timeout(time, feed.next()).await.is_err()
 }
 
-/// The error at the end of a stream, and what was sent before it.
-async fn ending<T>(feed: &mut Feed<T>) -> (Vec<T>, Status) {
+/// Returns the remaining messages and the final error.
+async fn read_to_end<T>(feed: &mut Feed<T>) -> (Vec<T>, Status) {
     let mut messages = Vec::new();
     loop {
         let item = tokio::time::timeout(seconds(1), feed.next()).await;

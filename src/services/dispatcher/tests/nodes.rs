@@ -1,4 +1,4 @@
-//! Nodes as the store shows them: ready, unknown, down, and the tasks of those that stay down.
+//! Tests of node states and task orphaning.
 
 use super::*;
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
@@ -18,7 +18,7 @@ fn short_period() -> Option<DispatcherConfig> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_falls_silent_is_down_within_three_periods() {
+async fn silent_node_is_down_within_three_periods() {
     let mut world = World::new(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     world
         .change::<Cluster>(CLUSTER, |cluster| {
@@ -31,7 +31,7 @@ async fn a_node_that_falls_silent_is_down_within_three_periods() {
     let registered = tokio::time::Instant::now();
     tokio::time::sleep(millis(110)).await;
     assert_eq!(world.node_status("n1").0, NodeState::Ready);
-    // Before it is down it is known to have missed a beat.
+    // The node is disconnected before it is down.
     while world.node_status("n1").0 == NodeState::Ready {
         tokio::time::sleep(millis(5)).await;
     }
@@ -41,36 +41,35 @@ async fn a_node_that_falls_silent_is_down_within_three_periods() {
     let down = (NodeState::Down, "heartbeat failure".to_owned());
     assert_eq!(world.node_status("n1"), down);
 
-    // 08-A4, after expiry
-    let beat = world.beat("n1", &session_id).await;
-    refused(beat, Code::NotFound, "node not registered");
-    let (_, status) = ending(&mut feed).await;
+    let heartbeat = world.heartbeat("n1", &session_id).await;
+    assert_status(heartbeat, Code::NotFound, "node not registered");
+    let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node not registered");
     assert_eq!(world.dispatcher.totals().expiries, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_beats_stays_ready() {
+async fn heartbeats_keep_node_ready() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = world.register("n1").await;
     for _ in 0..100 {
-        let period = world.beat("n1", &session_id).await.unwrap();
-        assert!(period >= millis(4500) && period < millis(5500), "08-A5");
+        let period = world.heartbeat("n1", &session_id).await.unwrap();
+        assert!(period >= millis(4500) && period < millis(5500));
         tokio::time::sleep(period).await;
         assert_eq!(world.node_status("n1").0, NodeState::Ready);
     }
-    // One that is late is ready again with its next beat.
+    // A late node is ready again after its next heartbeat.
     while world.node_status("n1").0 == NodeState::Ready {
         tokio::time::sleep(millis(100)).await;
     }
     assert_eq!(world.node_status("n1").0, NodeState::Disconnected);
-    world.beat("n1", &session_id).await.unwrap();
+    world.heartbeat("n1", &session_id).await.unwrap();
     tokio::time::sleep(millis(500)).await;
     assert_eq!(world.node_status("n1"), (NodeState::Ready, String::new()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_period_counts_from_the_next_beat() {
+async fn new_period_applies_from_next_heartbeat() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = world.register("n1").await;
     world
@@ -79,16 +78,15 @@ async fn a_changed_period_counts_from_the_next_beat() {
         })
         .await;
     tokio::time::sleep(millis(1)).await;
-    let period = world.beat("n1", &session_id).await.unwrap();
+    let period = world.heartbeat("n1", &session_id).await.unwrap();
     assert!(period < millis(110), "{period:?}");
 }
 
-/// Nodes that have not heard of a longer period yet are not late.
 #[tokio::test(start_paused = true)]
-async fn a_longer_period_makes_nobody_late() {
+async fn longer_period_does_not_mark_nodes_late() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = world.register("n1").await;
-    let mut period = world.beat("n1", &session_id).await.unwrap();
+    let mut period = world.heartbeat("n1", &session_id).await.unwrap();
     world
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.spec.get_or_insert_default().dispatcher = Some(DispatcherConfig {
@@ -105,14 +103,13 @@ async fn a_longer_period_makes_nobody_late() {
             tokio::time::sleep(millis(500)).await;
             assert_eq!(world.node_status("n1").0, NodeState::Ready);
         }
-        period = world.beat("n1", &session_id).await.unwrap();
+        period = world.heartbeat("n1", &session_id).await.unwrap();
     }
     assert!(period > seconds(50), "{period:?}");
 }
 
-// A machine on a poor link gets more time, each time anew.
 #[tokio::test(start_paused = true)]
-async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
+async fn grace_label_delays_down_state_on_every_outage() {
     let nodes = [
         ("patient", NodeState::Unknown),
         ("plain", NodeState::Unknown),
@@ -130,7 +127,7 @@ async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
         let (_, _plain) = world.register("plain").await;
         assert_eq!(world.node_status("patient").0, NodeState::Ready);
         tokio::time::sleep(seconds(90)).await;
-        // It gets no new tasks meanwhile.
+        // Disconnected nodes receive no new tasks.
         assert_eq!(world.node_status("patient").0, NodeState::Disconnected);
         assert_eq!(world.node_status("plain").0, NodeState::Down);
     }
@@ -139,7 +136,7 @@ async fn a_patient_cluster_keeps_the_tasks_of_a_silent_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
+async fn new_leader_marks_nodes_unknown_unless_down() {
     let nodes = [
         ("down", NodeState::Down),
         ("ready", NodeState::Ready),
@@ -153,11 +150,11 @@ async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
     }
     assert_eq!(world.node_status("down"), (NodeState::Down, String::new()));
 
-    // Known, but without a session
-    let beat = world.beat("ready", "").await;
-    refused(beat, Code::InvalidArgument, "session invalid");
-    let beat = world.beat("down", "").await;
-    refused(beat, Code::NotFound, "node not registered");
+    // The node is known but has no session.
+    let heartbeat = world.heartbeat("ready", "").await;
+    assert_status(heartbeat, Code::InvalidArgument, "session invalid");
+    let heartbeat = world.heartbeat("down", "").await;
+    assert_status(heartbeat, Code::NotFound, "node not registered");
 
     let (session_id, _feed) = world.register("ready").await;
     let (_, _feed) = world.register("unknown").await;
@@ -165,9 +162,9 @@ async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
         assert_eq!(world.node_status(id), (NodeState::Ready, String::new()));
     }
     tokio::time::sleep(seconds(13)).await;
-    world.beat("ready", &session_id).await.unwrap();
+    world.heartbeat("ready", &session_id).await.unwrap();
     tokio::time::sleep(seconds(13)).await;
-    world.beat("ready", &session_id).await.unwrap();
+    world.heartbeat("ready", &session_id).await.unwrap();
     assert_eq!(world.node_status("silent"), unknown);
     tokio::time::sleep(seconds(8)).await;
     let down = (NodeState::Down, SILENT_UNKNOWN.to_owned());
@@ -178,14 +175,14 @@ async fn a_new_leader_knows_nothing_of_nodes_that_are_not_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_answered_before_the_nodes_are_written_as_unknown() {
+async fn calls_fail_until_nodes_are_marked_unknown() {
     let mut world = World::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
     world.store.hold();
     let (leadership, mut loaded) = world.start_term();
     tokio::time::sleep(seconds(10)).await;
     assert!(loaded.try_recv().is_err());
     let session = world.session("n1", "", None).await;
-    refused(session, Code::Aborted, "dispatcher is stopped");
+    assert_status(session, Code::Aborted, "dispatcher is stopped");
     world.store.release();
     loaded.await.unwrap();
     world.leadership = Some(leadership);
@@ -194,20 +191,20 @@ async fn nothing_is_answered_before_the_nodes_are_written_as_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_are_not_blamed_for_a_pause_of_the_manager() {
+async fn manager_stall_does_not_expire_nodes() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = world.register("n1").await;
-    // Everything stands still, and goes on a minute later.
+    // Simulate a one-minute stall.
     tokio::time::advance(seconds(60)).await;
     tokio::time::sleep(seconds(5)).await;
-    world.beat("n1", &session_id).await.unwrap();
+    world.heartbeat("n1", &session_id).await.unwrap();
     assert_eq!(world.node_status("n1").0, NodeState::Ready);
     tokio::time::sleep(seconds(17)).await;
     assert_eq!(world.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_is_taken_up_again_keeps_its_id_and_is_not_counted() {
+async fn resumed_session_keeps_id_and_skips_rate_limit() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let first = world.session("n1", "", described("old")).await;
     let session_id = next(&mut first.unwrap()).await.session_id;
@@ -231,7 +228,7 @@ async fn a_session_that_is_taken_up_again_keeps_its_id_and_is_not_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_of_a_node_that_stays_down_are_orphaned() {
+async fn tasks_of_down_node_are_orphaned() {
     let settings = Settings {
         node_down_period: seconds(1),
         ..Default::default()
@@ -270,7 +267,7 @@ async fn tasks_of_a_node_that_stays_down_are_orphaned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_in_time_keeps_its_tasks() {
+async fn returning_node_keeps_tasks() {
     let settings = Settings {
         node_down_period: seconds(30),
         ..Default::default()
@@ -284,14 +281,14 @@ async fn a_node_that_comes_back_in_time_keeps_its_tasks() {
     let (session_id, _feed) = world.register("n1").await;
     for _ in 0..10 {
         tokio::time::sleep(seconds(10)).await;
-        world.beat("n1", &session_id).await.unwrap();
+        world.heartbeat("n1", &session_id).await.unwrap();
     }
     assert_eq!(world.task_state("t1"), TaskState::Running);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_a_node_is_down_goes_on_over_changes_of_leader() {
-    // Without a group to replicate to, the store keeps the times it is given.
+async fn down_time_survives_leader_change() {
+    // Without a proposer, the store preserves timestamps.
     let mut world = World::over(TestStore::without_proposer(), Settings::default(), &[]).await;
     let mut down = node("n1", NodeState::Down);
     let almost_a_day_ago = std::time::SystemTime::now() - (seconds(86_400) - seconds(60));
@@ -312,21 +309,21 @@ async fn the_time_a_node_is_down_goes_on_over_changes_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_removed_loses_its_session_at_once() {
+async fn node_removal_ends_session() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, mut feed) = world.register("n1").await;
     world.delete::<Node>("n1").await;
-    let (_, status) = ending(&mut feed).await;
+    let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(
         (status.code(), status.message()),
         (Code::NotFound, "node not registered")
     );
-    refused(
-        world.beat("n1", &session_id).await,
+    assert_status(
+        world.heartbeat("n1", &session_id).await,
         Code::NotFound,
         "node not registered",
     );
-    refused(
+    assert_status(
         world.session("n1", "", None).await,
         Code::NotFound,
         "node not found",
@@ -335,7 +332,7 @@ async fn a_node_that_is_removed_loses_its_session_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_of_the_group_delays_writes_and_loses_none() {
+async fn busy_raft_delays_writes_without_loss() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     world.create(task("t1", "n1", TaskState::Running)).await;
     let (session_id, _feed) = world.register("n1").await;
@@ -352,7 +349,7 @@ async fn a_full_queue_of_the_group_delays_writes_and_loses_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_manager_s_own_node_is_known_by_the_address_of_the_manager() {
+async fn local_agent_uses_manager_address() {
     let world = World::leading(Settings::default(), &[(LEADER, NodeState::Unknown)]).await;
     let mut request = from(LEADER, SessionRequest::default());
     let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
@@ -364,25 +361,25 @@ async fn a_manager_s_own_node_is_known_by_the_address_of_the_manager() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_by_other_ways_is_not_taken_for_two() {
+async fn changing_address_is_not_a_duplicate() {
     let world = World::leading(unlimited(), &[("n1", NodeState::Unknown)]).await;
-    let arrive = async |address: &str| {
+    let register_from = async |address: &str| {
         let mut request = from("n1", SessionRequest::default());
         let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
         caller.remote_addr = Some(address.parse().unwrap());
         let session = world.dispatcher.session(request).await;
         session.unwrap().into_inner()
     };
-    let ways = ["10.0.0.7:1", "192.0.2.7:1"];
-    for way in ways.iter().cycle().take(6) {
-        drop(arrive(way).await);
+    let addresses = ["10.0.0.7:1", "192.0.2.7:1"];
+    for address in addresses.iter().cycle().take(6) {
+        drop(register_from(address).await);
         tokio::time::sleep(millis(1)).await;
         assert_eq!(world.node_status("n1"), (NodeState::Ready, String::new()));
     }
-    // Those that push each other out are two.
+    // Replacing a session that is still open indicates a duplicate.
     let mut feeds = Vec::new();
-    for way in ways {
-        feeds.push(arrive(way).await);
+    for address in addresses {
+        feeds.push(register_from(address).await);
     }
     let (_, message) = world.node_status("n1");
     assert!(message.starts_with("in use at two addresses"), "{message}");

@@ -1,4 +1,4 @@
-//! Registrations, the messages of a session, and how sessions end.
+//! Tests of registration and session streams.
 
 use super::*;
 use crate::services::testutil::scaled;
@@ -7,19 +7,23 @@ use crate::storage::ProposeError;
 const READY: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
 #[tokio::test(start_paused = true)]
-async fn a_manager_that_does_not_lead_refuses_every_call() {
+async fn follower_rejects_all_calls() {
     let mut world = World::leading(Settings::default(), READY).await;
     let (session_id, _feed) = world.register("n1").await;
     world.step_down().await;
     let stopped = "dispatcher is stopped";
-    refused(world.session("n1", "", None).await, Code::Aborted, stopped);
-    refused(world.beat("n1", &session_id).await, Code::Aborted, stopped);
-    refused(
+    assert_status(world.session("n1", "", None).await, Code::Aborted, stopped);
+    assert_status(
+        world.heartbeat("n1", &session_id).await,
+        Code::Aborted,
+        stopped,
+    );
+    assert_status(
         world.assignments("n1", &session_id).await,
         Code::Aborted,
         stopped,
     );
-    refused(
+    assert_status(
         world.report("n1", &session_id, vec![]).await,
         Code::Aborted,
         stopped,
@@ -27,11 +31,10 @@ async fn a_manager_that_does_not_lead_refuses_every_call() {
     assert_eq!(world.dispatcher.registered_count(), None);
 }
 
-// 08-A3, the dispatcher's own line of defence
 #[tokio::test(start_paused = true)]
-async fn a_caller_without_certificate_is_refused() {
+async fn anonymous_caller_is_rejected() {
     let world = World::leading(Settings::default(), READY).await;
-    refused(
+    assert_status(
         world.session("", "", None).await,
         Code::PermissionDenied,
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
@@ -43,7 +46,7 @@ async fn a_caller_without_certificate_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_registration_gets_a_session_of_its_own() {
+async fn each_registration_gets_new_session() {
     let world = World::leading(unlimited(), READY).await;
     let (first, _feed) = world.register("n1").await;
     let (second, _feed) = world.register("n1").await;
@@ -51,13 +54,13 @@ async fn each_registration_gets_a_session_of_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_may_register_three_times_in_eight_seconds() {
+async fn registrations_are_rate_limited() {
     let world = World::leading(Settings::default(), READY).await;
     for _ in 0..3 {
         world.register("n1").await;
     }
     let text = "node n1 exceeded rate limit count of registrations";
-    refused(world.session("n1", "", None).await, Code::Unavailable, text);
+    assert_status(world.session("n1", "", None).await, Code::Unavailable, text);
     tokio::time::sleep(millis(8100)).await;
     world.register("n1").await;
     let totals = world.dispatcher.totals();
@@ -65,15 +68,15 @@ async fn a_node_may_register_three_times_in_eight_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_the_store_does_not_know_is_refused() {
+async fn unknown_node_is_rejected() {
     let world = World::leading(Settings::default(), READY).await;
     let session = world.session("stranger", "", None).await;
-    refused(session, Code::NotFound, "node not found");
+    assert_status(session, Code::NotFound, "node not found");
     assert_eq!(world.dispatcher.node_report("stranger"), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_registration_never_waits_for_somebody_else_s_write() {
+async fn single_registration_is_written_promptly() {
     let world = World::leading(unlimited(), READY).await;
     for _ in 0..scaled(1000) {
         let start = Instant::now();
@@ -84,7 +87,7 @@ async fn a_lone_registration_never_waits_for_somebody_else_s_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_hundred_nodes_register_together() {
+async fn concurrent_registrations_share_writes() {
     let ids: Vec<String> = (0..200).map(|number| format!("n{number}")).collect();
     let nodes: Vec<(&str, NodeState)> = ids
         .iter()
@@ -105,7 +108,7 @@ async fn two_hundred_nodes_register_together() {
 }
 
 #[tokio::test]
-async fn a_whole_cluster_comes_back_after_a_change_of_leader() {
+async fn large_cluster_registers_after_leader_change() {
     let count = scaled(10_000);
     let ids: Vec<String> = (0..count).map(|number| format!("n{number}")).collect();
     let nodes: Vec<(&str, NodeState)> = ids
@@ -120,7 +123,7 @@ async fn a_whole_cluster_comes_back_after_a_change_of_leader() {
         .iter()
         .zip(&ids)
         .map(async |((session_id, _), id)| {
-            world.beat(id, session_id).await.unwrap();
+            world.heartbeat(id, session_id).await.unwrap();
             let mut assignments = world.assignments(id, session_id).await.unwrap();
             next(&mut assignments).await;
             assignments
@@ -132,7 +135,7 @@ async fn a_whole_cluster_comes_back_after_a_change_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_message_is_complete() {
+async fn first_message_is_complete() {
     let world = World::leading(Settings::default(), READY).await;
     let mut feed = world.session("n1", "", described("host")).await.unwrap();
     let message = next(&mut feed).await;
@@ -150,7 +153,7 @@ async fn the_first_message_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_change_brings_one_complete_message() {
+async fn each_change_sends_complete_message() {
     let world = World::leading(Settings::default(), READY).await;
     let mut feed = world.session("n1", "", None).await.unwrap();
     let mut expected = next(&mut feed).await;
@@ -183,15 +186,15 @@ async fn each_change_brings_one_complete_message() {
     expected.network_bootstrap_keys.rotate_left(1);
     assert_eq!(next(&mut feed).await, expected);
 
-    // Nothing that a session carries: no message.
+    // Irrelevant changes send no message.
     world
         .change::<Cluster>(CLUSTER, |cluster| cluster.subnet_size = 24)
         .await;
-    assert!(silent(&mut feed, seconds(2)).await);
+    assert!(is_idle(&mut feed, seconds(2)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_list_of_managers_is_never_empty() {
+async fn manager_list_is_never_empty() {
     let world = World::new(Settings::default(), READY).await;
     world.managers.send_replace(Vec::new());
     let mut world = world;
@@ -211,7 +214,7 @@ async fn the_list_of_managers_is_never_empty() {
     world
         .managers
         .send_replace(vec![manager("m2", "0.0.0.0:2377")]);
-    assert!(silent(&mut feed, seconds(2)).await);
+    assert!(is_idle(&mut feed, seconds(2)).await);
     world
         .change::<Node>("n1", |node| node.vxlanudp_port = 4789)
         .await;
@@ -227,7 +230,7 @@ async fn the_list_of_managers_is_never_empty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopping_sends_a_last_message_and_ends_everything() {
+async fn stopping_sends_final_message_and_ends_calls() {
     let mut world = World::leading(
         Settings::default(),
         &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)],
@@ -254,8 +257,8 @@ async fn stopping_sends_a_last_message_and_ends_everything() {
         .await
         .unwrap()
         .unwrap();
-    refused(waited, Code::Aborted, "dispatcher is stopped");
-    let (last, status) = ending(&mut feed).await;
+    assert_status(waited, Code::Aborted, "dispatcher is stopped");
+    let (last, status) = read_to_end(&mut feed).await;
     assert_eq!(
         (status.code(), status.message()),
         (Code::Aborted, "node must disconnect")
@@ -263,46 +266,46 @@ async fn stopping_sends_a_last_message_and_ends_everything() {
     assert_eq!(last.len(), 1);
     assert_eq!(last[0].session_id, session_id);
     assert!(last[0].node.is_some() && !last[0].managers.is_empty());
-    let (_, status) = ending(&mut assignments).await;
+    let (_, status) = read_to_end(&mut assignments).await;
     assert_eq!(status.code(), Code::Aborted);
     assert!(start.elapsed() <= seconds(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_streams_of_a_replaced_session_end_at_once() {
+async fn replacing_session_ends_its_streams() {
     let world = World::leading(Settings::default(), READY).await;
     let (old, mut session) = world.register("n1").await;
     let mut assignments = world.assignments("n1", &old).await.unwrap();
     next(&mut assignments).await;
     let (new, _feed) = world.register("n1").await;
     for status in [
-        ending(&mut session).await.1,
-        ending(&mut assignments).await.1,
+        read_to_end(&mut session).await.1,
+        read_to_end(&mut assignments).await.1,
     ] {
         let invalid = (Code::InvalidArgument, "session invalid");
         assert_eq!((status.code(), status.message()), invalid);
     }
-    refused(
-        world.beat("n1", &old).await,
+    assert_status(
+        world.heartbeat("n1", &old).await,
         Code::InvalidArgument,
         "session invalid",
     );
-    refused(
+    assert_status(
         world.assignments("n1", &old).await,
         Code::InvalidArgument,
         "session invalid",
     );
-    world.beat("n1", &new).await.unwrap();
+    world.heartbeat("n1", &new).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_of_one_term_means_nothing_in_the_next() {
+async fn session_is_invalid_in_next_term() {
     let mut world = World::leading(Settings::default(), READY).await;
     let (session_id, _feed) = world.register("n1").await;
     world.step_down().await;
     world.lead().await;
-    refused(
-        world.beat("n1", &session_id).await,
+    assert_status(
+        world.heartbeat("n1", &session_id).await,
         Code::InvalidArgument,
         "session invalid",
     );
@@ -321,31 +324,31 @@ async fn two_terms_cannot_run_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_without_its_cluster_fails() {
+async fn term_fails_without_cluster() {
     let world = World::new(Settings::default(), READY).await;
     world.delete::<Cluster>(CLUSTER).await;
     let (leadership, loaded) = world.start_term();
     let error = leadership.task.await.unwrap().unwrap_err();
-    assert_eq!(error.to_string(), "the cluster object c1 is missing");
+    assert_eq!(error.to_string(), "cluster c1 not found");
     assert!(loaded.await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_that_is_torn_down_leaves_nothing_behind() {
+async fn aborted_term_ends_sessions() {
     let world = World::leading(Settings::default(), READY).await;
     let (session_id, mut feed) = world.register("n1").await;
     world.leadership.as_ref().unwrap().task.abort();
-    let (_, status) = ending(&mut feed).await;
+    let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node must disconnect");
-    refused(
-        world.beat("n1", &session_id).await,
+    assert_status(
+        world.heartbeat("n1", &session_id).await,
         Code::Aborted,
         "dispatcher is stopped",
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_leaves_during_its_registration_still_expires() {
+async fn node_expires_after_abandoned_registration() {
     let world = World::leading(Settings::default(), READY).await;
     world.store.hold();
     let session = world.session("n1", "", None);
@@ -358,11 +361,11 @@ async fn a_caller_that_leaves_during_its_registration_still_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_that_a_node_has_given_up_does_not_end_its_next_session() {
+async fn abandoned_registration_does_not_replace_newer_session() {
     let world = World::leading(Settings::default(), READY).await;
     world.store.proposer().refuse(Some(ProposeError::Busy));
-    let given_up = world.session("n1", "", None);
-    assert!(tokio::time::timeout(seconds(1), given_up).await.is_err());
+    let abandoned = world.session("n1", "", None);
+    assert!(tokio::time::timeout(seconds(1), abandoned).await.is_err());
     // Both attempts are written together.
     let (session, ()) = tokio::join!(world.session("n1", "", None), async {
         tokio::time::sleep(seconds(1)).await;
@@ -370,23 +373,23 @@ async fn an_attempt_that_a_node_has_given_up_does_not_end_its_next_session() {
     });
     let mut feed = session.unwrap();
     let session_id = next(&mut feed).await.session_id;
-    assert!(silent(&mut feed, seconds(1)).await);
-    world.beat("n1", &session_id).await.unwrap();
+    assert!(is_idle(&mut feed, seconds(1)).await);
+    world.heartbeat("n1", &session_id).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_registration_that_cannot_be_written_is_put_off_in_time() {
+async fn blocked_registration_times_out() {
     let world = World::leading(Settings::default(), READY).await;
     world.store.hold();
     let start = Instant::now();
     let status = world.session("n1", "", None).await.err().unwrap();
     assert_eq!(status.code(), Code::Unavailable);
-    assert!(start.elapsed() <= seconds(5), "agents wait no longer");
+    assert!(start.elapsed() <= seconds(5), "agents time out after 5 s");
     world.store.release();
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_session_may_not_open_streams_without_end() {
+async fn streams_per_session_are_limited() {
     let world = World::leading(Settings::default(), READY).await;
     let (session_id, session) = world.register("n1").await;
     let mut open = Vec::new();

@@ -1,4 +1,4 @@
-//! Reports of task statuses: what is accepted, what is written, and what happens when it is too much.
+//! Tests of task status reports: validation, batching and backpressure.
 
 use super::*;
 use crate::api::types::task_status::RuntimeStatus;
@@ -7,13 +7,13 @@ use crate::storage::ProposeError;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
 
-/// Longer than a report waits for its write.
-async fn written() {
+/// Sleeps for longer than the write interval.
+async fn wait_for_flush() {
     tokio::time::sleep(millis(250)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_known_is_written_and_the_rest_passed_over() {
+async fn valid_reports_are_written_and_others_skipped() {
     let world = World::leading(Settings::default(), NODES).await;
     for id in ["t1", "t2"] {
         world.create(task(id, "n1", TaskState::Assigned)).await;
@@ -33,7 +33,7 @@ async fn what_is_known_is_written_and_the_rest_passed_over() {
         nothing,
     ];
     world.report("n1", &session_id, updates).await.unwrap();
-    written().await;
+    wait_for_flush().await;
     for (id, state) in [("t1", TaskState::Running), ("t2", TaskState::Starting)] {
         let status = world.get::<Task>(id).status.clone().unwrap();
         assert_eq!(status.state(), state);
@@ -44,31 +44,31 @@ async fn what_is_known_is_written_and_the_rest_passed_over() {
         assert!(status.applied_at.is_some());
     }
 
-    // One task of another node spoils the whole request.
+    // A task of another node fails the whole request.
     let updates = vec![
         update("t1", TaskState::Failed),
         update("foreign", TaskState::Running),
     ];
-    refused(
+    assert_status(
         world.report("n1", &session_id, updates).await,
         Code::PermissionDenied,
         "cannot update a task not assigned this node",
     );
-    written().await;
+    wait_for_flush().await;
     assert_eq!(world.task_state("t1"), TaskState::Running);
     assert_eq!(world.task_state("foreign"), TaskState::Assigned);
 
-    // States never go back.
+    // States never decrease.
     world
         .report("n1", &session_id, vec![update("t1", TaskState::Shutdown)])
         .await
         .unwrap();
-    written().await;
+    wait_for_flush().await;
     world
         .report("n1", &session_id, vec![update("t1", TaskState::Running)])
         .await
         .unwrap();
-    written().await;
+    wait_for_flush().await;
     assert_eq!(world.task_state("t1"), TaskState::Shutdown);
 }
 
@@ -93,14 +93,14 @@ async fn repeated_reports_cost_no_write() {
         .report("n1", &session_id, updates.clone())
         .await
         .unwrap();
-    written().await;
+    wait_for_flush().await;
     let first = world.writes() - before;
     assert!(
         (5..=6).contains(&first),
         "1000 changes in entries of 200: {first}"
     );
     world.report("n1", &session_id, updates).await.unwrap();
-    written().await;
+    wait_for_flush().await;
     assert_eq!(world.writes() - before, first);
     assert_eq!(world.dispatcher.totals().task_reports, 2000);
 }
@@ -110,17 +110,17 @@ async fn reports_need_the_current_session() {
     let world = World::leading(Settings::default(), NODES).await;
     world.register("n1").await;
     let report = world.report("n1", "x", vec![]).await;
-    refused(report, Code::InvalidArgument, "session invalid");
+    assert_status(report, Code::InvalidArgument, "session invalid");
     let request = UpdateVolumeStatusRequest::default();
     let report = world
         .dispatcher
         .update_volume_status(from("n1", request))
         .await;
-    refused(report, Code::InvalidArgument, "session invalid");
+    assert_status(report, Code::InvalidArgument, "session invalid");
 }
 
 #[tokio::test(start_paused = true)]
-async fn malformed_reports_are_refused_and_change_nothing() {
+async fn malformed_reports_are_rejected() {
     let world = World::leading(Settings::default(), NODES).await;
     world.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = world.register("n1").await;
@@ -138,12 +138,12 @@ async fn malformed_reports_are_refused_and_change_nothing() {
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("t1"), "{}", status.message());
     }
-    written().await;
+    wait_for_flush().await;
     assert_eq!(world.task_state("t1"), TaskState::Assigned);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_reason_is_cut_and_not_refused() {
+async fn long_error_is_truncated() {
     let world = World::leading(Settings::default(), NODES).await;
     world.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = world.register("n1").await;
@@ -151,7 +151,7 @@ async fn a_long_reason_is_cut_and_not_refused() {
     let reason = format!("x{}", "é".repeat(settings::STATUS_BYTES_MAX));
     wordy.status.as_mut().unwrap().err = reason.clone();
     world.report("n1", &session_id, vec![wordy]).await.unwrap();
-    written().await;
+    wait_for_flush().await;
     let status = world.get::<Task>("t1").status.clone().unwrap();
     assert_eq!(status.state(), TaskState::Rejected);
     assert_eq!(status.err.len(), settings::STATUS_TEXT_BYTES_MAX - 1);
@@ -159,7 +159,7 @@ async fn a_long_reason_is_cut_and_not_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reporters_wait_while_too_much_is_queued() {
+async fn full_queue_blocks_reporters() {
     let settings = Settings {
         queued_reports_max: 2,
         ..Default::default()
@@ -191,7 +191,7 @@ async fn reporters_wait_while_too_much_is_queued() {
         world.store.release();
     });
     late.unwrap();
-    written().await;
+    wait_for_flush().await;
     for (id, state) in [
         ("t1", TaskState::Running),
         ("t2", TaskState::Running),
@@ -204,7 +204,7 @@ async fn reporters_wait_while_too_much_is_queued() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reports_survive_a_write_that_was_refused() {
+async fn failed_write_is_retried() {
     let world = World::leading(Settings::default(), NODES).await;
     world.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = world.register("n1").await;
@@ -217,7 +217,7 @@ async fn reports_survive_a_write_that_was_refused() {
             .report("n1", &session_id, vec![update("t1", TaskState::Running)])
             .await
             .unwrap();
-        written().await;
+        wait_for_flush().await;
         world
             .report("n1", &session_id, vec![update("t1", TaskState::Starting)])
             .await
@@ -230,7 +230,7 @@ async fn reports_survive_a_write_that_was_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_has_no_room_for_its_status_harms_no_other() {
+async fn oversized_task_does_not_block_others() {
     let world = World::leading(Settings::default(), NODES).await;
     let mut large = task("large", "n1", TaskState::Assigned);
     large.annotations.get_or_insert_default().name = "x".repeat(1_400_000);
@@ -247,7 +247,7 @@ async fn a_task_that_has_no_room_for_its_status_harms_no_other() {
         update("t2", TaskState::Running),
     ];
     world.report("n1", &session_id, updates).await.unwrap();
-    written().await;
+    wait_for_flush().await;
     assert_eq!(world.task_state("t1"), TaskState::Running);
     assert_eq!(world.task_state("t2"), TaskState::Running);
     assert_eq!(world.task_state("large"), TaskState::Assigned);

@@ -1,4 +1,4 @@
-//! The dispatcher behind a real HTTP/2 connection: codes, the end of streams, and large messages.
+//! Tests over a real HTTP/2 connection: status codes, stream errors and large messages.
 
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -8,7 +8,7 @@ use crate::api::types::Annotations;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::dispatcher_server::DispatcherServer;
 
-/// A client of the dispatcher over an in-memory connection, known as node `n1`.
+/// Connects as node `n1` over an in-memory transport.
 async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
     let (client, server) = tokio::io::duplex(1 << 16);
     let identify = |mut request: Request<()>| {
@@ -36,7 +36,7 @@ async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
 }
 
 #[tokio::test]
-async fn a_session_over_the_wire_ends_with_its_reason() {
+async fn session_stream_ends_with_status() {
     let mut world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let mut client = connect(world.dispatcher.clone()).await;
     let request = SessionRequest::default();
@@ -45,7 +45,7 @@ async fn a_session_over_the_wire_ends_with_its_reason() {
     assert_eq!(first.managers.len(), 1);
 
     let wrong = HeartbeatRequest::default();
-    refused(
+    assert_status(
         client.heartbeat(wrong).await,
         Code::InvalidArgument,
         "session invalid",
@@ -57,12 +57,12 @@ async fn a_session_over_the_wire_ends_with_its_reason() {
 
     world.step_down().await;
     session.message().await.unwrap().unwrap();
-    refused(
+    assert_status(
         session.message().await,
         Code::Aborted,
         "node must disconnect",
     );
-    refused(
+    assert_status(
         client.heartbeat(right).await,
         Code::Aborted,
         "dispatcher is stopped",
@@ -70,7 +70,7 @@ async fn a_session_over_the_wire_ends_with_its_reason() {
 }
 
 #[tokio::test]
-async fn a_complete_set_may_be_larger_than_the_usual_limit() {
+async fn complete_set_can_exceed_default_message_limit() {
     let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     for number in 0..6 {
         let mut large = task(&format!("t{number}"), "n1", TaskState::Running);

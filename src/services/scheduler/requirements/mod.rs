@@ -1,8 +1,7 @@
-//! What a task asks of a node, and why a node cannot take it.
+//! Task requirements and the node filters that check them.
 //!
-//! A task's requirements are compiled once for all tasks that ask the same; then node after node is asked by
-//! the filters, in a fixed order, and the first one that says no is blamed. The order
-//! is part of the texts that people read. Filters never change anything.
+//! Filters are pure and run in a fixed order. A rejection is attributed to the first one that
+//! fails, so the order is visible in task statuses.
 
 pub mod rejection;
 #[cfg(test)]
@@ -10,7 +9,7 @@ mod tests;
 
 use std::fmt;
 
-use super::nodes::Account;
+use super::nodes::NodeInfo;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
 use crate::api::types::generic_resource::Resource;
@@ -24,18 +23,18 @@ use crate::api::types::{
     node_status,
 };
 
-/// Kind of plugin by which a node tells which executor it has.
+/// The plugin type through which a node advertises its executor.
 const EXECUTOR_PLUGIN: &str = "Executor";
 
-/// The executor that runs tasks as plain processes, and the only image it takes.
+/// The name of the process executor and the only image that it accepts.
 const PROCESS_EXECUTOR: &str = "process";
 const PROCESS_IMAGE: &str = "host";
 
-/// Levels of the preference tree. Nobody has so many levels of failure domains; a spec may have any number
-/// of preferences, and every level costs memory for every node.
+/// Maximum depth of the preference tree. A spec may list any number of preferences, and each level
+/// costs memory per node.
 const SPREAD_LEVELS_MAX: usize = 16;
 
-/// The filters in the order in which they are asked. Volumes would come last.
+/// The node filters, in evaluation order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Filter {
@@ -61,7 +60,7 @@ impl Filter {
         Filter::MaxReplicas,
     ];
 
-    /// What programs know it by.
+    /// Returns the filter's name in machine-readable output.
     pub fn name(self) -> &'static str {
         match self {
             Filter::Ready => "ready",
@@ -75,7 +74,7 @@ impl Filter {
         }
     }
 
-    /// What is told of `count` nodes that fail here. The texts are part of the interface.
+    /// Describes `count` rejections. Clients depend on these texts.
     fn explain(self, count: u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let before = match self {
             Filter::Ready if count == 1 => {
@@ -95,8 +94,8 @@ impl Filter {
     }
 }
 
-/// How many nodes fail at which filter. `Display` gives the explanation: most frequent reason first, equal
-/// ones in the order of the filters; empty if there are none.
+/// The number of nodes that each filter rejected. `Display` lists them by descending count, with
+/// ties in filter order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterCounts([u32; Filter::ALL.len()]);
 
@@ -112,9 +111,9 @@ impl FilterCounts {
 
 impl From<Filter> for FilterCounts {
     fn from(filter: Filter) -> FilterCounts {
-        let mut blame = FilterCounts::default();
-        blame.add(filter);
-        blame
+        let mut filter_counts = FilterCounts::default();
+        filter_counts.add(filter);
+        filter_counts
     }
 }
 
@@ -139,7 +138,7 @@ pub type HostPort = (i32, u32);
 /// A plugin that a task needs: type and name.
 type Plugin = (&'static str, String);
 
-/// Everything that filters and ranking read of a task. Tasks of one service and version that have equal
+/// The task properties that filtering and ranking use. Tasks of one service version with equal
 /// requirements are interchangeable.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Requirements {
@@ -149,13 +148,13 @@ pub struct Requirements {
     pub host_ports: Vec<HostPort>,
     /// Labels to spread over, outermost first.
     pub spread: Vec<SpreadLabel>,
-    /// The task's image is the one that process executors take.
+    /// Whether the task needs the process executor.
     is_process: bool,
     plugins: Vec<Plugin>,
     constraints: Vec<Constraint>,
-    /// In normalised form.
+    /// Normalized platforms.
     platforms: Vec<Platform>,
-    /// 0: any number.
+    /// 0 means unlimited.
     max_replicas: u64,
 }
 
@@ -167,8 +166,8 @@ pub enum SpreadLabel {
 }
 
 impl Requirements {
-    /// What a task asks for. Constraints that do not parse were refused when the service was created;
-    /// should some come through, they are ignored as a whole.
+    /// Extracts a task's requirements. Constraints are validated on service creation; if one is
+    /// invalid anyway, all are ignored.
     pub fn of(task: &Task) -> Requirements {
         let default = TaskSpec::default();
         let spec = task.spec.as_ref().unwrap_or(&default);
@@ -188,17 +187,17 @@ impl Requirements {
             is_process: is_process(spec),
             plugins: plugins(task, spec, container),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
-            platforms: placement.platforms.iter().map(normalised).collect(),
+            platforms: placement.platforms.iter().map(normalized).collect(),
             max_replicas: placement.max_replicas,
         }
     }
 
-    /// The first filter that keeps the task off a node on which `of_service` tasks of its service are
-    /// active; `None` if the node can take it.
-    pub fn refused_by(&self, node: &Node, account: &Account, of_service: u32) -> Option<Filter> {
+    /// Returns the first filter that rejects the node, which runs `of_service` active tasks of the
+    /// service.
+    pub fn rejected_by(&self, node: &Node, info: &NodeInfo, of_service: u32) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| !match filter {
-            Filter::Resource => self.has_resources(account),
-            Filter::HostPort => self.has_host_ports(account),
+            Filter::Resource => self.has_resources(info),
+            Filter::HostPort => self.has_host_ports(info),
             Filter::MaxReplicas => {
                 self.max_replicas == 0 || u64::from(of_service) < self.max_replicas
             }
@@ -206,8 +205,8 @@ impl Requirements {
         })
     }
 
-    /// The first of those filters that look at the node alone, not at what it has left.
-    pub fn refused_by_node(&self, node: &Node) -> Option<Filter> {
+    /// Returns the first rejecting filter among those that do not depend on the node's load.
+    pub fn rejected_by_node(&self, node: &Node) -> Option<Filter> {
         Filter::ALL
             .into_iter()
             .find(|filter| !self.passes_fixed(*filter, node))
@@ -224,19 +223,19 @@ impl Requirements {
         }
     }
 
-    fn has_resources(&self, account: &Account) -> bool {
+    fn has_resources(&self, info: &NodeInfo) -> bool {
         if self.nano_cpus == 0 && self.memory_bytes == 0 && self.generic.is_empty() {
             return true;
         }
-        i128::from(self.nano_cpus) <= account.nano_cpus_left()
-            && i128::from(self.memory_bytes) <= account.memory_bytes_left()
+        i128::from(self.nano_cpus) <= info.nano_cpus_left()
+            && i128::from(self.memory_bytes) <= info.memory_bytes_left()
             && self.generic.iter().all(|reservation| {
-                generic::has_enough(account.generic_left(), reservation).unwrap_or(false)
+                generic::has_enough(info.generic_left(), reservation).unwrap_or(false)
             })
     }
 
-    fn has_host_ports(&self, account: &Account) -> bool {
-        !self.host_ports.iter().any(|port| account.uses_port(*port))
+    fn has_host_ports(&self, info: &NodeInfo) -> bool {
+        !self.host_ports.iter().any(|port| info.uses_port(*port))
     }
 
     fn has_platform(&self, node: &Node) -> bool {
@@ -244,16 +243,16 @@ impl Requirements {
         let Some(actual) = description.and_then(|node| node.platform.as_ref()) else {
             return false;
         };
-        let actual = normalised(actual);
-        let fits = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
-        self.platforms.iter().any(|wanted| {
-            fits(&wanted.architecture, &actual.architecture) && fits(&wanted.os, &actual.os)
+        let actual = normalized(actual);
+        let fits = |required: &str, actual: &str| required.is_empty() || required == actual;
+        self.platforms.iter().any(|required| {
+            fits(&required.architecture, &actual.architecture) && fits(&required.os, &actual.os)
         })
     }
 }
 
 impl SpreadLabel {
-    /// The label's value on a node; a missing one is as good as an empty one.
+    /// Returns the label's value on a node, or the empty string if it is missing.
     pub fn value<'a>(&self, node: &'a Node) -> &'a str {
         match self {
             SpreadLabel::Node(key) => {
@@ -284,29 +283,29 @@ fn is_ready(node: &Node) -> bool {
     state == Some(node_status::State::Ready as i32) && availability == Availability::Active as i32
 }
 
-/// Whether a task of this spec is for executors that run plain processes.
+/// Returns whether the spec needs the process executor.
 pub fn is_process(spec: &TaskSpec) -> bool {
     matches!(&spec.runtime, Some(Runtime::Container(container)) if container.image == PROCESS_IMAGE)
 }
 
-/// Whether the node's executor takes such tasks: a node that announces an executor takes only what is that
-/// executor's (a node with `none` takes nothing), every other node takes container images.
+/// Returns whether the node can run this kind of task. A node that advertises no executor runs
+/// containers, `process` runs host processes, and `none` runs nothing.
 pub fn has_executor(node: &Node, is_process: bool) -> bool {
     let engine = node
         .description
         .as_ref()
         .and_then(|node| node.engine.as_ref());
-    let announced = engine.and_then(|engine| {
+    let advertised = engine.and_then(|engine| {
         let mut plugins = engine.plugins.iter();
         plugins.find(|plugin| plugin.r#type == EXECUTOR_PLUGIN)
     });
-    match announced {
+    match advertised {
         Some(plugin) => is_process && plugin.name == PROCESS_EXECUTOR,
         None => !is_process,
     }
 }
 
-/// What a task wants kept for it.
+/// Returns the task's resource reservations.
 pub fn reservations(task: &Task) -> Option<&Resources> {
     task.spec
         .as_ref()?
@@ -316,7 +315,7 @@ pub fn reservations(task: &Task) -> Option<&Resources> {
         .as_ref()
 }
 
-/// Reservations with one entry per kind, so that each can be checked on its own.
+/// Merges reservations of the same kind, so that each can be checked independently.
 fn summed(reservations: &[GenericResource]) -> Vec<GenericResource> {
     let mut sums: Vec<GenericResource> = Vec::new();
     for entry in reservations {
@@ -334,7 +333,7 @@ fn summed(reservations: &[GenericResource]) -> Vec<GenericResource> {
     sums
 }
 
-/// Ports that the task wants on the node itself. Those that the node chooses are left out.
+/// Returns the task's fixed host-mode ports, excluding those that the node chooses.
 pub fn host_ports(task: &Task) -> Vec<HostPort> {
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports
@@ -343,8 +342,7 @@ pub fn host_ports(task: &Task) -> Vec<HostPort> {
         .collect()
 }
 
-/// The labels of all preferences that can be understood; others are ignored, and so are repetitions, which
-/// split nothing further.
+/// Returns the spread labels, skipping duplicates and unsupported preferences.
 fn spread(placement: &Placement) -> Vec<SpreadLabel> {
     let mut labels = Vec::new();
     for preference in &placement.preferences {
@@ -365,13 +363,13 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
     labels
 }
 
-/// What follows a prefix that is compared without regard to case; `None` if nothing follows.
+/// Strips a case-insensitive prefix. Returns `None` if nothing follows it.
 fn after_prefix(text: &str, prefix: &str) -> Option<String> {
     let (head, tail) = text.split_at_checked(prefix.len())?;
     (head.eq_ignore_ascii_case(prefix) && !tail.is_empty()).then(|| tail.to_owned())
 }
 
-/// Plugins that have to be on the node: for volumes with a driver, for networks, for the log driver.
+/// Returns the volume, network and log plugins that a task needs.
 fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
     for mount in container.iter().flat_map(|container| &container.mounts) {
@@ -400,8 +398,8 @@ fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> V
     needed
 }
 
-/// Whether a node has a plugin. Nodes that describe no engine, and for log drivers nodes that list none at
-/// all, are given the benefit of the doubt.
+/// Returns whether a node has a plugin. A node without an engine description passes, as does one
+/// that lists no log plugins when a log driver is needed.
 fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
     let Some(engine) = node
         .description
@@ -423,8 +421,8 @@ fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
     })
 }
 
-/// A platform with one spelling per architecture.
-fn normalised(platform: &Platform) -> Platform {
+/// Normalizes architecture aliases.
+fn normalized(platform: &Platform) -> Platform {
     let architecture = match platform.architecture.as_str() {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -1,17 +1,15 @@
-//! What exactly keeps a task off a node, once a filter has said no.
-//!
-//! Never decides anything: the filters do. It only looks closer at what the one that refused has looked at.
+//! Detailed reasons for a filter's rejection, used only for explanations.
 
 use super::{
     Availability, Filter, HostPort, Plugin, Requirements, generic, has_plugin, node_status,
 };
 use crate::api::types::{Node, Platform};
-use crate::services::scheduler::nodes::Account;
+use crate::services::scheduler::nodes::NodeInfo;
 
-/// Something that is counted.
+/// A countable resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// In billionths of a processor.
+    /// In nano-CPUs.
     Cpu,
     /// In bytes.
     Memory,
@@ -19,7 +17,7 @@ pub enum Resource {
     Generic(String),
 }
 
-/// Too little of something.
+/// A resource that a node has too little of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortage {
     pub resource: Resource,
@@ -28,7 +26,7 @@ pub struct Shortage {
     pub free: i128,
 }
 
-/// Why a node does not take a task. Nodes with equal reasons can be told together.
+/// The reason a node was rejected. Nodes with equal reasons are reported together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     Down,
@@ -36,32 +34,32 @@ pub enum Reason {
     Unheard,
     Drained,
     Paused,
-    /// It runs only what is not for its executor; `true`: the task is one for processes.
+    /// The node has the wrong executor. True if the task needs the process executor.
     Executor(bool),
-    /// Too little of each of these.
+    /// These resources are insufficient.
     Resources(Vec<Resource>),
     Plugin(Plugin),
     /// Position of the first constraint that the node does not satisfy, in the task's list.
     Constraint(usize),
-    /// What the node is: operating system, architecture.
+    /// The node's operating system and architecture.
     Platform(String, String),
     HostPort(HostPort),
     MaxReplicas(u64),
 }
 
 impl Requirements {
-    /// Why a filter that has refused a node did so, and by how much the node misses it.
-    pub fn refusal(
+    /// Explains why `filter` rejected the node, with the amounts of any shortages.
+    pub fn rejection_reason(
         &self,
         filter: Filter,
         node: &Node,
-        account: &Account,
+        info: &NodeInfo,
     ) -> (Reason, Vec<Shortage>) {
         let reason = match filter {
-            Filter::Ready => why_not_ready(node),
+            Filter::Ready => unready_reason(node),
             Filter::Executor => Reason::Executor(self.is_process),
             Filter::Resource => {
-                let shortages = self.shortages(account);
+                let shortages = self.shortages(info);
                 let kinds = shortages.iter().map(|shortage| shortage.resource.clone());
                 return (Reason::Resources(kinds.collect()), shortages);
             }
@@ -83,7 +81,7 @@ impl Requirements {
             }
             Filter::HostPort => {
                 let mut ports = self.host_ports.iter();
-                let used = ports.find(|port| account.uses_port(**port));
+                let used = ports.find(|port| info.uses_port(**port));
                 Reason::HostPort(used.copied().unwrap_or_default())
             }
             Filter::MaxReplicas => Reason::MaxReplicas(self.max_replicas),
@@ -91,14 +89,13 @@ impl Requirements {
         (reason, Vec::new())
     }
 
-    /// Everything that an account has too little of.
-    fn shortages(&self, account: &Account) -> Vec<Shortage> {
+    fn shortages(&self, info: &NodeInfo) -> Vec<Shortage> {
         let plain = [
-            (Resource::Cpu, self.nano_cpus, account.nano_cpus_left()),
+            (Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
             (
                 Resource::Memory,
                 self.memory_bytes,
-                account.memory_bytes_left(),
+                info.memory_bytes_left(),
             ),
         ];
         let plain = plain
@@ -109,7 +106,7 @@ impl Requirements {
                 free,
             })
             .filter(|amount| amount.needed > amount.free);
-        let left = account.generic_left();
+        let left = info.generic_left();
         let generic = self.generic.iter().filter_map(|reservation| {
             let kind = generic::kind(reservation);
             let needed = generic::amount(std::slice::from_ref(reservation), kind)?;
@@ -124,7 +121,7 @@ impl Requirements {
     }
 }
 
-fn why_not_ready(node: &Node) -> Reason {
+fn unready_reason(node: &Node) -> Reason {
     let state = node.status.as_ref().map(|status| status.state);
     if state == Some(node_status::State::Down as i32) {
         return Reason::Down;
@@ -133,8 +130,9 @@ fn why_not_ready(node: &Node) -> Reason {
         return Reason::Unheard;
     }
     let availability = node.spec.as_ref().map(|spec| spec.availability);
-    match availability == Some(Availability::Drain as i32) {
-        true => Reason::Drained,
-        false => Reason::Paused,
+    if availability == Some(Availability::Drain as i32) {
+        Reason::Drained
+    } else {
+        Reason::Paused
     }
 }

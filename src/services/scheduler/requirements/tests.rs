@@ -1,4 +1,4 @@
-//! Filters one by one, and the explanations.
+//! Tests of each filter and its explanation.
 
 use std::sync::Arc;
 
@@ -46,8 +46,8 @@ fn with_plugins(plugins: &[(&str, &str)]) -> Node {
     node
 }
 
-fn refused(task: &Task, node: &Node) -> Option<Filter> {
-    Requirements::of(task).refused_by_node(node)
+fn rejected(task: &Task, node: &Node) -> Option<Filter> {
+    Requirements::of(task).rejected_by_node(node)
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn platforms() {
         (Task::default(), objects::node("n"), None),
     ];
     for (number, (task, node, expected)) in cases.iter().enumerate() {
-        assert_eq!(refused(task, node), *expected, "case {number}");
+        assert_eq!(rejected(task, node), *expected, "case {number}");
     }
 }
 
@@ -101,16 +101,22 @@ fn executors() {
     };
     let processes = with_plugins(&[("Executor", "process")]);
     let containers = with_plugins(&[("Volume", "local")]);
-    assert_eq!(refused(&image("host"), &processes), None);
+    assert_eq!(rejected(&image("host"), &processes), None);
     assert_eq!(
-        refused(&image("host:latest"), &processes),
+        rejected(&image("host:latest"), &processes),
         Some(Filter::Executor)
     );
-    assert_eq!(refused(&image("nginx"), &processes), Some(Filter::Executor));
-    assert_eq!(refused(&image("nginx"), &containers), None);
-    assert_eq!(refused(&image("host"), &containers), Some(Filter::Executor));
     assert_eq!(
-        refused(&Task::default(), &processes),
+        rejected(&image("nginx"), &processes),
+        Some(Filter::Executor)
+    );
+    assert_eq!(rejected(&image("nginx"), &containers), None);
+    assert_eq!(
+        rejected(&image("host"), &containers),
+        Some(Filter::Executor)
+    );
+    assert_eq!(
+        rejected(&Task::default(), &processes),
         Some(Filter::Executor)
     );
 }
@@ -158,13 +164,13 @@ fn plugins_of_every_kind() {
         (log("syslog"), [None, missing, None]),
     ];
     for (number, (task, expected)) in cases.iter().enumerate() {
-        let found = [0, 1, 2].map(|node| refused(task, &nodes[node]));
+        let found = [0, 1, 2].map(|node| rejected(task, &nodes[node]));
         assert_eq!(found, *expected, "case {number}");
     }
     let mut undescribed = objects::node("n");
     undescribed.description = None;
     assert_eq!(
-        refused(&volume(mount::Type::Volume, "vol"), &undescribed),
+        rejected(&volume(mount::Type::Volume, "vol"), &undescribed),
         None
     );
 }
@@ -187,30 +193,36 @@ fn host_ports_and_replicas_per_node() {
     let holder = task(vec![port(0, PublishMode::Host, 58)]);
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
-    let hold = crate::services::scheduler::nodes::Hold::of("web".into(), &holder);
+    let hold = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &holder);
     nodes.add(index, &"holder".into(), &hold, &[]);
-    let asked = |task: &Task, of_service: u32| {
-        let (node, account) = nodes.known(index).expect("the node");
-        Requirements::of(task).refused_by(node, account, of_service)
+    let evaluate = |task: &Task, of_service: u32| {
+        let (node, info) = nodes.known(index).expect("the node");
+        Requirements::of(task).rejected_by(node, info, of_service)
     };
-    assert_eq!(asked(&holder, 0), Some(Filter::HostPort));
-    assert_eq!(asked(&task(vec![port(1, PublishMode::Host, 58)]), 0), None);
+    assert_eq!(evaluate(&holder, 0), Some(Filter::HostPort));
     assert_eq!(
-        asked(&task(vec![port(0, PublishMode::Ingress, 58)]), 0),
+        evaluate(&task(vec![port(1, PublishMode::Host, 58)]), 0),
         None
     );
-    assert_eq!(asked(&task(vec![port(0, PublishMode::Host, 0)]), 0), None);
+    assert_eq!(
+        evaluate(&task(vec![port(0, PublishMode::Ingress, 58)]), 0),
+        None
+    );
+    assert_eq!(
+        evaluate(&task(vec![port(0, PublishMode::Host, 0)]), 0),
+        None
+    );
 
     let limited = with_placement(Placement {
         max_replicas: 2,
         ..Placement::default()
     });
-    assert_eq!(asked(&limited, 1), None);
-    assert_eq!(asked(&limited, 2), Some(Filter::MaxReplicas));
+    assert_eq!(evaluate(&limited, 1), None);
+    assert_eq!(evaluate(&limited, 2), Some(Filter::MaxReplicas));
 }
 
 #[test]
-fn constraints_that_do_not_parse_are_ignored_as_a_whole() {
+fn invalid_constraint_disables_all_constraints() {
     let with = |constraints: &[&str]| {
         with_placement(Placement {
             constraints: constraints.iter().map(|text| (*text).to_owned()).collect(),
@@ -218,12 +230,12 @@ fn constraints_that_do_not_parse_are_ignored_as_a_whole() {
         })
     };
     let node = objects::node("n");
-    assert_eq!(refused(&with(&["node.id == n"]), &node), None);
+    assert_eq!(rejected(&with(&["node.id == n"]), &node), None);
     assert_eq!(
-        refused(&with(&["node.id != n"]), &node),
+        rejected(&with(&["node.id != n"]), &node),
         Some(Filter::Constraint)
     );
-    assert_eq!(refused(&with(&["node.id != n", "nonsense"]), &node), None);
+    assert_eq!(rejected(&with(&["node.id != n", "nonsense"]), &node), None);
 }
 
 #[test]
@@ -267,9 +279,9 @@ fn spread_labels() {
 #[test]
 fn explanations() {
     let text = |filters: &[Filter]| {
-        let mut blame = FilterCounts::default();
-        filters.iter().for_each(|filter| blame.add(*filter));
-        blame.to_string()
+        let mut filter_counts = FilterCounts::default();
+        filters.iter().for_each(|filter| filter_counts.add(*filter));
+        filter_counts.to_string()
     };
     use Filter::*;
     assert_eq!(text(&[]), "");
@@ -291,8 +303,8 @@ fn explanations() {
         text(&[Executor, Executor]),
         "needs another executor on 2 nodes"
     );
-    let mut blame = FilterCounts::from(Ready);
-    blame.remove(Ready);
-    blame.remove(Ready);
-    assert_eq!(blame, FilterCounts::default());
+    let mut filter_counts = FilterCounts::from(Ready);
+    filter_counts.remove(Ready);
+    filter_counts.remove(Ready);
+    assert_eq!(filter_counts, FilterCounts::default());
 }

@@ -1,4 +1,4 @@
-//! Decisions that meet a store which has moved on.
+//! Commits that race with other changes to the store.
 
 use std::sync::Arc;
 
@@ -39,8 +39,8 @@ async fn decide(store: &TestStore, state: &mut State) -> Vec<(Arc<str>, Written)
 
 fn settle(state: &mut State, written: Vec<(Arc<str>, Written)>) {
     for (id, written) in written {
-        if let Written::Refused(task) = written {
-            state.refuse(&id, task.as_deref(), Instant::now());
+        if let Written::Rejected(task) = written {
+            state.reject(&id, task.as_deref(), Instant::now());
         }
     }
 }
@@ -52,7 +52,7 @@ fn stored(store: &TestStore, id: &str) -> Arc<Task> {
         .expect("task")
 }
 
-/// One node and one task that waits, in the store and in the scheduler's knowledge.
+/// Creates one node and one pending task, in both the store and the model.
 async fn one_of_each() -> (TestStore, State) {
     let store = TestStore::new();
     write(&store, node("n1", 4, &[])).await;
@@ -63,7 +63,7 @@ async fn one_of_each() -> (TestStore, State) {
 }
 
 #[tokio::test]
-async fn a_task_that_changed_in_between_is_assigned_once() {
+async fn concurrently_changed_task_is_assigned_once() {
     let (store, mut state) = one_of_each().await;
     let mut events = store.watch(&[Interest::Table(Table::Task)]);
     let mut changed = Task::clone(&stored(&store, "t"));
@@ -87,14 +87,14 @@ async fn a_task_that_changed_in_between_is_assigned_once() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_drained_in_between_gets_nothing() {
+async fn decision_for_drained_node_is_rejected() {
     let (store, mut state) = one_of_each().await;
     let mut drained = node("n1", 4, &[]);
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
     write(&store, drained.clone()).await;
 
     let written = decide(&store, &mut state).await;
-    assert!(matches!(written[0].1, Written::Refused(Some(_))));
+    assert!(matches!(written[0].1, Written::Rejected(Some(_))));
     settle(&mut state, written);
     assert_eq!(observed(&stored(&store, "t")), PENDING);
     assert!(
@@ -102,7 +102,7 @@ async fn a_node_that_was_drained_in_between_gets_nothing() {
         "it is tried again without another event"
     );
 
-    // Once the news is heard, it waits with a reason; when the node is back, it is placed.
+    // After the drain is observed the task is explained, and it is placed when the node returns.
     state.observe_node(&Arc::new(drained), false);
     let written = decide(&store, &mut state).await;
     settle(&mut state, written);
@@ -116,7 +116,7 @@ async fn a_node_that_was_drained_in_between_gets_nothing() {
 }
 
 #[tokio::test]
-async fn withdrawn_and_deleted_tasks_give_back_what_they_held() {
+async fn rejected_decisions_release_resources() {
     let (store, mut state) = one_of_each().await;
     write(&store, task("u", "web", 1, &[])).await;
     state.observe_task(&task("u", "web", 1, &[]), Instant::now());
@@ -130,7 +130,7 @@ async fn withdrawn_and_deleted_tasks_give_back_what_they_held() {
     assert!(
         written
             .iter()
-            .all(|(_, written)| matches!(written, Written::Refused(_)))
+            .all(|(_, written)| matches!(written, Written::Rejected(_)))
     );
     settle(&mut state, written);
     let empty = super::state(vec![node("n1", 4, &[])], Vec::new());
@@ -140,18 +140,18 @@ async fn withdrawn_and_deleted_tasks_give_back_what_they_held() {
 }
 
 #[tokio::test]
-async fn the_same_reason_is_written_once() {
+async fn same_reason_is_written_once() {
     let store = TestStore::new();
     write(&store, objects::service("web")).await;
     write(&store, task("t", "web", 1, &[])).await;
     let mut first = state(Vec::new(), vec![task("t", "web", 1, &[])]);
     decide(&store, &mut first).await;
-    let told = stored(&store, "t");
-    assert_eq!(told.status.as_ref().unwrap().err, "no suitable node");
-    // A new leader does not know that it was told already, and comes to the same conclusion.
-    let mut second = state(Vec::new(), vec![Task::clone(&told)]);
+    let explained = stored(&store, "t");
+    assert_eq!(explained.status.as_ref().unwrap().err, "no suitable node");
+    // A new leader derives the same reason and does not rewrite it.
+    let mut second = state(Vec::new(), vec![Task::clone(&explained)]);
     decide(&store, &mut second).await;
-    assert_eq!(stored(&store, "t").version(), told.version());
+    assert_eq!(stored(&store, "t").version(), explained.version());
     assert!(
         store
             .view(|view| view.get::<Node>("n1"))
@@ -160,19 +160,19 @@ async fn the_same_reason_is_written_once() {
     );
 }
 
-/// Leadership may come back before the scheduler of the term before has loaded what it no longer needs.
+/// A new term can start before the previous term's load has finished.
 #[tokio::test]
-async fn a_scheduler_whose_term_has_ended_takes_nothing_from_its_successor() {
+async fn old_term_does_not_affect_successor() {
     let (store, _) = one_of_each().await;
-    let knowledge = SchedulerView::default();
-    let mut old = Scheduling::sharing(knowledge.clone());
-    let mut new = Scheduling::sharing(knowledge.clone());
+    let shared = SchedulerView::default();
+    let mut old = Scheduling::sharing(shared.clone());
+    let mut new = Scheduling::sharing(shared.clone());
     for scheduling in [&mut new, &mut old] {
         let loaded = store.view(|view| scheduling.load(view, Now::system()));
         loaded.expect("load");
     }
     drop(old);
-    assert!(!knowledge.counts().is_empty());
+    assert!(!shared.counts().is_empty());
     let pass = new.plan(Now::system()).expect("a task waits");
     assert_eq!(pass.decisions.len(), 1);
 }

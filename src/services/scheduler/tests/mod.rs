@@ -1,4 +1,4 @@
-//! The scheduler without a store: what is known goes in, decisions come out.
+//! Tests of the scheduler's model and passes.
 
 mod commits;
 mod outcomes;
@@ -23,7 +23,7 @@ use crate::services::testutil::objects;
 
 const CPU: i64 = 1_000_000_000;
 
-/// A node that is ready, with processors and labels.
+/// Returns a ready node with CPUs and labels.
 fn node(id: &str, cpus: i64, labels: &[(&str, &str)]) -> Node {
     let mut node = objects::node(id);
     let description = node.description.get_or_insert_default();
@@ -41,7 +41,7 @@ fn node(id: &str, cpus: i64, labels: &[(&str, &str)]) -> Node {
     node
 }
 
-/// A task that waits, reserving processors.
+/// Returns a pending task that reserves CPUs.
 fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
     let preferences = spread.iter().map(|label| PlacementPreference {
         preference: Some(Preference::Spread(SpreadOver {
@@ -75,14 +75,12 @@ fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
     }
 }
 
-/// The same task, running on a node.
 fn running(mut task: Task, node_id: &str) -> Task {
     task.node_id = node_id.to_owned();
     task.status.get_or_insert_default().state = RUNNING;
     task
 }
 
-/// A state that knows these nodes and tasks.
 fn state(nodes: Vec<Node>, tasks: Vec<Task>) -> State {
     let mut state = State::default();
     let now = Instant::now();
@@ -96,8 +94,8 @@ fn state(nodes: Vec<Node>, tasks: Vec<Task>) -> State {
     state
 }
 
-/// Task and node of every placement, in order; the reasons of those that wait.
-fn told(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String, String>) {
+/// Splits decisions into (task, node) placements and pending reasons by task.
+fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String, String>) {
     let mut placed = Vec::new();
     let mut reasons = BTreeMap::new();
     for decision in decisions {
@@ -115,7 +113,7 @@ fn told(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String, Stri
     (placed, reasons)
 }
 
-/// How many of the placements went to each node.
+/// Counts the placements per node.
 fn per_node(placed: &[(String, String)]) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for (_, node_id) in placed {

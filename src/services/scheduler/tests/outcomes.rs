@@ -1,4 +1,4 @@
-//! What a pass decides in particular situations.
+//! The decisions of a pass in specific scenarios.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{node, per_node, running, state, task, told};
+use super::{node, per_node, running, state, summarize, task};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
 use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
@@ -15,10 +15,9 @@ use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 
 fn reasons(state: &mut State, now: Instant) -> BTreeMap<String, String> {
-    told(&state.pass(now).0).1
+    summarize(&state.pass(now).0).1
 }
 
-// The outcomes pinned in spec 07 section 9.4.
 #[test]
 fn two_services_share_five_nodes() {
     for version in [Some(Version { index: 1 }), None] {
@@ -39,7 +38,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
             };
             state.observe_task(&waiting, now);
         }
-        told(&state.pass(now).0).0
+        summarize(&state.pass(now).0).0
     };
     let counts = |placed: &[(String, String)]| -> Vec<(String, usize)> {
         per_node(placed).into_iter().collect()
@@ -73,16 +72,16 @@ fn share_five_nodes(spec_version: Option<Version>) {
 }
 
 #[test]
-fn a_task_that_has_lost_its_node_is_placed_again() {
+fn unassigned_task_is_placed_again() {
     let now = Instant::now();
     let waiting = || task("t", "web", 1, &[]);
     let mut state = state(vec![node("n1", 1, &[])], vec![waiting()]);
     let on_node = [("t".to_owned(), "n1".to_owned())];
-    assert_eq!(told(&state.pass(now).0).0, on_node);
+    assert_eq!(summarize(&state.pass(now).0).0, on_node);
     state.observe_task(&running(waiting(), "n1"), now);
     assert!(state.observe_task(&waiting(), now));
-    // There is room for one task only.
-    assert_eq!(told(&state.pass(now).0).0, on_node);
+    // The node fits only one task.
+    assert_eq!(summarize(&state.pass(now).0).0, on_node);
 }
 
 #[test]
@@ -101,25 +100,25 @@ fn reasons_are_counted_and_ordered() {
         "no suitable node (2 nodes not available for new tasks; insufficient resources on 1 node)";
     assert_eq!(reasons(&mut state, now)["t"], text);
 
-    // A change of one node changes its reason alone; newcomers are told at once, the others later.
+    // New tasks get the changed reason immediately, and existing ones after a delay.
     let mut drained = small;
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
     state.observe_node(&Arc::new(drained), false);
     state.observe_task(&task("u", "web", 2, &[]), now);
     let all = "no suitable node (3 nodes not available for new tasks)";
     let (decisions, more_at) = state.pass(now);
-    let told_now = told(&decisions).1;
-    assert_eq!(told_now.keys().collect::<Vec<_>>(), ["u"]);
-    assert_eq!(told_now["u"], all);
-    let later = more_at.expect("the others are told later");
+    let immediate = summarize(&decisions).1;
+    assert_eq!(immediate.keys().collect::<Vec<_>>(), ["u"]);
+    assert_eq!(immediate["u"], all);
+    let later = more_at.expect("a delayed rewrite");
     assert!(later > now && later < now + Duration::from_secs(2));
-    let told_later = reasons(&mut state, later);
-    assert_eq!(told_later["t"], all);
+    let delayed = reasons(&mut state, later);
+    assert_eq!(delayed["t"], all);
     assert!(reasons(&mut state, later + Duration::from_secs(9)).is_empty());
 }
 
 #[test]
-fn a_reason_that_held_for_a_moment_does_not_stay_with_newcomers() {
+fn transient_reason_is_corrected_on_new_tasks() {
     let now = Instant::now();
     let small = node("n1", 1, &[]);
     let mut state = state(vec![small.clone()], vec![task("t", "web", 2, &[])]);
@@ -131,7 +130,7 @@ fn a_reason_that_held_for_a_moment_does_not_stay_with_newcomers() {
     assert_ne!(reasons(&mut state, now)["u"], lasting);
     state.observe_node(&Arc::new(small), false);
     let (_, more_at) = state.pass(now);
-    let later = more_at.expect("it is told later");
+    let later = more_at.expect("a delayed rewrite");
     assert_eq!(reasons(&mut state, later)["u"], lasting);
 }
 
@@ -198,7 +197,7 @@ fn tasks_of_removed_services_leave_the_queue() {
 }
 
 #[test]
-fn a_withdrawn_task_of_an_old_revision_is_shut_down() {
+fn withdrawn_task_of_old_version_is_shut_down() {
     let now = Instant::now();
     let mut withdrawn = task("t", "web", 1, &[]);
     withdrawn.desired_state = SHUTDOWN;
@@ -213,29 +212,28 @@ fn a_withdrawn_task_of_an_old_revision_is_shut_down() {
     assert!(matches!(decisions[0].verdict, CommitOutcome::ShutDown));
 }
 
-/// Where so many tasks in a row go that all fail there; `version` tells the spec version of each.
+/// Places and fails `count` tasks in a row, and returns the numbers of their nodes.
 fn failing(
     state: &mut State,
     now: Instant,
     count: usize,
     version: impl Fn(usize) -> u64,
 ) -> String {
-    let mut went = String::new();
+    let mut sequence = String::new();
     for number in 0..count {
         let mut waiting = task(&format!("t{number}"), "web", 1, &[]);
         waiting.spec_version = Some(Version {
             index: version(number),
         });
         state.observe_task(&waiting, now);
-        let placed = told(&state.pass(now).0).0;
+        let placed = summarize(&state.pass(now).0).0;
         let node_id = placed[0].1.clone();
         fail(state, running(waiting, &node_id), now);
-        went += node_id.trim_start_matches('n');
+        sequence += node_id.trim_start_matches('n');
     }
-    went
+    sequence
 }
 
-/// A task is seen running, then failed.
 fn fail(state: &mut State, mut task: Task, now: Instant) {
     state.observe_task(&task, now);
     task.status.get_or_insert_default().state = FAILED;
@@ -248,16 +246,16 @@ fn two_nodes_one_in_use() -> State {
 }
 
 #[test]
-fn a_node_where_tasks_keep_failing_comes_last() {
+fn failing_node_ranks_last() {
     let now = Instant::now();
-    let went = failing(&mut two_nodes_one_in_use(), now, 8, |_| 1);
-    assert_eq!(went, "22222111");
-    // A new version of the service begins anew.
-    let went = failing(&mut two_nodes_one_in_use(), now, 15, |number| {
+    let sequence = failing(&mut two_nodes_one_in_use(), now, 8, |_| 1);
+    assert_eq!(sequence, "22222111");
+    // A new service version resets the count.
+    let sequence = failing(&mut two_nodes_one_in_use(), now, 15, |number| {
         if number < 6 { 1 } else { 2 }
     });
-    assert_eq!(went, "222221222221111");
-    // What was long ago does not count.
+    assert_eq!(sequence, "222221222221111");
+    // Old failures expire.
     let mut state = two_nodes_one_in_use();
     assert_eq!(failing(&mut state, now, 6, |_| 1), "222221");
     let later = now + Duration::from_secs(5 * 60);
@@ -265,7 +263,7 @@ fn a_node_where_tasks_keep_failing_comes_last() {
 }
 
 #[test]
-fn failures_of_preassigned_tasks_are_not_the_nodes() {
+fn preassigned_failures_do_not_count() {
     let now = Instant::now();
     let mut state = two_nodes_one_in_use();
     for number in 0..9 {
@@ -279,7 +277,7 @@ fn failures_of_preassigned_tasks_are_not_the_nodes() {
 }
 
 #[test]
-fn placing_asks_a_node_once_and_once_per_task() {
+fn evaluations_are_linear_in_nodes_and_tasks() {
     const NODES: usize = 1_000;
     const TASKS: usize = 10_000;
     let now = Instant::now();
@@ -290,13 +288,13 @@ fn placing_asks_a_node_once_and_once_per_task() {
         task.spec_version = None;
         state.observe_task(&task, now);
     }
-    assert_eq!(told(&state.pass(now).0).0.len(), TASKS);
-    let asked = state.nodes.asked();
-    assert!(asked <= (NODES + TASKS) as u64, "{asked}");
+    assert_eq!(summarize(&state.pass(now).0).0.len(), TASKS);
+    let evaluations = state.nodes.evaluations();
+    assert!(evaluations <= (NODES + TASKS) as u64, "{evaluations}");
 }
 
 #[test]
-fn what_waits_asks_only_nodes_that_have_changed() {
+fn blocked_group_reevaluates_only_changed_nodes() {
     const NODES: usize = 100;
     const UPDATES: usize = 10_000;
     let now = Instant::now();
@@ -306,7 +304,7 @@ fn what_waits_asks_only_nodes_that_have_changed() {
     let waiting = (0..1_000).map(|number| task(&format!("t{number:04}"), "web", 2, &[]));
     let mut state = state(nodes.clone(), waiting.collect());
     state.pass(now);
-    let before = state.nodes.asked();
+    let before = state.nodes.evaluations();
     assert_eq!(before, NODES as u64);
     for number in 0..UPDATES {
         let mut changed = nodes[number % NODES].clone();
@@ -314,12 +312,12 @@ fn what_waits_asks_only_nodes_that_have_changed() {
         state.observe_node(&Arc::new(changed), false);
         state.pass(now);
     }
-    let asked = state.nodes.asked() - before;
-    assert_eq!(asked, UPDATES as u64);
+    let evaluations = state.nodes.evaluations() - before;
+    assert_eq!(evaluations, UPDATES as u64);
 }
 
 #[test]
-fn an_account_forgets_a_task_completely() {
+fn terminated_task_releases_everything() {
     use crate::api::generic;
     use crate::api::types::port_config::PublishMode;
     use crate::api::types::{Endpoint, PortConfig};
@@ -348,7 +346,7 @@ fn an_account_forgets_a_task_completely() {
     let held = state.nodes.counts();
     assert!(held[0].contains("cpus=5000000000 memory=60 "), "{held:?}");
 
-    // Told to stop, it counts no longer as one that runs, and still holds everything.
+    // A stopping task is inactive but still holds its resources.
     holder.desired_state = SHUTDOWN;
     state.observe_task(&holder, now);
     let stopping = state.nodes.counts();
@@ -361,7 +359,7 @@ fn an_account_forgets_a_task_completely() {
 }
 
 #[test]
-fn named_resources_are_not_dealt_twice() {
+fn named_resources_are_assigned_once() {
     use crate::api::generic;
     let now = Instant::now();
     let mut gpus = node("n1", 8, &[]);
@@ -372,22 +370,25 @@ fn named_resources_are_not_dealt_twice() {
         .as_mut()
         .unwrap()
         .generic = generic::parse("gpu=a,gpu=b").unwrap();
-    let wanting = |id: &str, amount| {
+    let requesting = |id: &str, amount| {
         let mut task = task(id, "web", 1, &[]);
         let resources = task.spec.as_mut().unwrap().resources.as_mut().unwrap();
         resources.reservations.as_mut().unwrap().generic = vec![generic::discrete("gpu", amount)];
         task
     };
-    let mut holder = running(wanting("holder", 1), "n1");
+    let mut holder = running(requesting("holder", 1), "n1");
     holder.assigned_generic_resources = vec![generic::named("gpu", "b")];
-    let mut state = state(vec![gpus], vec![holder, wanting("t", 1), wanting("u", 1)]);
+    let mut state = state(
+        vec![gpus],
+        vec![holder, requesting("t", 1), requesting("u", 1)],
+    );
     let (decisions, _) = state.pass(now);
     let CommitOutcome::Assign(placement) = &decisions[0].verdict else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "a")]);
     let text = "no suitable node (insufficient resources on 1 node)";
-    assert_eq!(told(&decisions).1["u"], text);
+    assert_eq!(summarize(&decisions).1["u"], text);
     state.forget("holder");
     let (decisions, _) = state.pass(now);
     let CommitOutcome::Assign(placement) = &decisions[0].verdict else {

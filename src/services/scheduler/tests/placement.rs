@@ -1,10 +1,10 @@
-//! Placement against the rule itself, applied by looking at everything every time.
+//! Placement compared with a brute-force model.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{CPU, node, per_node, running, state, task, told};
+use super::{CPU, node, per_node, running, state, summarize, task};
 use crate::api::types::{Node, Task};
 
 /// A node of a random cluster.
@@ -13,7 +13,7 @@ struct Case {
     zone: u8,
     rack: u8,
     cpus: u8,
-    /// Tasks that run there already: of the service to be placed, and of another.
+    /// Existing tasks of the service being placed, and of another service.
     own: u8,
     others: u8,
 }
@@ -34,7 +34,7 @@ fn cases() -> impl Strategy<Value = Vec<Case>> {
 
 const LEVELS: [&str; 2] = ["node.labels.zone", "node.labels.rack"];
 
-/// The rule, one task at a time.
+/// A naive implementation of the placement rules.
 struct Model {
     nodes: Vec<(Case, String)>,
 }
@@ -95,9 +95,8 @@ fn described(case: &Case, id: &str) -> Node {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Every task goes exactly where the rule says, whatever the preferences.
     #[test]
-    fn follows_the_rule(cases in cases(), tasks in 0usize..25, levels in 0usize..=2) {
+    fn matches_model(cases in cases(), tasks in 0usize..25, levels in 0usize..=2) {
         let named: Vec<(Case, String)> =
             cases.into_iter().enumerate().map(|(number, case)| (case, format!("n{number}"))).collect();
         let mut known = Vec::new();
@@ -114,7 +113,7 @@ proptest! {
         }
         let nodes = named.iter().map(|(case, id)| described(case, id)).collect();
         let (decisions, _) = state(nodes, known).pass(tokio::time::Instant::now());
-        let (placed, reasons) = told(&decisions);
+        let (placed, reasons) = summarize(&decisions);
         let expected = Model { nodes: named }.place(tasks, levels);
         let placed: Vec<String> = placed.into_iter().map(|(_, node_id)| node_id).collect();
         prop_assert_eq!(reasons.len(), tasks - expected.len());
@@ -122,11 +121,11 @@ proptest! {
     }
 }
 
-/// How many tasks go to each node. Whether they have spec versions must not matter.
+/// Counts placements per node, checking that spec versions make no difference.
 fn counts(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
     let place = |tasks: Vec<Task>| {
         let (decisions, _) = state(nodes.clone(), tasks).pass(tokio::time::Instant::now());
-        per_node(&told(&decisions).0)
+        per_node(&summarize(&decisions).0)
     };
     let without = tasks.iter().cloned().map(|task| Task {
         spec_version: None,
@@ -210,7 +209,7 @@ fn resources_beat_spreading() {
 }
 
 #[test]
-fn a_full_rack_beside_an_empty_one() {
+fn spread_counts_existing_tasks_per_branch() {
     let spread = ["node.labels.dc", "node.labels.rack"];
     let place = |id, dc, rack| node(id, 1, &[("dc", dc), ("rack", rack)]);
     let nodes = vec![
@@ -229,7 +228,7 @@ fn a_full_rack_beside_an_empty_one() {
     assert_eq!(counts(nodes, tasks), expected([("n2", 1), ("n3", 1)]));
 }
 
-/// A thousand nodes and ten thousand tasks of twenty services per tenth of the full scale.
+/// Uses 10,000 nodes and 100,000 tasks at full scale.
 #[test]
 fn large_clusters_are_filled_evenly() {
     let scale = std::env::var("SWARM_TEST_SCALE")
@@ -252,7 +251,7 @@ fn large_clusters_are_filled_evenly() {
     let mut placed = Vec::new();
     loop {
         let (decisions, more_at) = state.pass(tokio::time::Instant::now());
-        placed.extend(told(&decisions).0);
+        placed.extend(summarize(&decisions).0);
         if more_at.is_none() {
             break;
         }
@@ -262,6 +261,6 @@ fn large_clusters_are_filled_evenly() {
     assert_eq!(counts.len(), nodes);
     assert!(counts.values().all(|count| *count == 10));
     let index = state.nodes.find("n00000").expect("a node");
-    let account = state.nodes.account(index).expect("its account");
-    assert_eq!(account.nano_cpus_left(), i128::from(990 * CPU));
+    let info = state.nodes.info(index).expect("node info");
+    assert_eq!(info.nano_cpus_left(), i128::from(990 * CPU));
 }

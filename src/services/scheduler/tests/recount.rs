@@ -1,4 +1,4 @@
-//! Whatever happens, and in whatever order it becomes known, the accounts equal a fresh count.
+//! Property tests: incremental accounting equals a recount for any history and event delay.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 use crate::storage::{Action, Change, StoreObject};
 
-/// One step of a random history.
 #[derive(Debug, Clone)]
 enum Step {
     Node {
@@ -38,20 +37,20 @@ enum Step {
         task: u8,
         state: i32,
     },
-    Want {
+    SetDesired {
         task: u8,
         state: i32,
     },
     ClearNode(u8),
     Delete(u8),
-    /// The scheduler hears of the next changes.
-    Hear(u8),
+    /// Delivers the next changes to the scheduler.
+    Deliver(u8),
     Pass,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let states = prop::sample::select(vec![RUNNING, COMPLETE, FAILED, SHUTDOWN]);
-    let wishes = prop::sample::select(vec![SHUTDOWN, REMOVE]);
+    let desired_states = prop::sample::select(vec![SHUTDOWN, REMOVE]);
     prop_oneof![
         2 => (0u8..4, 0u8..8, prop::bool::weighted(0.8))
             .prop_map(|(number, cpus, ready)| Step::Node { number, cpus, ready }),
@@ -60,26 +59,26 @@ fn step() -> impl Strategy<Value = Step> {
             |(service, cpus, port, generic, on_node)| Step::Task { service, cpus, port, generic, on_node }
         ),
         4 => (any::<u8>(), states).prop_map(|(task, state)| Step::Report { task, state }),
-        2 => (any::<u8>(), wishes).prop_map(|(task, state)| Step::Want { task, state }),
+        2 => (any::<u8>(), desired_states).prop_map(|(task, state)| Step::SetDesired { task, state }),
         1 => any::<u8>().prop_map(Step::ClearNode),
         1 => any::<u8>().prop_map(Step::Delete),
-        6 => (1u8..6).prop_map(Step::Hear),
+        6 => (1u8..6).prop_map(Step::Deliver),
         4 => Just(Step::Pass),
     ]
 }
 
-/// What the store holds, and what the scheduler has not heard of yet.
+/// A model of the store, with the changes not yet delivered to the scheduler.
 #[derive(Default)]
 struct World {
     nodes: BTreeMap<String, Arc<Node>>,
     tasks: BTreeMap<String, Arc<Task>>,
-    made: usize,
-    unheard: VecDeque<Change>,
+    created: usize,
+    undelivered: VecDeque<Change>,
 }
 
 impl World {
-    fn note<T: StoreObject>(&mut self, action: Action, object: &Arc<T>) {
-        self.unheard.push_back(Change {
+    fn record<T: StoreObject>(&mut self, action: Action, object: &Arc<T>) {
+        self.undelivered.push_back(Change {
             action,
             object: T::into_any(Arc::clone(object)),
             old: None,
@@ -89,7 +88,7 @@ impl World {
     fn put_task(&mut self, task: Task) {
         let task = Arc::new(task);
         self.tasks.insert(task.id.clone(), Arc::clone(&task));
-        self.note(Action::Update, &task);
+        self.record(Action::Update, &task);
     }
 
     fn pick(&self, number: u8) -> Option<Task> {
@@ -119,11 +118,11 @@ impl World {
                 }
                 let node = Arc::new(node);
                 self.nodes.insert(node.id.clone(), Arc::clone(&node));
-                self.note(Action::Update, &node);
+                self.record(Action::Update, &node);
             }
             Step::RemoveNode(number) => {
                 if let Some(node) = self.nodes.remove(&format!("n{number}")) {
-                    self.note(Action::Remove, &node);
+                    self.record(Action::Remove, &node);
                 }
             }
             Step::Task {
@@ -133,8 +132,8 @@ impl World {
                 generic,
                 on_node,
             } => {
-                self.made += 1;
-                let id = format!("t{:04}", self.made);
+                self.created += 1;
+                let id = format!("t{:04}", self.created);
                 let mut task = task(&id, &format!("s{service}"), i64::from(*cpus), &[]);
                 let resources = task.spec.as_mut().unwrap().resources.as_mut().unwrap();
                 resources.reservations.as_mut().unwrap().generic =
@@ -156,7 +155,7 @@ impl World {
                     self.put_task(task);
                 }
             }
-            Step::Want { task, state } => {
+            Step::SetDesired { task, state } => {
                 if let Some(mut task) = self.pick(*task)
                     && task.desired_state < *state
                 {
@@ -177,10 +176,10 @@ impl World {
             Step::Delete(task) => {
                 if let Some(task) = self.pick(*task) {
                     let task = self.tasks.remove(&task.id).unwrap();
-                    self.note(Action::Remove, &task);
+                    self.record(Action::Remove, &task);
                 }
             }
-            Step::Hear(count) => self.tell(usize::from(*count), state, now),
+            Step::Deliver(count) => self.deliver(usize::from(*count), state, now),
             Step::Pass => {
                 for decision in state.pass(now).0 {
                     self.commit(&decision, state, now);
@@ -189,14 +188,14 @@ impl World {
         }
     }
 
-    fn tell(&mut self, count: usize, state: &mut State, now: Instant) {
-        let count = count.min(self.unheard.len());
-        for change in self.unheard.drain(..count) {
+    fn deliver(&mut self, count: usize, state: &mut State, now: Instant) {
+        let count = count.min(self.undelivered.len());
+        for change in self.undelivered.drain(..count) {
             state.observe(&change, now);
         }
     }
 
-    /// Writes a decision, or refuses it for the reasons for which the store's transaction would.
+    /// Applies a decision, or rejects it under the same conditions as the real transaction.
     fn commit(&mut self, decision: &Decision, state: &mut State, now: Instant) {
         let id = decision.task_id.to_string();
         let (placement, from) = match &decision.verdict {
@@ -205,15 +204,16 @@ impl World {
             _ => return,
         };
         let node = self.nodes.get(&*placement.node_id);
-        let suits = node.is_some_and(|node| placement.requirements.refused_by_node(node).is_none());
+        let eligible =
+            node.is_some_and(|node| placement.requirements.rejected_by_node(node).is_none());
         let stored = self.tasks.get(&id).cloned();
-        let waits = stored.as_ref().is_some_and(|task| {
+        let pending = stored.as_ref().is_some_and(|task| {
             tasks::observed(task) == PENDING
                 && task.node_id == from
                 && task.desired_state <= COMPLETE
         });
-        if !suits || !waits {
-            state.refuse(&id, stored.as_deref(), now);
+        if !eligible || !pending {
+            state.reject(&id, stored.as_deref(), now);
             return;
         }
         let mut task = Task::clone(&stored.unwrap());
@@ -224,16 +224,16 @@ impl World {
         self.put_task(task);
     }
 
-    /// Tasks that have ended are of no interest any more, and would make a long life slow.
-    fn forget_ended(&mut self) {
+    /// Drops terminal tasks to keep long histories fast.
+    fn drop_terminal_tasks(&mut self) {
         self.tasks
             .retain(|_, task| tasks::observed(task) <= RUNNING);
     }
 
-    /// A scheduler that has just started.
+    /// Returns the state of a newly started scheduler.
     fn fresh(&self, now: Instant) -> State {
         let mut state = State::default();
-        know_services(&mut state);
+        observe_services(&mut state);
         for task in self.tasks.values() {
             state.observe_task(task, now);
         }
@@ -255,14 +255,13 @@ fn host_port() -> Endpoint {
     }
 }
 
-fn know_services(state: &mut State) {
+fn observe_services(state: &mut State) {
     for id in ["s0", "s1", "s2"] {
         state.observe_service(&objects::service(id), false);
     }
 }
 
-/// No node gives more than it has: neither processors nor ports nor anything else, as long as it did not
-/// shrink. Checked by the tasks themselves.
+/// Lists host ports that are assigned more than once on a node.
 fn over_committed(world: &World) -> Vec<String> {
     let mut ports: BTreeMap<&str, usize> = BTreeMap::new();
     for task in world.tasks.values() {
@@ -281,36 +280,36 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn accounts_equal_a_recount(steps in prop::collection::vec(step(), 0..120)) {
+    fn accounting_equals_recount(steps in prop::collection::vec(step(), 0..120)) {
         let now = Instant::now();
         let mut world = World::default();
         let mut state = State::default();
-        know_services(&mut state);
+        observe_services(&mut state);
         for step in &steps {
             world.take(step, &mut state, now);
             prop_assert_eq!(over_committed(&world), Vec::<String>::new());
         }
-        // In the end everything has been heard of and decided.
+        // Deliver and schedule until nothing changes.
         for _ in 0..100 {
-            world.tell(usize::MAX, &mut state, now);
-            let before = world.unheard.len();
+            world.deliver(usize::MAX, &mut state, now);
+            let before = world.undelivered.len();
             world.take(&Step::Pass, &mut state, now);
-            if world.unheard.len() == before {
+            if world.undelivered.len() == before {
                 break;
             }
         }
-        world.tell(usize::MAX, &mut state, now);
+        world.deliver(usize::MAX, &mut state, now);
         let mut fresh = world.fresh(now);
         prop_assert_eq!(state.nodes.counts(), fresh.nodes.counts());
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
-        // And nothing was left that a new scheduler would place.
+        // A new scheduler must find nothing left to place.
         let left = fresh.pass(now).0;
         let placed = left.iter().filter(|decision| !matches!(decision.verdict, CommitOutcome::Explain { .. }));
         prop_assert_eq!(placed.count(), 0);
     }
 }
 
-/// What the tasks on each node reserve, counted one by one, and what the node has.
+/// Returns the reserved and total CPU of each node.
 fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
     let cpus = |resources: Option<&crate::api::types::Resources>| {
         resources.map_or(0, |resources| resources.nano_cpus)
@@ -318,8 +317,8 @@ fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
     let mut nodes: BTreeMap<String, (i64, i64)> = BTreeMap::new();
     for (id, node) in &world.nodes {
         let description = node.description.as_ref();
-        let has = cpus(description.and_then(|description| description.resources.as_ref()));
-        nodes.insert(id.clone(), (0, has));
+        let capacity = cpus(description.and_then(|description| description.resources.as_ref()));
+        nodes.insert(id.clone(), (0, capacity));
     }
     for task in world.tasks.values() {
         if (ASSIGNED..=RUNNING).contains(&tasks::observed(task))
@@ -334,33 +333,33 @@ fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 100, ..ProptestConfig::default() })]
 
-    /// One long life of ten thousand events at full scale. Nodes grow and shrink: what is free is always what a node has
-    /// less what its tasks reserve, negative if it shrank below that, and then it gets nothing that needs any.
+    /// Nodes are resized during a long history. Free CPU must equal capacity minus reservations,
+    /// and a node without enough of it must receive no further reservations.
     #[test]
-    fn nobody_is_promised_what_is_not_there(
+    fn nodes_are_never_overcommitted(
         steps in prop::collection::vec(step(), crate::services::testutil::scaled(10_000))
     ) {
         let now = Instant::now();
         let mut world = World::default();
         let mut state = State::default();
-        know_services(&mut state);
+        observe_services(&mut state);
         for (number, step) in steps.iter().enumerate() {
             world.take(step, &mut state, now);
             if number % 10 != 9 {
                 continue;
             }
-            world.tell(usize::MAX, &mut state, now);
+            world.deliver(usize::MAX, &mut state, now);
             let before = reserved(&world);
             world.take(&Step::Pass, &mut state, now);
-            world.tell(usize::MAX, &mut state, now);
-            for (id, (reserved, has)) in reserved(&world) {
+            world.deliver(usize::MAX, &mut state, now);
+            for (id, (reserved, capacity)) in reserved(&world) {
                 let index = state.nodes.find(&id).expect("a known node");
-                let free = state.nodes.account(index).map(|account| account.nano_cpus_left());
-                prop_assert_eq!(free, Some(i128::from(has) - i128::from(reserved)));
+                let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
+                prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
                 let grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);
-                prop_assert!(!grew || reserved <= has, "{} has {} and promised {}", id, has, reserved);
+                prop_assert!(!grew || reserved <= capacity, "{} has {} but reserves {}", id, capacity, reserved);
             }
-            world.forget_ended();
+            world.drop_terminal_tasks();
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What people are told is what the scheduler does.
+//! Tests that surveys and trial placements agree with the scheduler.
 
 use std::collections::HashSet;
 
 use tokio::time::Instant;
 
-use super::{node, running, state, task, told};
+use super::{node, running, state, summarize, task};
 use crate::api::types::Node;
 use crate::api::types::node_spec::Availability;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource};
@@ -13,8 +13,8 @@ use crate::services::scheduler::state::State;
 use crate::services::scheduler::{SchedulerView, Scheduling};
 use crate::services::testutil::objects;
 
-/// A scheduler that knows this, and what it lets others see.
-fn knowing(mut state: State) -> (Scheduling, SchedulerView) {
+/// Returns a scheduler with the given state, and its view.
+fn scheduler_with(mut state: State) -> (Scheduling, SchedulerView) {
     state.loaded = true;
     let knowledge = SchedulerView::default();
     let scheduling = Scheduling::sharing(knowledge.clone());
@@ -22,7 +22,7 @@ fn knowing(mut state: State) -> (Scheduling, SchedulerView) {
     (scheduling, knowledge)
 }
 
-/// Nodes with 1 to 8 processors, of which the even ones run something that takes one.
+/// Returns nodes with 1 to 8 CPUs. The even ones run a task that reserves one.
 fn cluster() -> State {
     let mut nodes: Vec<Node> = (1..=8)
         .map(|cpus| node(&format!("n{cpus}"), cpus, &[]))
@@ -36,14 +36,14 @@ fn cluster() -> State {
 }
 
 #[test]
-fn every_node_is_asked_once_and_told_by_how_much_it_misses() {
-    let (scheduling, knowledge) = knowing(cluster());
+fn survey_evaluates_each_node_once_and_reports_shortages() {
+    let (scheduling, knowledge) = scheduler_with(cluster());
     let wanted = task("new", "web", 4, &[]);
     let requirements = Requirements::of(&wanted);
     let survey = knowledge
         .survey("web", &requirements, None)
         .expect("loaded");
-    assert_eq!(scheduling.state.lock().nodes.asked(), 8);
+    assert_eq!(scheduling.state.lock().nodes.evaluations(), 8);
     assert_eq!((survey.nodes, survey.suitable), (8, 3));
 
     let [short, drained] = &survey.refusals[..] else {
@@ -51,7 +51,7 @@ fn every_node_is_asked_once_and_told_by_how_much_it_misses() {
     };
     assert_eq!((short.filter, short.nodes), (Filter::Resource, 4));
     assert_eq!(short.reason, Reason::Resources(vec![Resource::Cpu]));
-    // The closest first: n3 has all of its 3, n4 has 3 of 4 left.
+    // Smallest shortage first: n3 has 3 of 3 CPUs free, n4 has 3 of 4.
     let free = short.examples.iter().map(|example| {
         let cpus = example.shortages[0].free / i128::from(super::CPU);
         (example.node.id.as_str(), cpus)
@@ -72,8 +72,8 @@ fn every_node_is_asked_once_and_told_by_how_much_it_misses() {
 }
 
 #[test]
-fn a_trial_places_like_the_scheduler_and_leaves_no_trace() {
-    let (_scheduling, knowledge) = knowing(cluster());
+fn trial_matches_scheduler_without_side_effects() {
+    let (_scheduling, knowledge) = scheduler_with(cluster());
     let before = knowledge.counts();
     let service = objects::service("web");
     let tasks: Vec<_> = (0..30)
@@ -96,7 +96,7 @@ fn a_trial_places_like_the_scheduler_and_leaves_no_trace() {
         real.observe_task(task, now);
     }
     let (decisions, _) = real.pass(now);
-    let (placed, _) = told(&decisions);
+    let (placed, _) = summarize(&decisions);
     assert!(!placed.is_empty() && placed.len() < tasks.len());
     assert_eq!(tried, placed);
 }

@@ -1,161 +1,149 @@
-//! Which nodes are here: sessions, deadlines, registration counts.
+//! The sessions, deadlines and registration counts of all nodes during one term.
 //!
-//! The registry is plain data. Time comes in as an argument, what has to be written or ended comes
-//! out as a value, and it never waits or touches the store. It lives as long as one leadership.
-//!
-//! Every node has at most one entry and every entry at most one deadline, all of them in one
-//! ordered set, so memory is bounded by the number of nodes and one timer serves all of them. A
-//! deadline belongs to its entry: what replaces the entry's session replaces the deadline with it,
-//! and no expiry can ever hit a newer session.
+//! The registry does no I/O: time is an argument and required writes are return values. Each node
+//! has at most one deadline, and one timer serves them all. Replacing a session replaces its
+//! deadline, so an old deadline cannot expire a new session.
+
+pub mod duplicate_node;
+pub mod session;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::duplicate_node;
+use self::session::{EndReason, LiveSession, SessionRecord};
 use super::error::DispatcherError;
-use super::session::{End, LiveSession};
 
-/// Sessions of one node that are remembered for whoever has to find out why a node comes and goes.
+/// Sessions remembered per node, for diagnosing flapping.
 pub const HISTORY_MAX: usize = 8;
 
-/// Message of a node that has missed a beat.
+/// Status message after a missed heartbeat.
 pub const MESSAGE_LATE: &str = "heartbeat missed";
 
-/// Message of a node that stopped beating.
-pub const MESSAGE_SILENT: &str = "heartbeat failure";
+/// Status message after a heartbeat timeout.
+pub const MESSAGE_TIMEOUT: &str = "heartbeat failure";
 
-/// Message of a node that did not come back after a change of leadership.
-pub const MESSAGE_SILENT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
+/// Status message of a node that did not register after a leadership change.
+pub const MESSAGE_TIMEOUT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
 
-/// What is known of a node.
 enum Presence {
-    /// Its first registration of this term is under way; there is no session to speak of.
-    Arriving,
-    /// It was in the store when the term began, and has not registered since.
+    /// A registration is in progress, and there is no session yet.
+    Registering,
+    /// Loaded from the store and not registered in this term.
     Unknown,
     Registered(Arc<LiveSession>),
-    /// Its heartbeat expired, in this term or before.
+    /// The heartbeat expired in this or an earlier term.
     Down,
-    /// It has been down so long that its tasks were given up.
-    GivenUp,
+    /// Down for so long that its tasks were orphaned.
+    Orphaned,
 }
 
 struct Entry {
     presence: Presence,
     deadline: Option<Instant>,
-    /// It has missed a beat, and that was told.
+    /// Whether a missed heartbeat has been reported.
     late: bool,
-    /// It was given more time since it was last heard.
-    tolerated: bool,
-    /// Number of the latest arrival that got a session.
-    served: u64,
+    /// Whether the extra grace period has been granted since the last heartbeat.
+    grace_granted: bool,
+    /// Sequence number of the latest request that received a session.
+    latest_request: u64,
     attempts: u32,
     accepted_at: Option<Instant>,
     history: VecDeque<SessionRecord>,
 }
 
-/// One session in a node's history.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionRecord {
-    pub started_at: SystemTime,
-    /// Where the node called from, if that is known.
-    pub peer: Option<String>,
-    /// When and why it ended; `None` while it lasts.
-    pub ended: Option<(SystemTime, End)>,
-}
-
-/// What is known of a node, for inspection. Session IDs are secrets and not part of it.
+/// A node's session state, for inspection. Omits session IDs, which are secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
     pub registered: bool,
-    /// When the node will be taken as down or, if it is, its tasks as orphaned; `None` if neither.
+    /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
     pub deadline_in: Option<Duration>,
-    /// Oldest first, the last eight.
+    /// The last eight sessions, oldest first.
     pub sessions: Vec<SessionRecord>,
 }
 
-/// A deadline that passed.
+/// An expired deadline.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fired {
-    /// The node was silent too long; it has to be written as down, with this message.
-    Silent {
+pub enum Expiry {
+    /// The node must be marked down with this message.
+    HeartbeatTimeout {
         node_id: Arc<str>,
         message: &'static str,
     },
-    /// The node was down too long; its tasks have to be written as orphaned.
+    /// The node's tasks must be orphaned.
     DownTooLong { node_id: Arc<str> },
 }
 
-/// Limit on registrations: this many within this time; zero time: no limit.
+/// A limit of `count` registrations per `period`. A zero period disables it.
 #[derive(Debug, Clone, Copy)]
 pub struct RateLimit {
     pub count: u32,
     pub period: Duration,
 }
 
-/// See the module's comment.
+/// The session state of all nodes.
 #[derive(Default)]
 pub struct Registry {
     entries: HashMap<Arc<str>, Entry>,
     deadlines: BTreeSet<(Instant, Arc<str>)>,
-    earlier: bool,
-    /// Number of the last arrival of any node.
-    arrivals: u64,
+    deadline_moved: bool,
+    /// Sequence number of the latest session request.
+    requests: u64,
 }
 
 impl Registry {
-    /// Takes a node of the store that is not down: it has to register before the deadline.
+    /// Adds a node that must register before `deadline`.
     pub fn add_unknown(&mut self, node_id: &str, deadline: Instant) {
         let node_id = self.entry_key(node_id);
         self.set_presence(&node_id, Presence::Unknown);
         self.set_deadline(&node_id, Some(deadline));
     }
 
-    /// Takes a node that the store has as down: its tasks are given up at the deadline.
+    /// Adds a down node whose tasks are orphaned at `deadline`.
     pub fn add_down(&mut self, node_id: &str, deadline: Instant) {
         let node_id = self.entry_key(node_id);
         self.set_presence(&node_id, Presence::Down);
         self.set_deadline(&node_id, Some(deadline));
     }
 
-    /// The address of another living process with the identity of a node that arrives from `host`.
-    pub fn rival(&self, node_id: &str, host: &str) -> Option<String> {
+    /// Returns the address of another live process with the identity of the node calling from
+    /// `host`.
+    pub fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
         let entry = self.entries.get(node_id)?;
         match &entry.presence {
-            Presence::Registered(session) if session.is_followed() => {}
-            // Whoever was there has gone: a node that different managers see under different addresses.
+            Presence::Registered(session) if session.has_streams() => {}
+            // The previous caller is gone. Different managers may see one node under different
+            // addresses.
             _ => return None,
         }
         let sessions: Vec<&SessionRecord> = entry.history.iter().collect();
-        duplicate_node::rival(&sessions, host, crate::api::time::system())
+        duplicate_node::duplicate_host(&sessions, host, crate::api::time::system())
     }
 
-    /// The number of a node that arrives now. Who arrives later has a higher one.
-    pub fn number_arrival(&mut self) -> u64 {
-        self.arrivals += 1;
-        self.arrivals
+    /// Returns the next sequence number for a session request.
+    pub fn next_request_number(&mut self) -> u64 {
+        self.requests += 1;
+        self.requests
     }
 
-    /// Lets an arrival have its session, unless a later one of the same node has got one already: the node has
-    /// given up this attempt, and would lose the session that it goes by.
-    pub fn serve(&mut self, node_id: &str, arrival: u64) -> Result<(), DispatcherError> {
+    /// Fails if a later request of the node already received a session. The node has abandoned this
+    /// request, and completing it would end the session in use.
+    pub fn claim_latest(&mut self, node_id: &str, request: u64) -> Result<(), DispatcherError> {
         let key = self.entry_key(node_id);
         match self.entries.get_mut(&key) {
-            Some(entry) if entry.served > arrival => Err(DispatcherError::SessionInvalid),
+            Some(entry) if entry.latest_request > request => Err(DispatcherError::SessionInvalid),
             Some(entry) => {
-                entry.served = arrival;
+                entry.latest_request = request;
                 Ok(())
             }
             None => Ok(()),
         }
     }
 
-    /// Counts an attempt to register and refuses it if there were too many. An accepted one is a
-    /// sign of life: the node does not expire before `deadline`, and if it was down, its tasks are
-    /// safe from now on.
+    /// Applies the rate limit to a registration. If it is accepted, the node does not expire before
+    /// `deadline` and any pending orphaning is cancelled.
     pub fn admit(
         &mut self,
         node_id: &str,
@@ -181,18 +169,18 @@ impl Registry {
             entry.accepted_at = Some(now);
         }
         if let Some(entry) = self.entries.get_mut(&key) {
-            // It is about to be written as ready.
+            // The registration will mark it ready.
             entry.late = false;
         }
         if self.is_down(node_id) {
-            self.set_presence(&key, Presence::Arriving);
+            self.set_presence(&key, Presence::Registering);
             self.set_deadline(&key, None);
         }
         self.postpone(&key, deadline);
         Ok(())
     }
 
-    /// The current session of a node, if it is the named one.
+    /// Returns the node's current session if its ID matches.
     pub fn session(
         &self,
         node_id: &str,
@@ -205,15 +193,14 @@ impl Registry {
             Some(Presence::Registered(_) | Presence::Unknown) => {
                 Err(DispatcherError::SessionInvalid)
             }
-            Some(Presence::Arriving | Presence::Down | Presence::GivenUp) | None => {
+            Some(Presence::Registering | Presence::Down | Presence::Orphaned) | None => {
                 Err(DispatcherError::NotRegistered)
             }
         }
     }
 
-    /// A sign of life within a session: the node expires at `deadline` unless another comes. Returns the node if
-    /// it was told to be late.
-    pub fn beat(
+    /// Records a heartbeat and moves the expiry to `deadline`. Returns the node ID if it was late.
+    pub fn heartbeat(
         &mut self,
         node_id: &str,
         session_id: &str,
@@ -223,13 +210,13 @@ impl Registry {
         self.set_deadline(&session.node_id, Some(deadline));
         let entry = self.entries.get_mut(&session.node_id);
         let was_late = entry.is_some_and(|entry| {
-            entry.tolerated = false;
+            entry.grace_granted = false;
             std::mem::take(&mut entry.late)
         });
         Ok(was_late.then(|| Arc::clone(&session.node_id)))
     }
 
-    /// The nodes with a session that would expire before `deadline`, and were not told to be late yet.
+    /// Marks registered nodes that expire before `deadline` as late. Returns the newly marked ones.
     pub fn late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
         let mut late = Vec::new();
         for (_, node_id) in self.deadlines.range(..(deadline, Arc::from(""))) {
@@ -244,8 +231,8 @@ impl Registry {
         late
     }
 
-    /// Starts a new session of a node and ends the one before. Also says whether the node was taken
-    /// as late or down since it was admitted, in which case it must be written as ready once more.
+    /// Replaces the node's session. Also returns whether the node became late or down after it was
+    /// admitted, in which case it must be marked ready again.
     pub fn register(
         &mut self,
         node_id: &str,
@@ -256,7 +243,7 @@ impl Registry {
         let session = Arc::new(LiveSession::new(Arc::clone(&key)));
         let was_late = self.entries.get(&key).is_some_and(|entry| entry.late);
         let was_absent = was_late || self.is_down(node_id);
-        self.end_session(&key, End::Replaced);
+        self.end_session(&key, EndReason::Replaced);
         self.set_presence(&key, Presence::Registered(Arc::clone(&session)));
         self.set_deadline(&key, Some(deadline));
         if let Some(entry) = self.entries.get_mut(&key) {
@@ -272,34 +259,38 @@ impl Registry {
         (session, was_absent)
     }
 
-    /// Gives nodes that would be down now as much more time as `patience` says, once in each silence. Returns those
-    /// that got any; they are late.
-    pub fn tolerate(&mut self, now: Instant, patience: impl Fn(&str) -> Duration) -> Vec<Arc<str>> {
+    /// Grants expiring nodes their extra grace period, once per outage. Returns those that have
+    /// one; they are now late.
+    pub fn grant_extra_grace(
+        &mut self,
+        now: Instant,
+        extra_grace: impl Fn(&str) -> Duration,
+    ) -> Vec<Arc<str>> {
         let due = self.deadlines.iter();
         let due = due.take_while(|(deadline, _)| *deadline <= now);
         let due: Vec<Arc<str>> = due.map(|(_, node_id)| Arc::clone(node_id)).collect();
-        let mut tolerated = Vec::new();
+        let mut grace_granted = Vec::new();
         for node_id in due {
             let Some(entry) = self.entries.get_mut(&node_id) else {
                 continue;
             };
             let is_silent = matches!(entry.presence, Presence::Registered(_) | Presence::Unknown);
-            if !is_silent || entry.tolerated {
+            if !is_silent || entry.grace_granted {
                 continue;
             }
-            let more = patience(&node_id);
+            let more = extra_grace(&node_id);
             if !more.is_zero() {
-                (entry.tolerated, entry.late) = (true, true);
+                (entry.grace_granted, entry.late) = (true, true);
                 self.set_deadline(&node_id, Some(now + more));
-                tolerated.push(node_id);
+                grace_granted.push(node_id);
             }
         }
-        tolerated
+        grace_granted
     }
 
-    /// Handles every deadline up to `now`. A node that was silent is down from now on, and its
-    /// tasks are given up `down_period` later.
-    pub fn expire(&mut self, now: Instant, down_period: Duration) -> Vec<Fired> {
+    /// Processes all deadlines up to `now`. The tasks of an expired node are due for orphaning
+    /// `down_period` later.
+    pub fn expire(&mut self, now: Instant, down_period: Duration) -> Vec<Expiry> {
         let mut fired = Vec::new();
         while let Some((deadline, node_id)) = self.deadlines.first().cloned() {
             if deadline > now {
@@ -310,25 +301,24 @@ impl Registry {
                 continue;
             };
             let message = match entry.presence {
-                Presence::Registered(_) => MESSAGE_SILENT,
-                Presence::Unknown => MESSAGE_SILENT_UNKNOWN,
+                Presence::Registered(_) => MESSAGE_TIMEOUT,
+                Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
                 Presence::Down => {
-                    fired.push(Fired::DownTooLong { node_id });
+                    fired.push(Expiry::DownTooLong { node_id });
                     continue;
                 }
-                Presence::Arriving | Presence::GivenUp => continue,
+                Presence::Registering | Presence::Orphaned => continue,
             };
-            self.end_session(&node_id, End::Expired);
+            self.end_session(&node_id, EndReason::Expired);
             self.set_presence(&node_id, Presence::Down);
             self.set_deadline(&node_id, Some(now + down_period));
-            fired.push(Fired::Silent { node_id, message });
+            fired.push(Expiry::HeartbeatTimeout { node_id, message });
         }
         fired
     }
 
-    /// Lets no node expire before `deadline`: for a manager that stood still itself, and cannot
-    /// know who called meanwhile.
-    pub fn forgive(&mut self, deadline: Instant) {
+    /// Extends all earlier deadlines to `deadline`, for example after this manager was stalled.
+    pub fn extend_deadlines(&mut self, deadline: Instant) {
         let due: Vec<Arc<str>> = self
             .deadlines
             .range(..(deadline, Arc::from("")))
@@ -339,29 +329,29 @@ impl Registry {
         }
     }
 
-    /// Whether the node is down and its tasks may be given up.
+    /// Returns whether the node is down and its tasks are not yet orphaned.
     pub fn is_down(&self, node_id: &str) -> bool {
         let presence = self.entries.get(node_id).map(|entry| &entry.presence);
         matches!(presence, Some(Presence::Down))
     }
 
-    /// The tasks of a node that was down are written as orphaned.
-    pub fn given_up(&mut self, node_id: &str) {
+    /// Records that a down node's tasks have been orphaned.
+    pub fn mark_orphaned(&mut self, node_id: &str) {
         if self.is_down(node_id) {
             let key = self.entry_key(node_id);
-            self.set_presence(&key, Presence::GivenUp);
+            self.set_presence(&key, Presence::Orphaned);
             self.set_deadline(&key, None);
         }
     }
 
-    /// Forgets a node that was removed from the store, and ends its session.
+    /// Removes a node and ends its session.
     pub fn remove(&mut self, node_id: &str) {
-        self.end_session(node_id, End::Removed);
+        self.end_session(node_id, EndReason::Removed);
         self.set_deadline(node_id, None);
         self.entries.remove(node_id);
     }
 
-    /// Forgets all nodes but these.
+    /// Removes the nodes for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         let gone: Vec<Arc<str>> = self
             .entries
@@ -374,28 +364,28 @@ impl Registry {
         }
     }
 
-    /// Ends every session because the dispatcher stops, and forgets everything.
+    /// Ends all sessions and clears the registry.
     pub fn end_all(&mut self) {
         for entry in self.entries.values() {
             if let Presence::Registered(session) = &entry.presence {
-                session.end(End::Stopped);
+                session.end(EndReason::Stopped);
             }
         }
         self.entries.clear();
         self.deadlines.clear();
     }
 
-    /// The next deadline of any node.
+    /// Returns the earliest deadline.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Whether the next deadline has become an earlier one since this was last asked.
-    pub fn take_earlier(&mut self) -> bool {
-        std::mem::take(&mut self.earlier)
+    /// Returns whether the next deadline has moved earlier since the last call.
+    pub fn take_deadline_moved(&mut self) -> bool {
+        std::mem::take(&mut self.deadline_moved)
     }
 
-    /// Nodes with a session.
+    /// Returns the number of nodes with a session.
     pub fn registered_count(&self) -> usize {
         self.entries
             .values()
@@ -403,7 +393,7 @@ impl Registry {
             .count()
     }
 
-    /// What is known of a node.
+    /// Returns a node's session state and history.
     pub fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
         let entry = self.entries.get(node_id)?;
         Some(NodeReport {
@@ -415,7 +405,7 @@ impl Registry {
         })
     }
 
-    /// The shared key of a node's entry, which is made if there is none.
+    /// Returns the shared key of a node's entry, creating the entry if necessary.
     fn entry_key(&mut self, node_id: &str) -> Arc<str> {
         if let Some((key, _)) = self.entries.get_key_value(node_id) {
             return Arc::clone(key);
@@ -424,11 +414,11 @@ impl Registry {
         self.entries.insert(
             Arc::clone(&key),
             Entry {
-                presence: Presence::Arriving,
+                presence: Presence::Registering,
                 deadline: None,
                 late: false,
-                tolerated: false,
-                served: 0,
+                grace_granted: false,
+                latest_request: 0,
                 attempts: 0,
                 accepted_at: None,
                 history: VecDeque::new(),
@@ -437,8 +427,7 @@ impl Registry {
         key
     }
 
-    /// Changes what a node is. The count of registrations is kept while it is present; it starts
-    /// anew for a node that went down.
+    /// Sets a node's presence. Going down resets its rate limit.
     fn set_presence(&mut self, node_id: &str, presence: Presence) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             if matches!(presence, Presence::Down) {
@@ -446,11 +435,11 @@ impl Registry {
                 entry.accepted_at = None;
             }
             entry.presence = presence;
-            (entry.late, entry.tolerated) = (false, false);
+            (entry.late, entry.grace_granted) = (false, false);
         }
     }
 
-    fn end_session(&mut self, node_id: &str, end: End) {
+    fn end_session(&mut self, node_id: &str, end: EndReason) {
         let Some(entry) = self.entries.get_mut(node_id) else {
             return;
         };
@@ -484,14 +473,13 @@ impl Registry {
         }
         if let Some(new) = deadline {
             self.deadlines.insert((new, key));
-            self.earlier |= first.is_none_or(|first| new < first);
+            self.deadline_moved |= first.is_none_or(|first| new < first);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    //! Sessions, deadlines and counts, with time as an argument.
 
     use super::*;
 
@@ -519,8 +507,8 @@ mod tests {
         }
     }
 
-    /// Admits and registers, as a node does whose write succeeds at once.
-    fn arrive(
+    /// Admits and registers a node.
+    fn register(
         registry: &mut Registry,
         node_id: &str,
         now: Instant,
@@ -530,100 +518,108 @@ mod tests {
         Ok(registry.register(node_id, None, now + GRACE).0)
     }
 
-    fn text<T>(result: Result<T, DispatcherError>) -> String {
+    fn error_text<T>(result: Result<T, DispatcherError>) -> String {
         result.map(|_| ()).unwrap_err().to_string()
     }
 
-    fn silent(node_id: &str, message: &'static str) -> Fired {
-        Fired::Silent {
+    fn timeout(node_id: &str, message: &'static str) -> Expiry {
+        Expiry::HeartbeatTimeout {
             node_id: Arc::from(node_id),
             message,
         }
     }
 
     #[test]
-    fn two_registrations_get_two_sessions_and_the_first_one_dies() {
+    fn registration_replaces_session() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        let first = arrive(&mut registry, "n1", now, NO_LIMIT).unwrap();
-        let second = arrive(&mut registry, "n1", now, NO_LIMIT).unwrap();
+        let first = register(&mut registry, "n1", now, NO_LIMIT).unwrap();
+        let second = register(&mut registry, "n1", now, NO_LIMIT).unwrap();
         assert!(!first.id.is_empty() && !second.id.is_empty() && first.id != second.id);
-        assert_eq!(text(registry.session("n1", &first.id)), "session invalid");
+        assert_eq!(
+            error_text(registry.session("n1", &first.id)),
+            "session invalid"
+        );
         assert!(registry.session("n1", &second.id).is_ok());
         let report = registry.report("n1", now).unwrap();
-        let ends: Vec<Option<End>> = report
+        let ends: Vec<Option<EndReason>> = report
             .sessions
             .iter()
             .map(|session| session.ended.map(|(_, end)| end))
             .collect();
-        assert_eq!(ends, [Some(End::Replaced), None]);
+        assert_eq!(ends, [Some(EndReason::Replaced), None]);
     }
 
     #[test]
-    fn the_fourth_registration_in_quick_succession_is_refused() {
+    fn fourth_rapid_registration_is_rejected() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         registry.add_unknown("n1", clock.0 + 2 * GRACE);
         for _ in 0..3 {
-            arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+            register(&mut registry, "n1", clock.0, LIMIT).unwrap();
             clock.advance(1);
         }
-        let refused = arrive(&mut registry, "n1", clock.0, LIMIT);
+        let refused = register(&mut registry, "n1", clock.0, LIMIT);
         assert_eq!(
-            text(refused),
+            error_text(refused),
             "node n1 exceeded rate limit count of registrations"
         );
-        // Seven seconds after the last accepted one; refused ones do not count as such.
-        assert!(arrive(&mut registry, "n1", clock.advance(6), LIMIT).is_err());
-        assert!(arrive(&mut registry, "n1", clock.advance(2), LIMIT).is_ok());
+        // Seven seconds after the last accepted registration. Rejections do not extend the period.
+        assert!(register(&mut registry, "n1", clock.advance(6), LIMIT).is_err());
+        assert!(register(&mut registry, "n1", clock.advance(2), LIMIT).is_ok());
     }
 
     #[test]
-    fn one_node_does_not_use_up_the_registrations_of_another() {
+    fn rate_limit_is_per_node() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        while arrive(&mut registry, "n1", now, LIMIT).is_ok() {}
-        assert!(arrive(&mut registry, "n2", now, LIMIT).is_ok());
+        while register(&mut registry, "n1", now, LIMIT).is_ok() {}
+        assert!(register(&mut registry, "n2", now, LIMIT).is_ok());
     }
 
     #[test]
-    fn each_wrong_session_gets_its_own_answer() {
+    fn session_error_depends_on_presence() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
-        assert_eq!(text(registry.session("n1", "x")), "node not registered");
+        assert_eq!(
+            error_text(registry.session("n1", "x")),
+            "node not registered"
+        );
         registry.add_unknown("n1", clock.0 + 2 * GRACE);
         for session_id in ["", "x"] {
-            assert_eq!(text(registry.session("n1", session_id)), "session invalid");
+            assert_eq!(
+                error_text(registry.session("n1", session_id)),
+                "session invalid"
+            );
         }
-        let session = arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+        let session = register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         for session_id in ["", "x"] {
-            let beat = registry.beat("n1", session_id, clock.0 + GRACE);
-            assert_eq!(text(beat), "session invalid");
+            let heartbeat = registry.heartbeat("n1", session_id, clock.0 + GRACE);
+            assert_eq!(error_text(heartbeat), "session invalid");
         }
         registry.expire(clock.advance(16), DAY);
         assert_eq!(
-            text(registry.session("n1", &session.id)),
+            error_text(registry.session("n1", &session.id)),
             "node not registered"
         );
     }
 
     #[tokio::test]
-    async fn a_silent_node_expires_once_and_a_beat_puts_it_off() {
+    async fn node_expires_once_after_last_heartbeat() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
-        let session = arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+        let session = register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         let now = clock.advance(10);
-        registry.beat("n1", &session.id, now + GRACE).unwrap();
+        registry.heartbeat("n1", &session.id, now + GRACE).unwrap();
         assert_eq!(registry.expire(clock.advance(14), DAY), []);
         let fired = registry.expire(clock.advance(1), DAY);
-        assert_eq!(fired, [silent("n1", "heartbeat failure")]);
-        assert_eq!(session.ended().await, End::Expired);
+        assert_eq!(fired, [timeout("n1", "heartbeat failure")]);
+        assert_eq!(session.ended().await, EndReason::Expired);
         assert_eq!(registry.expire(clock.advance(100), DAY), []);
     }
 
-    // 08-A7, the silent node
     #[test]
-    fn a_node_that_does_not_come_back_after_a_change_of_leader_is_named_so() {
+    fn unknown_node_expires_with_distinct_message() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         registry.add_unknown("n1", clock.0 + 2 * GRACE);
@@ -631,12 +627,12 @@ mod tests {
         let message = "heartbeat failure for node in \"unknown\" state";
         assert_eq!(
             registry.expire(clock.advance(1), DAY),
-            [silent("n1", message)]
+            [timeout("n1", message)]
         );
     }
 
     #[test]
-    fn a_node_that_stays_down_is_given_up_and_one_that_returns_is_not() {
+    fn down_node_is_orphaned_unless_it_returns() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         for node_id in ["n1", "n2"] {
@@ -646,20 +642,20 @@ mod tests {
         registry
             .admit("n2", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
-        assert!(!registry.is_down("n2"), "safe as soon as it is admitted");
+        assert!(!registry.is_down("n2"), "admission must cancel orphaning");
         let fired = registry.expire(clock.advance(86_400), DAY);
         let node_id: Arc<str> = Arc::from("n1");
-        assert_eq!(fired, [Fired::DownTooLong { node_id }]);
-        registry.given_up("n1");
+        assert_eq!(fired, [Expiry::DownTooLong { node_id }]);
+        registry.mark_orphaned("n1");
         assert!(!registry.is_down("n1"));
         assert_eq!(registry.next_deadline(), None);
     }
 
     #[test]
-    fn a_node_that_expires_while_its_registration_is_written_is_written_again() {
+    fn expiry_during_registration_requires_rewrite() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
-        arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+        register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         registry
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
@@ -671,12 +667,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_late_while_its_registration_is_written_is_written_again() {
+    fn missed_heartbeat_during_registration_requires_rewrite() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
-        arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+        register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         assert_eq!(registry.late(clock.advance(10) + GRACE).len(), 1);
-        // Being late before it was admitted is made up for by the registration itself.
+        // The registration's own write covers a heartbeat missed before admission.
         registry
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
@@ -691,56 +687,56 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_removed_node_loses_its_session_and_its_deadline() {
+    async fn removal_ends_session_and_deadline() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        let kept = arrive(&mut registry, "n1", now, LIMIT).unwrap();
-        let gone = arrive(&mut registry, "n2", now, LIMIT).unwrap();
-        let also_gone = arrive(&mut registry, "n3", now, LIMIT).unwrap();
+        let kept = register(&mut registry, "n1", now, LIMIT).unwrap();
+        let gone = register(&mut registry, "n2", now, LIMIT).unwrap();
+        let also_gone = register(&mut registry, "n3", now, LIMIT).unwrap();
         registry.remove("n2");
         registry.retain(|node_id| node_id == "n1");
-        assert_eq!(gone.ended().await, End::Removed);
-        assert_eq!(also_gone.ended().await, End::Removed);
+        assert_eq!(gone.ended().await, EndReason::Removed);
+        assert_eq!(also_gone.ended().await, EndReason::Removed);
         assert!(registry.session("n1", &kept.id).is_ok());
         assert_eq!(
-            text(registry.session("n2", &gone.id)),
+            error_text(registry.session("n2", &gone.id)),
             "node not registered"
         );
         assert_eq!(registry.deadlines.len(), 1);
     }
 
     #[test]
-    fn a_manager_that_stood_still_blames_nobody() {
+    fn extended_deadlines_prevent_expiry() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
-        arrive(&mut registry, "n1", clock.0, LIMIT).unwrap();
+        register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         let now = clock.advance(3600);
-        registry.forgive(now + GRACE);
+        registry.extend_deadlines(now + GRACE);
         assert_eq!(registry.expire(now, DAY), []);
         assert_eq!(registry.expire(clock.advance(15), DAY).len(), 1);
     }
 
     #[test]
-    fn deadlines_are_one_per_node_and_the_timer_hears_of_earlier_ones() {
+    fn keeps_one_deadline_per_node_and_signals_earlier_ones() {
         let mut registry = Registry::default();
         let now = Instant::now();
         registry.add_unknown("n1", now + GRACE);
-        assert!(registry.take_earlier());
+        assert!(registry.take_deadline_moved());
         registry.add_unknown("n2", now + 2 * GRACE);
-        assert!(!registry.take_earlier());
+        assert!(!registry.take_deadline_moved());
         for second in 0..1000 {
-            let session = arrive(&mut registry, "n2", now, NO_LIMIT).unwrap();
+            let session = register(&mut registry, "n2", now, NO_LIMIT).unwrap();
             let deadline = now + GRACE + Duration::from_secs(second);
-            registry.beat("n2", &session.id, deadline).unwrap();
+            registry.heartbeat("n2", &session.id, deadline).unwrap();
         }
         assert_eq!(registry.deadlines.len(), 2);
         registry.add_unknown("n3", now);
-        assert!(registry.take_earlier());
-        assert!(!registry.take_earlier());
+        assert!(registry.take_deadline_moved());
+        assert!(!registry.take_deadline_moved());
     }
 
     #[test]
-    fn only_the_last_sessions_are_remembered() {
+    fn history_is_bounded() {
         let mut registry = Registry::default();
         let now = Instant::now();
         for port in 0..20 {
@@ -756,9 +752,9 @@ mod tests {
     async fn stopping_ends_every_session() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        let session = arrive(&mut registry, "n1", now, LIMIT).unwrap();
+        let session = register(&mut registry, "n1", now, LIMIT).unwrap();
         registry.end_all();
-        assert_eq!(session.ended().await, End::Stopped);
+        assert_eq!(session.ended().await, EndReason::Stopped);
         assert_eq!(registry.next_deadline(), None);
         assert_eq!(registry.registered_count(), 0);
     }
