@@ -807,7 +807,7 @@ mod tests {
         assert!(!fixture.executor.take_log().contains(&"start a".to_owned()));
         // Leaving waits for the disk, which needs real time.
         tokio::time::resume();
-        assert_eq!(agent.leave().await.unwrap(), Left::Clean);
+        assert_eq!(agent.leave().await.unwrap(), LeaveOutcome::Clean);
         assert!(fixture.executor.take_log().contains(&"remove a".to_owned()));
     }
 

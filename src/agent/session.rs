@@ -270,8 +270,8 @@ async fn assignments(
                 Err(status) => return failed("assignment stream failed", &status),
             };
             let kind = match sequence.check(&message) {
-                SequenceCheck::Complete => ListKind::Complete,
-                SequenceCheck::Incremental => ListKind::Incremental,
+                SequenceCheck::Complete => AssignmentKind::Complete,
+                SequenceCheck::Incremental => AssignmentKind::Incremental,
                 SequenceCheck::Gap => {
                     tracing::warn!(
                         applies_to = message.applies_to,

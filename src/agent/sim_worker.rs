@@ -64,10 +64,15 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
                 let _ = reply.send(Vec::new());
             }
             Some(Request::Leave { reply, .. }) => {
-                for id in tasks.assign(ListKind::Complete, Vec::new(), Instant::now(), &report) {
+                for id in tasks.assign(
+                    AssignmentKind::Complete,
+                    Vec::new(),
+                    Instant::now(),
+                    &report,
+                ) {
                     reporter.forget(&id);
                 }
-                let _ = reply.send(Left::Clean);
+                let _ = reply.send(LeaveOutcome::Clean);
             }
             Some(Request::Stop(reply)) => {
                 let _ = reply.send(());
@@ -122,7 +127,7 @@ impl SimTasks {
         for id in &removals {
             removed.extend(self.tasks.remove_entry(id.as_str()).map(|(id, _)| id));
         }
-        if kind == ListKind::Complete {
+        if kind == AssignmentKind::Complete {
             self.tasks.retain(|id, _| {
                 let keep = updates.contains_key(&**id);
                 if !keep {
@@ -303,7 +308,7 @@ mod tests {
         }
 
         fn set_desired(&mut self, id: &str, desired: TaskState) -> String {
-            self.assign(ListKind::Incremental, vec![update(id, desired, &[])]);
+            self.assign(AssignmentKind::Incremental, vec![update(id, desired, &[])]);
             self.reported()
         }
 
@@ -387,7 +392,7 @@ mod tests {
         node.set_desired("a", TaskState::Running);
         node.set_desired("b", TaskState::Running);
         let removed = node.assign(
-            ListKind::Complete,
+            AssignmentKind::Complete,
             vec![update("b", TaskState::Running, &[])],
         );
         assert_eq!(removed, [Arc::from("a")]);
@@ -401,7 +406,7 @@ mod tests {
     fn invalid_label_rejects_task() {
         let mut node = Node::new(&[]);
         let change = update("a", TaskState::Running, &[("sim.run", "soon")]);
-        node.assign(ListKind::Incremental, vec![change]);
+        node.assign(AssignmentKind::Incremental, vec![change]);
         assert_eq!(node.reported(), "a REJECTED");
         let (_, status) = node.tasks.statuses().remove(0);
         assert!(

@@ -243,11 +243,11 @@ impl Actor {
             return Err(WorkerError::Stopped);
         }
         match kind {
-            ListKind::Complete => self.dependencies.replace(&changes),
-            ListKind::Incremental => self.dependencies.update(&changes),
+            AssignmentKind::Complete => self.dependencies.replace(&changes),
+            AssignmentKind::Incremental => self.dependencies.update(&changes),
         }
         let (updates, mut removals) = split(changes);
-        if kind == ListKind::Complete {
+        if kind == AssignmentKind::Complete {
             let unlisted = self.tasks.keys().filter(|id| !updates.contains_key(*id));
             removals.extend(unlisted.cloned());
         }
@@ -271,7 +271,7 @@ impl Actor {
         for id in &removals {
             self.start_removal(id);
         }
-        if kind == ListKind::Complete {
+        if kind == AssignmentKind::Complete {
             let ids: BTreeSet<String> = self.tasks.keys().cloned().collect();
             self.executor.retain(ids).await;
         }
@@ -429,7 +429,7 @@ impl Actor {
     }
 
     async fn leave(&mut self, timeout: Duration) -> LeaveOutcome {
-        if let Err(error) = self.assign(ListKind::Complete, Vec::new()).await {
+        if let Err(error) = self.assign(AssignmentKind::Complete, Vec::new()).await {
             tracing::warn!(%error, "failed to store task removals");
             let ids: Vec<String> = self.tasks.keys().cloned().collect();
             ids.iter().for_each(|id| self.start_removal(id));
@@ -446,8 +446,8 @@ impl Actor {
         // Tasks that remain after the timeout are counted below.
         let _ = tokio::time::timeout(timeout, all_gone).await;
         match self.tasks.len() {
-            0 => Left::Clean,
-            remaining => Left::Remaining(remaining),
+            0 => LeaveOutcome::Clean,
+            remaining => LeaveOutcome::Remaining(remaining),
         }
     }
 
@@ -534,14 +534,14 @@ mod tests {
 
         async fn complete(&self, changes: Vec<AssignmentChange>) {
             self.worker
-                .assign(ListKind::Complete, changes)
+                .assign(AssignmentKind::Complete, changes)
                 .await
                 .unwrap();
         }
 
         async fn incremental(&self, changes: Vec<AssignmentChange>) {
             self.worker
-                .assign(ListKind::Incremental, changes)
+                .assign(AssignmentKind::Incremental, changes)
                 .await
                 .unwrap();
         }
@@ -753,10 +753,10 @@ mod tests {
         fixture.complete(vec![runs("a"), runs("b")]).await;
         fixture.expect(&["a 512", "b 512"]).await;
         let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(left, Left::Clean);
+        assert_eq!(left, LeaveOutcome::Clean);
         let rejected = fixture
             .worker
-            .assign(ListKind::Complete, vec![runs("c")])
+            .assign(AssignmentKind::Complete, vec![runs("c")])
             .await;
         assert!(rejected.is_err(), "a leaving node accepts no assignments");
         fixture.stop().await;
@@ -770,7 +770,7 @@ mod tests {
         fixture.expect(&["a 512", "b 512"]).await;
         fixture.executor.stuck.store(true, Ordering::Release);
         let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(left, Left::Remaining(2));
+        assert_eq!(left, LeaveOutcome::Remaining(2));
         fixture.stop().await;
     }
 
@@ -803,7 +803,10 @@ mod tests {
             fail::cfg("tasks::write", "return").unwrap();
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
             let changes = vec![stopped, remove("b"), runs("d")];
-            let result = fixture.worker.assign(ListKind::Incremental, changes).await;
+            let result = fixture
+                .worker
+                .assign(AssignmentKind::Incremental, changes)
+                .await;
             assert!(matches!(result, Err(WorkerError::Db(_))));
             fixture.expect(&["a 640", "b 640", "c 512"]).await;
 

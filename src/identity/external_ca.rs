@@ -84,17 +84,17 @@ impl ExternalErrorKind {
     /// Returns whether a retry may succeed. Only an explicit result from the CA is final.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Problem::Address
-            | Problem::Connect(_)
-            | Problem::Handshake(_)
-            | Problem::Timeout
-            | Problem::ConnectionLost(_)
-            | Problem::Status { .. }
-            | Problem::Json(_) => true,
-            Problem::Rejected(_)
-            | Problem::Failed
-            | Problem::ResultType
-            | Problem::CertificateType => false,
+            ExternalErrorKind::Address
+            | ExternalErrorKind::Connect(_)
+            | ExternalErrorKind::Handshake(_)
+            | ExternalErrorKind::Timeout
+            | ExternalErrorKind::ConnectionLost(_)
+            | ExternalErrorKind::Status { .. }
+            | ExternalErrorKind::Json(_) => true,
+            ExternalErrorKind::Rejected(_)
+            | ExternalErrorKind::Failed
+            | ExternalErrorKind::ResultType
+            | ExternalErrorKind::CertificateType => false,
         }
     }
 }
@@ -189,18 +189,19 @@ impl ExternalCa {
                 }
             }
         }
-        Err(last.unwrap_or_else(|| failure("", Problem::Address)))
+        Err(last.unwrap_or_else(|| failure("", ExternalErrorKind::Address)))
     }
 
     async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, ExternalErrorKind> {
-        let name = ServerName::try_from(address.host.clone()).map_err(|_| Problem::Address)?;
+        let name =
+            ServerName::try_from(address.host.clone()).map_err(|_| ExternalErrorKind::Address)?;
         let stream = TcpStream::connect((address.host.as_str(), address.port))
             .await
-            .map_err(|error| Problem::Connect(error.to_string()))?;
+            .map_err(|error| ExternalErrorKind::Connect(error.to_string()))?;
         TlsConnector::from(self.tls.clone())
             .connect(name, stream)
             .await
-            .map_err(|error| Problem::Handshake(error.to_string()))
+            .map_err(|error| ExternalErrorKind::Handshake(error.to_string()))
     }
 
     async fn post(&self, url: &str, body: Bytes) -> Result<Vec<u8>, ExternalErrorKind> {
@@ -208,8 +209,8 @@ impl ExternalCa {
         let stream = self.connect(&address).await?;
         let http_error = |error: hyper::Error| match tls_error(&error) {
             // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
-            Some(alert) => Problem::Handshake(alert.to_string()),
-            None => Problem::ConnectionLost(error.to_string()),
+            Some(alert) => ExternalErrorKind::Handshake(alert.to_string()),
+            None => ExternalErrorKind::ConnectionLost(error.to_string()),
         };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
@@ -221,12 +222,12 @@ impl ExternalCa {
             .header(header::HOST, address.authority)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
-            .map_err(|_| Problem::Address)?;
+            .map_err(|_| ExternalErrorKind::Address)?;
         let response = sender.send_request(request).await.map_err(http_error)?;
         let status = response.status();
         let body = read(response.into_body()).await.map_err(http_error)?;
         if status != StatusCode::OK {
-            return Err(Problem::Status {
+            return Err(ExternalErrorKind::Status {
                 code: status.as_u16(),
                 body: excerpt(&body),
             });
@@ -239,7 +240,7 @@ async fn with_timeout<T>(
     work: impl Future<Output = Result<T, ExternalErrorKind>>,
 ) -> Result<T, ExternalErrorKind> {
     let result = tokio::time::timeout(REQUEST_TIMEOUT, work).await;
-    result.unwrap_or(Err(Problem::Timeout))
+    result.unwrap_or(Err(ExternalErrorKind::Timeout))
 }
 
 fn failure(url: &str, problem: ExternalErrorKind) -> ExternalError {
@@ -261,10 +262,10 @@ struct Address {
 
 impl Address {
     fn parse(url: &str) -> Result<Address, ExternalErrorKind> {
-        let uri: Uri = url.parse().map_err(|_| Problem::Address)?;
-        let authority = uri.authority().ok_or(Problem::Address)?;
+        let uri: Uri = url.parse().map_err(|_| ExternalErrorKind::Address)?;
+        let authority = uri.authority().ok_or(ExternalErrorKind::Address)?;
         if uri.scheme() != Some(&Scheme::HTTPS) || authority.as_str().contains('@') {
-            return Err(Problem::Address);
+            return Err(ExternalErrorKind::Address);
         }
         let host = authority.host();
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -308,23 +309,25 @@ fn excerpt(body: &[u8]) -> String {
 /// Extracts the certificate from a CFSSL response.
 fn certificate_of(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
     let response: Value =
-        serde_json::from_slice(body).map_err(|error| Problem::Json(error.to_string()))?;
+        serde_json::from_slice(body).map_err(|error| ExternalErrorKind::Json(error.to_string()))?;
     let result = &response["result"];
     if response["success"] != true || result.is_null() {
         let errors = response["errors"].as_array().map_or(&[][..], Vec::as_slice);
         if errors.is_empty() {
-            return Err(Problem::Failed);
+            return Err(ExternalErrorKind::Failed);
         }
         let texts = errors.iter().map(|error| {
             let message = error["message"].as_str().unwrap_or_default();
             format!("{} {message}", error["code"])
         });
         let texts: Vec<String> = texts.collect();
-        return Err(Problem::Rejected(excerpt(texts.join("; ").as_bytes())));
+        return Err(ExternalErrorKind::Rejected(excerpt(
+            texts.join("; ").as_bytes(),
+        )));
     }
-    let result = result.as_object().ok_or(Problem::ResultType)?;
+    let result = result.as_object().ok_or(ExternalErrorKind::ResultType)?;
     let certificate = result.get("certificate").and_then(Value::as_str);
-    let certificate = certificate.ok_or(Problem::CertificateType)?;
+    let certificate = certificate.ok_or(ExternalErrorKind::CertificateType)?;
     Ok(certificate.as_bytes().to_vec())
 }
 
@@ -430,14 +433,18 @@ mod tests {
     async fn failures_are_classified_and_described() {
         let fixture = Fixture::new().await;
         let client = fixture.client(&[&fixture.server.url]);
-        let body = |text: &str| Mood::Returns(text.to_owned());
+        let body = |text: &str| Behavior::Returns(text.to_owned());
         for (behavior, retryable, text) in [
             (
-                Mood::Fails(500),
+                Behavior::Fails(500),
                 true,
                 "unexpected status code in CSR response: 500 - out of order",
             ),
-            (Mood::StreamsForever, true, "unable to parse JSON response"),
+            (
+                Behavior::StreamsForever,
+                true,
+                "unable to parse JSON response",
+            ),
             (body("<html>"), true, "unable to parse JSON response"),
             (
                 body(r#"{"success":false,"result":null,"errors":[{"code":5,"message":"policy"}]}"#),
@@ -473,7 +480,7 @@ mod tests {
     async fn fails_over_to_next_url() {
         let fixture = Fixture::new().await;
         let silent = TestAuthority::start(&fixture.cluster.root).await;
-        silent.set(Mood::Hangs);
+        silent.set(Behavior::Hangs);
         let closed_port = "https://localhost:1/sign";
         let plain = "http://localhost/sign";
         let client = fixture.client(&[closed_port, plain, &silent.url, &fixture.server.url]);
@@ -485,11 +492,17 @@ mod tests {
 
         let client = fixture.client(&[plain, closed_port]);
         let failure = fixture.submit(&client).await.unwrap_err();
-        assert!(matches!(failure.kind, Problem::Connect(_)), "{failure}");
+        assert!(
+            matches!(failure.kind, ExternalErrorKind::Connect(_)),
+            "{failure}"
+        );
         let failures = client.probe().await.unwrap_err();
         let problems: Vec<_> = failures.iter().map(|failure| &failure.kind).collect();
         assert!(
-            matches!(problems[..], [Problem::Address, Problem::Connect(_)]),
+            matches!(
+                problems[..],
+                [ExternalErrorKind::Address, ExternalErrorKind::Connect(_)]
+            ),
             "{problems:?}"
         );
     }
@@ -503,7 +516,7 @@ mod tests {
         let client = fixture.client(&[&foreign.url]);
         let failures = client.probe().await.unwrap_err();
         assert!(
-            matches!(failures[0].kind, Problem::Handshake(_)),
+            matches!(failures[0].kind, ExternalErrorKind::Handshake(_)),
             "{failures:?}"
         );
         // A manager of another cluster that trusts the server.
@@ -512,7 +525,10 @@ mod tests {
         let client =
             ExternalCa::new(&outsider.security, urls, fixture.cluster.root.roots()).unwrap();
         let failure = fixture.submit(&client).await.unwrap_err();
-        assert!(matches!(failure.kind, Problem::Handshake(_)), "{failure}");
+        assert!(
+            matches!(failure.kind, ExternalErrorKind::Handshake(_)),
+            "{failure}"
+        );
         assert!(fixture.server.requests().is_empty());
     }
 

@@ -81,7 +81,7 @@ impl NodeSocket {
 
     /// Finishes in-flight responses and stops.
     pub async fn stop(self) {
-        server::end(self.serving, &self.stop, DRAIN_TIMEOUT).await;
+        server::shutdown(self.serving, &self.stop, DRAIN_TIMEOUT).await;
     }
 }
 

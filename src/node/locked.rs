@@ -28,11 +28,11 @@ use crate::api::ids::new_id;
 use crate::api::roles::Role;
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
-use crate::identity::keys::key_file::NoKeyFits;
+use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
-    Clock, Kek, KeyFile, KeyText, NodePair, PrivateKey, RootCa, SecurityConfig, UnlockKey,
+    Clock, Kek, KeyFile, NodePair, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
@@ -114,10 +114,13 @@ fn key_path(dir: &Path) -> PathBuf {
 
 /// Returns the KEK of the node key. A missing or corrupt file counts as unlocked, so that startup
 /// reports the actual problem.
-fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoKeyFits> {
+fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
     let content = std::fs::read(key_path(dir)).map(Zeroizing::new);
-    match content.ok().and_then(|content| KeyText::parse(&content)) {
-        Some(text) => text.fitting(keys),
+    match content
+        .ok()
+        .and_then(|content| ParsedKeyFile::parse(&content))
+    {
+        Some(text) => text.find_kek(keys),
         None => Ok(Kek::default()),
     }
 }
@@ -170,7 +173,7 @@ impl LockedServer {
 
     /// Releases the socket and the port, which the manager binds next.
     pub async fn stop(self) {
-        server::end(self.control, &self.stop, DRAIN_TIMEOUT).await;
+        server::shutdown(self.control, &self.stop, DRAIN_TIMEOUT).await;
         let _ = self.metrics.await;
     }
 }
@@ -217,7 +220,7 @@ fn locked_status() -> Status {
 
 /// Serves the metrics endpoint, if configured, with the `locked` gauge set.
 async fn serve_metrics(address: Option<std::net::SocketAddr>, stop: CancellationToken) {
-    let Ok(metrics) = Metrics::of_process() else {
+    let Ok(metrics) = Metrics::global() else {
         return;
     };
     metrics.locked.set(1);
@@ -317,7 +320,7 @@ mod tests {
     use crate::agent::key::WorkerKey;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::identity::{DekHeaders, Kek, KeyFile, KeyText, NodePair, UnlockKey};
+    use crate::identity::{DekHeaders, Kek, KeyFile, NodePair, ParsedKeyFile, UnlockKey};
 
     /// The number of random sequences, and of changes in each.
     const SEQUENCES: u64 = 10;
@@ -372,7 +375,10 @@ mod tests {
                 .iter()
                 .filter_map(|kek| UnlockKey::from_bytes(kek.key()?))
                 .collect();
-            let kek = KeyText::parse(&content).unwrap().fitting(&keys).unwrap();
+            let kek = ParsedKeyFile::parse(&content)
+                .unwrap()
+                .find_kek(&keys)
+                .unwrap();
             let key_file = KeyFile::new(self.dir.path(), kek);
             key_file.read().unwrap();
             let worker_key =

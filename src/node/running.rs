@@ -19,7 +19,7 @@ use crate::agent::exec::Executor;
 use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::key::WorkerKey;
 use crate::agent::remotes::{Remote, SharedRemotes, load};
-use crate::agent::worker::Left;
+use crate::agent::worker::LeaveOutcome;
 use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
 use crate::api::roles::Role;
 use crate::identity::enroll::renewal::Renewer;
@@ -193,8 +193,8 @@ impl Node {
     /// error unless `force` is set, in which case their number is returned.
     pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
         let tasks_left = match self.agent.leave().await? {
-            Left::Clean => 0,
-            Left::Remaining(count) => count,
+            LeaveOutcome::Clean => 0,
+            LeaveOutcome::Remaining(count) => count,
         };
         let state_dir = self.state_dir.clone();
         if let Err(error) = self.stop_manager(Ok(())).await {
@@ -324,7 +324,7 @@ fn known_managers(
     }]);
     if !is_new {
         // `--join-addr` is also the remedy for an unreadable list.
-        given.add_spare(saved().unwrap_or_default());
+        given.add_fallbacks(saved().unwrap_or_default());
     }
     Ok(given)
 }

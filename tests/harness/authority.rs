@@ -101,7 +101,7 @@ impl Authority {
     /// Connects to a manager of this cluster.
     pub async fn dial(&self, remote: &str, identity: Option<&Identity>) -> Channel {
         let config = self.client(identity, &Tls::default());
-        let protection = Protection::Tls(config, PeerName::Manager);
+        let protection = TransportSecurity::Tls(config, PeerName::Manager);
         let channel = connect(&Address::tcp(remote), protection).await;
         channel.expect("the remote port answers")
     }

@@ -320,7 +320,7 @@ fn protection_for(
         JoinCredential::Member(security) => TransportSecurity::node(security),
         JoinCredential::Token { .. } => {
             let config = tls::anonymous_client_config(root, clock)?;
-            Protection::Tls(Arc::new(config), PeerName::Ca)
+            TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
         }
     })
 }
@@ -340,7 +340,7 @@ impl CertificateRequest<'_> {
             .ok_or(JoinError::NoManager)?;
         let protection = match &address {
             // The control socket authenticates the local node without TLS.
-            Address::Unix(_) => Protection::Plain,
+            Address::Unix(_) => TransportSecurity::Plain,
             Address::Tcp(_) => self.protection.clone(),
         };
         match connect::connect(&address, protection).await {
@@ -471,14 +471,14 @@ async fn fetch_kek_once(
 ) -> Result<Kek, JoinError> {
     let address = managers.pick(false).ok_or(JoinError::NoManager)?;
     let protection = match &address {
-        Address::Unix(_) => Protection::Plain,
+        Address::Unix(_) => TransportSecurity::Plain,
         Address::Tcp(_) => {
             let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
                 .map(|block| CertificateDer::from(block.der.to_vec()))
                 .collect();
             let key = PrivateKeyDer::Pkcs8(pair.key.to_pkcs8()?.der().to_vec().into());
             let config = tls::client_config_with(root, chain, key, clock)?;
-            Protection::Tls(Arc::new(config), PeerName::Ca)
+            TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
         }
     };
     let channel = connect::connect(&address, protection).await;

@@ -71,7 +71,7 @@ impl TestAuthority {
         };
         let shared = Arc::new(Shared {
             root: root.clone(),
-            behavior: Mutex::new(Mood::Signs),
+            behavior: Mutex::new(Behavior::Signs),
             requests: Mutex::default(),
         });
         let router = Router::new()
@@ -154,17 +154,17 @@ async fn handle(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
     shared.requests.lock().push(request.clone());
     let behavior = shared.behavior.lock().clone();
     match behavior {
-        Mood::Signs => signed(&shared.root, &request).into_response(),
-        Mood::Fails(code) => {
+        Behavior::Signs => signed(&shared.root, &request).into_response(),
+        Behavior::Fails(code) => {
             let code = StatusCode::from_u16(code).unwrap();
             (code, "out of order").into_response()
         }
-        Mood::Returns(text) => text.into_response(),
-        Mood::StreamsForever => {
+        Behavior::Returns(text) => text.into_response(),
+        Behavior::StreamsForever => {
             let chunk = || Ok::<_, io::Error>(Bytes::from_static(&[b' '; 4096]));
             Body::from_stream(futures::stream::repeat_with(chunk)).into_response()
         }
-        Mood::Hangs => {
+        Behavior::Hangs => {
             tokio::time::sleep(Duration::from_secs(3600)).await;
             StatusCode::OK.into_response()
         }

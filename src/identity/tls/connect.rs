@@ -97,13 +97,13 @@ pub enum TransportSecurity {
 impl TransportSecurity {
     /// Returns mutual TLS with this node's credentials.
     pub fn node(security: &SecurityConfig) -> TransportSecurity {
-        Protection::Tls(security.client_config(), PeerName::Manager)
+        TransportSecurity::Tls(security.client_config(), PeerName::Manager)
     }
 
     /// Returns TLS without server verification, for root downloads and Engine control sockets.
     pub fn unverified(clock: &Clock) -> Result<TransportSecurity, TlsError> {
         let config = tls::unverified_client_config(clock)?;
-        Ok(Protection::Tls(Arc::new(config), PeerName::Manager))
+        Ok(TransportSecurity::Tls(Arc::new(config), PeerName::Manager))
     }
 }
 
@@ -191,7 +191,7 @@ pub async fn connect_watched(
 
 /// Connects to a `swarmd` control socket.
 pub async fn connect_control(path: &Path) -> Result<Channel, ConnectError> {
-    connect(&Address::Unix(path.to_owned()), Protection::Plain).await
+    connect(&Address::Unix(path.to_owned()), TransportSecurity::Plain).await
 }
 
 /// HTTP/2 connection window. Many calls share a connection, each with a 2 MiB stream window, so it
@@ -202,7 +202,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// adds TLS.
 fn endpoint(protection: &TransportSecurity) -> Endpoint {
     let origin = match protection {
-        Protection::Tls(_, PeerName::Ca) => "http://swarm-ca",
+        TransportSecurity::Tls(_, PeerName::Ca) => "http://swarm-ca",
         _ => "http://swarm-manager",
     };
     Endpoint::from_static(origin).initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -295,8 +295,8 @@ async fn wrap_tls(
     protection: TransportSecurity,
 ) -> io::Result<Box<dyn Io>> {
     match protection {
-        Protection::Plain => Ok(Box::new(stream)),
-        Protection::Tls(config, name) => {
+        TransportSecurity::Plain => Ok(Box::new(stream)),
+        TransportSecurity::Tls(config, name) => {
             let name = ServerName::try_from(name.as_str()).map_err(io::Error::other)?;
             let stream = TlsConnector::from(config).connect(name, stream).await?;
             Ok(Box::new(stream))

@@ -89,9 +89,9 @@ impl Comparison {
         for state in states {
             members += 1;
             match state {
-                Answer::Hash(fingerprint) => *counts.entry(*fingerprint).or_default() += 1,
-                Answer::Corrupt(_) => corrupt = true,
-                Answer::Unknown(_) => {}
+                MemberState::Hash(fingerprint) => *counts.entry(*fingerprint).or_default() += 1,
+                MemberState::Corrupt(_) => corrupt = true,
+                MemberState::Unknown(_) => {}
             }
         }
         if counts.len() + usize::from(corrupt) < 2 {
@@ -111,8 +111,8 @@ impl Comparison {
     /// Returns whether `state` is known to differ from the majority.
     fn contradicts(self, state: &MemberState) -> bool {
         match (self, state) {
-            (Comparison::Different(majority), Answer::Hash(held)) => *held != majority,
-            (Comparison::Different(_), Answer::Corrupt(_)) => true,
+            (Comparison::Different(majority), MemberState::Hash(held)) => *held != majority,
+            (Comparison::Different(_), MemberState::Corrupt(_)) => true,
             _ => false,
         }
     }
@@ -162,8 +162,8 @@ impl ConsistencyCheck {
                 return self.group.request_hash(member, found.index).await;
             }
             match &found.hash {
-                Ok(fingerprint) => Answer::Hash(*fingerprint),
-                Err(error) => Answer::Corrupt(error.clone()),
+                Ok(fingerprint) => MemberState::Hash(*fingerprint),
+                Err(error) => MemberState::Corrupt(error.clone()),
             }
         });
         let states = join_all(requests).await;
@@ -230,8 +230,10 @@ fn report(
 ) -> ConsistencyReport {
     let members = by_member.iter().map(|(member, state)| {
         let (fingerprint, error) = match state {
-            Answer::Hash(fingerprint) => (fingerprint.to_string(), String::new()),
-            Answer::Corrupt(error) | Answer::Unknown(error) => (String::new(), error.clone()),
+            MemberState::Hash(fingerprint) => (fingerprint.to_string(), String::new()),
+            MemberState::Corrupt(error) | MemberState::Unknown(error) => {
+                (String::new(), error.clone())
+            }
         };
         MemberFingerprint {
             raft_id: member.raft_id,
@@ -329,12 +331,12 @@ pub async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u6
 fn member_state(result: Result<FingerprintResponse, String>) -> MemberState {
     let response = match result {
         Ok(response) => response,
-        Err(error) => return Answer::Unknown(error),
+        Err(error) => return MemberState::Unknown(error),
     };
     match <[u8; 32]>::try_from(response.fingerprint) {
-        Ok(fingerprint) => Answer::Hash(StateHash(fingerprint)),
-        Err(_) if response.error.is_empty() => Answer::Unknown("empty response".to_owned()),
-        Err(_) => Answer::Corrupt(response.error),
+        Ok(fingerprint) => MemberState::Hash(StateHash(fingerprint)),
+        Err(_) if response.error.is_empty() => MemberState::Unknown("empty response".to_owned()),
+        Err(_) => MemberState::Corrupt(response.error),
     }
 }
 
@@ -357,13 +359,13 @@ mod tests {
     use crate::storage::{CommittedEntry, Payload, StoreError};
 
     fn hash(number: u8) -> MemberState {
-        Answer::Hash(StateHash([number; 32]))
+        MemberState::Hash(StateHash([number; 32]))
     }
 
     #[test]
     fn majority_of_all_members_decides() {
-        let corrupt = || Answer::Corrupt("bad row".into());
-        let unknown = || Answer::Unknown("away".into());
+        let corrupt = || MemberState::Corrupt("bad row".into());
+        let unknown = || MemberState::Unknown("away".into());
         let majority = Comparison::Different(StateHash([1; 32]));
         let cases = [
             (vec![hash(1), hash(1), hash(1)], Comparison::Same),
@@ -573,13 +575,13 @@ mod tests {
         let worker = cluster.node("works", Role::Worker).security;
         assert_eq!(
             request_hash(manager.clone(), addr.clone(), index).await,
-            Answer::Hash(found)
+            MemberState::Hash(found)
         );
         // A past index without a marker.
         let unmarked = request_hash(manager, addr.clone(), index - 1).await;
-        assert!(matches!(unmarked, Answer::Unknown(_)), "{unmarked:?}");
+        assert!(matches!(unmarked, MemberState::Unknown(_)), "{unmarked:?}");
         let denied = request_hash(worker, addr, index).await;
-        assert!(matches!(denied, Answer::Unknown(_)), "{denied:?}");
+        assert!(matches!(denied, MemberState::Unknown(_)), "{denied:?}");
         stop.cancel();
         serving.await.unwrap().unwrap();
     }

@@ -244,11 +244,11 @@ fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> Backu
 /// Converts a backup directory entry to its API form. Also used for offline listing.
 pub fn listed_info(listed: &ListedBackup) -> BackupInfo {
     let (state, reason) = match &listed.status {
-        Seen::Complete { label, manifest } => {
+        BackupStatus::Complete { label, manifest } => {
             return backup_info(&listed.path, label, manifest.as_deref());
         }
-        Seen::Partial => ("partial", String::new()),
-        Seen::Unusable(reason) => ("unusable", reason.clone()),
+        BackupStatus::Partial => ("partial", String::new()),
+        BackupStatus::Unusable(reason) => ("unusable", reason.clone()),
     };
     BackupInfo {
         path: listed.path.display().to_string(),

@@ -127,7 +127,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
     };
     match edited {
         Edited::Written => Ok(Written::Done),
-        Edited::Unchanged | Edited::Gone | Edited::Rejected => rejected(tx, id),
+        Edited::Unchanged | Edited::Gone | Edited::Refused => rejected(tx, id),
     }
 }
 

@@ -134,7 +134,7 @@ impl TestServer {
     /// Connects with server verification but no client certificate.
     async fn dial_anonymously(&self) -> Channel {
         let config = tls::anonymous_client_config(&self.cluster.root, &Clock::system()).unwrap();
-        let protection = Protection::Tls(Arc::new(config), PeerName::Ca);
+        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
         connect::connect(&Address::tcp(&self.address), protection)
             .await
             .unwrap()
@@ -218,7 +218,7 @@ async fn foreign_certificates_are_rejected() {
     let trusting = server.cluster.root.without_signer();
     let chain = foreign_chain(&foreign);
     let config = tls::client_config_with(&trusting, chain.0, chain.1, &Clock::system()).unwrap();
-    let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
+    let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
     let address = Address::tcp(&server.address);
     // With TLS 1.3, the rejection arrives after the client finishes the handshake.
     if let Ok(channel) = connect::connect(&address, protection).await {
@@ -255,7 +255,7 @@ async fn verification_failures_are_counted() {
         let before = count(reason);
         let clock = Clock::with_offset(offset_secs);
         let config = tls::anonymous_client_config(root, &clock).unwrap();
-        let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
+        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
         let address = Address::tcp(&server.address);
         let error = connect::connect(&address, protection).await.unwrap_err();
         assert!(error.is_untrusted(), "{error}");
@@ -349,7 +349,7 @@ async fn tls_versions() {
         .with_client_auth_cert(chain, key)
         .unwrap();
         config.alpn_protocols = vec![tls::ALPN.to_vec()];
-        let protection = Protection::Tls(Arc::new(config), PeerName::Manager);
+        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
         let address = Address::tcp(&server.address);
         let channel = connect::connect(&address, protection).await.unwrap();
         check(channel).await.unwrap();
@@ -485,7 +485,7 @@ async fn control_socket_accepts_plaintext_and_tls() {
     assert_eq!(mode(&path), 0o600);
     assert_eq!(mode(path.parent().unwrap()), 0o700);
     let unverified = TransportSecurity::unverified(&Clock::system()).unwrap();
-    for protection in [Protection::Plain, unverified] {
+    for protection in [TransportSecurity::Plain, unverified] {
         let address = Address::Unix(path.clone());
         let channel = connect::connect(&address, protection).await.unwrap();
         check(channel).await.unwrap();

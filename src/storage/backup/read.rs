@@ -144,7 +144,7 @@ pub enum BackupStatus {
 
 impl ListedBackup {
     pub fn is_complete(&self) -> bool {
-        matches!(self.status, Seen::Complete { .. })
+        matches!(self.status, BackupStatus::Complete { .. })
     }
 }
 
@@ -174,7 +174,7 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
         .into_iter()
         .map(|(name, path)| ListedBackup {
             status: if name.partial {
-                Seen::Partial
+                BackupStatus::Partial
             } else {
                 read_status(&path)
             },
@@ -186,10 +186,10 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
 
 fn read_status(path: &Path) -> BackupStatus {
     match ManifestFile::read(path) {
-        Ok(head) => Seen::Complete {
+        Ok(head) => BackupStatus::Complete {
             manifest: head.plain_manifest().cloned().map(Box::new),
             label: Box::new(head.label),
         },
-        Err(error) => Seen::Unusable(error.to_string()),
+        Err(error) => BackupStatus::Unusable(error.to_string()),
     }
 }

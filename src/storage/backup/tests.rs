@@ -124,7 +124,7 @@ async fn backup_round_trips() {
 
         let listed = list(&directory).unwrap();
         assert_eq!(listed.len(), 1);
-        let Seen::Complete { label, manifest } = &listed[0].status else {
+        let BackupStatus::Complete { label, manifest } = &listed[0].status else {
             panic!("{listed:?}")
         };
         assert_eq!(**label, written.label);

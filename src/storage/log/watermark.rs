@@ -70,8 +70,8 @@ impl WatermarkFile {
             .write(writable)
             .open(path)
             .map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => MarkError::Missing(name()),
-                _ => MarkError::Io {
+                io::ErrorKind::NotFound => WatermarkError::Missing(name()),
+                _ => WatermarkError::Io {
                     attempt: "open",
                     path: name(),
                     error,
@@ -86,7 +86,7 @@ impl WatermarkFile {
                 // A file that is too short lacks the slot.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => {
-                    return Err(MarkError::Io {
+                    return Err(WatermarkError::Io {
                         attempt: "read",
                         path: name(),
                         error,
@@ -95,7 +95,7 @@ impl WatermarkFile {
             }
         }
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
-        let (sequence, mark) = newest.ok_or_else(|| MarkError::Corrupt(name()))?;
+        let (sequence, mark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
         Ok(WatermarkFile {
             path: path.to_owned(),
             file,
@@ -127,7 +127,7 @@ impl WatermarkFile {
         self.file
             .write_all_at(&encode(sequence, mark), offset)
             .and_then(|()| self.file.sync_data())
-            .map_err(|error| MarkError::Io {
+            .map_err(|error| WatermarkError::Io {
                 attempt: "write",
                 path: self.path.display().to_string(),
                 error,
@@ -209,13 +209,13 @@ mod tests {
         let path = temp.path().join("MARK");
         assert!(matches!(
             WatermarkFile::open(&path, false),
-            Err(MarkError::Missing(_))
+            Err(WatermarkError::Missing(_))
         ));
         for content in [vec![], vec![0; 128], vec![7; 100]] {
             std::fs::write(&path, content).unwrap();
             assert!(matches!(
                 WatermarkFile::open(&path, false),
-                Err(MarkError::Corrupt(_))
+                Err(WatermarkError::Corrupt(_))
             ));
         }
     }

@@ -331,7 +331,8 @@ impl Shared {
                 let own = listed.iter().rev().find(|backup| {
                     backup.is_complete() && backup.name.node_id == self.parts.node_id
                 });
-                if let Some(Seen::Complete { label, .. }) = own.map(|backup| &backup.status) {
+                if let Some(BackupStatus::Complete { label, .. }) = own.map(|backup| &backup.status)
+                {
                     let mut state = self.state.lock();
                     state.newest_unix_s = Some(label.created_unix_s);
                     state.newest_bytes = label.bytes;

@@ -39,7 +39,7 @@ async fn external_ca_signs_node_certificates() {
 
     // Rejected and malformed requests fail with the reason.
     let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
-    server.set(Mood::Returns(rejection.to_owned()));
+    server.set(Behavior::Returns(rejection.to_owned()));
     for (csr, text) in [
         (request(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
@@ -87,7 +87,7 @@ async fn transient_failures_are_retried() {
         (0..20).filter(is_issued).collect::<Vec<_>>()
     };
 
-    server.set(Mood::Fails(500));
+    server.set(Behavior::Fails(500));
     let start = Now::system();
     let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
@@ -98,7 +98,7 @@ async fn transient_failures_are_retried() {
     let tick = signing.next_due().unwrap();
     assert_eq!(tick - start.instant, Duration::from_secs(10));
 
-    server.set(Mood::Signs);
+    server.set(Behavior::Signs);
     let later = Now {
         instant: tick,
         ..start
@@ -170,7 +170,7 @@ async fn invalid_external_certificate_is_not_stored() {
     let certificate = foreign.root.issue(&csr, names, now).unwrap();
     let certificate = String::from_utf8(certificate).unwrap();
     let response = serde_json::json!({"success": true, "result": {"certificate": certificate}});
-    server.set(Mood::Returns(response.to_string()));
+    server.set(Behavior::Returns(response.to_string()));
     authority.start().await;
     let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
     let node_id = accepted.unwrap().node_id;
@@ -180,7 +180,7 @@ async fn invalid_external_certificate_is_not_stored() {
         }
     };
     tokio::time::timeout(TIMEOUT, requested).await.unwrap();
-    server.set(Mood::Signs);
+    server.set(Behavior::Signs);
     let state = authority.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
     // Changing the lifetime reloads the signer, which retries immediately.

@@ -397,7 +397,11 @@ async fn token_rotation_takes_effect_atomically() {
             .await;
         assert!(joined.is_ok(), "round {round}");
         let error = fixture.authority.issue(caller(), &csr, &old).await;
-        assert_eq!(error.unwrap_err().message(), INVALID_TOKEN, "round {round}");
+        let error = error.unwrap_err();
+        assert!(
+            error.message().starts_with(INVALID_TOKEN),
+            "round {round}: {error}"
+        );
         old = tokens.worker;
     }
 }

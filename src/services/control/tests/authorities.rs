@@ -336,7 +336,7 @@ async fn roots_whose_key_is_elsewhere() {
     assert_eq!(bed.ask(&next, &next_key, &current).await, "OK");
     assert_vouched_for(&bed.root());
     bed.set_root(|root| *root = keyless.clone()).await;
-    server.set(Mood::Fails(500));
+    server.set(Behavior::Fails(500));
     let seen = bed.ask(&next, &next_key, &current).await;
     assert!(
         seen.starts_with(
