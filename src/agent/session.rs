@@ -301,7 +301,7 @@ async fn assignments(
     }
 }
 
-/// Keeps this node known as one that can be asked for logs. A manager without a log broker is fine.
+/// Serves log subscriptions. A manager without a log broker is not an error.
 async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     let mut client = LogBrokerClient::new(channel);
     let mut subscriptions = match client

@@ -1,8 +1,7 @@
-//! What this room needs to know of the raft group.
+//! The services' view of Raft membership.
 //!
-//! The raft member implements [`MembershipView`]; tests have a list of members instead. Nothing here
-//! changes the group: promotion and demotion only set what is desired, and others act on it. That somebody insists
-//! on a demotion is passed on to them.
+//! Nothing here changes the group. Promotion and demotion only set a node's desired role, which the
+//! role manager then applies.
 
 use futures::future::BoxFuture;
 
@@ -13,18 +12,18 @@ use crate::storage::ProposeError;
 
 /// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
 pub const METADATA_READ: &str = "swarm-read";
-/// Response metadata of a write that was not even begun, because this manager does not lead: whoever asks
-/// the leader instead does it once.
+/// Response metadata of a write that a follower rejected before starting it. It is safe to retry on
+/// the leader.
 pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
 
-/// One member of the raft group, as the answering manager sees it.
+/// A Raft member as seen by this manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub raft_id: u64,
     pub node_id: String,
-    /// Where the member serves its peers, `host:port`.
+    /// The member's Raft address, `host:port`.
     pub addr: String,
-    /// The current leader as known here.
+    /// Whether this manager considers the member the leader.
     pub leader: bool,
     /// True for the answering manager itself and for members it has contact with.
     pub reachable: bool,
@@ -32,12 +31,12 @@ pub struct Member {
     pub learner: bool,
 }
 
-/// On whose authority a read is answered.
+/// The source of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// By the leader, which has made sure that it still leads: the answer is current.
+    /// The leader, after confirming its leadership. The result is current.
     Leader,
-    /// By a follower from its own copy: the answer may be old.
+    /// A follower's local state, which may be stale.
     Local,
 }
 
@@ -52,18 +51,18 @@ impl ReadFrom {
 
 /// The raft group as the Control API sees it.
 pub trait MembershipView: Send + Sync + 'static {
-    /// All members, or `None` if this node is not (or no longer) one of them.
+    /// Returns all members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
 
-    /// On the leader: makes sure that it leads now, sharing one round with other readers (none when it
-    /// is alone), and fails if it does not. On a follower: says so at once.
+    /// Confirms leadership, sharing one round with concurrent readers. Returns immediately on a
+    /// follower or a sole member.
     fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
 
-    /// On the leader: whether the removal of this member need not leave a quorum.
+    /// Sets whether a member may be removed even if no quorum would remain.
     fn insist_on_removal(&self, raft_id: u64, insist: bool);
 }
 
-/// The quorum rule, for what this manager knows of the group.
+/// Checks that a quorum would remain after removing the member.
 pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
     let known = members
         .iter()
@@ -72,12 +71,12 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
     raft::check_removal(known, raft_id)
 }
 
-/// The member that a node is, if it is one.
+/// Finds the member with a node ID.
 pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Member> {
     members.iter().find(|member| member.node_id == node_id)
 }
 
-/// Shows in a copy of a node what the member list says of it. Other nodes stay as stored.
+/// Fills in a node's manager status if it is a member.
 pub(super) fn show(members: &[Member], node: &mut Node) {
     if let Some(member) = of_node(members, &node.id) {
         // Tools count reachable managers to assess the quorum, so a learner must not be one.

@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn report_replaces_status_and_records_leader() {
         let reported = TaskStatus {
-            applied_by: "somebody else".to_owned(),
+            applied_by: "other".to_owned(),
             ..status(TaskState::Running)
         };
         let updated = updated_task(

@@ -262,7 +262,7 @@ fn empty_if_missing<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
     }
 }
 
-/// The next whole frame, or `None` at the end of what is written.
+/// Reads the next complete frame, or returns `None` at the end of the data.
 fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     let mut length = [0; 4];
     if let Err(error) = file.read_exact(&mut length) {

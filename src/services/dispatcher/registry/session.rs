@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::ids;
 use crate::services::dispatcher::error::DispatcherError;
 
-/// Why a session ended.
+/// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
     /// The node registered again.

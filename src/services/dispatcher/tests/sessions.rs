@@ -70,9 +70,9 @@ async fn registrations_are_rate_limited() {
 #[tokio::test(start_paused = true)]
 async fn unknown_node_is_rejected() {
     let world = World::leading(Settings::default(), READY).await;
-    let session = world.session("stranger", "", None).await;
+    let session = world.session("unknown", "", None).await;
     assert_status(session, Code::NotFound, "node not found");
-    assert_eq!(world.dispatcher.node_report("stranger"), None);
+    assert_eq!(world.dispatcher.node_report("unknown"), None);
 }
 
 #[tokio::test(start_paused = true)]
