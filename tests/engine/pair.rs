@@ -91,14 +91,17 @@ fn check_networks(pair: &Pair) {
     pair.sh("docker network create plain");
     create_service(pair, "attached", "--network used");
     // Unlike the CLI, API clients refer to `host` by the ID that the Engine gave it.
-let spec = serde_json::json!({
+    let spec = serde_json::json!({
         "Name": "onhost",
         "TaskTemplate": {
             "ContainerSpec": { "Image": IMAGE, "Args": ["sleep", "100000"], "StopGracePeriod": 0 },
             "Networks": [{ "Target": pair.sh("docker network inspect host -f {{.Id}}") }],
         },
     });
-pair.sh(&format!("curl -fsS --unix-socket {} --json '{spec}' http://docker/services/create", pair.socket().display()));
+    pair.sh(&format!(
+        "curl -fsS --unix-socket {} --json '{spec}' http://docker/services/create",
+        pair.socket().display()
+    ));
     pair.wait_output(RUNNING_SERVICES, "attached onhost pinned");
     let list = "docker network ls --format {{.Name}} | grep -v gwbridge | xargs";
     assert_eq!(pair.sh(list), "bridge host ingress none plain unused used");
