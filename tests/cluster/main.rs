@@ -12,6 +12,7 @@ mod cli;
 mod clocks;
 mod crash;
 mod disk_full;
+mod docker_api;
 mod expired;
 mod explain;
 mod failover;

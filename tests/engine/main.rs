@@ -5,6 +5,7 @@ mod harness;
 
 mod attachments;
 mod compare;
+mod docker_cli;
 mod failover;
 mod lifecycle;
 mod logs;

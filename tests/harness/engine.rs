@@ -84,6 +84,25 @@ impl Engine {
         });
     }
 
+    /// Stops the Engine in an orderly way and starts it again.
+    pub fn restart(&mut self) {
+        self.stop();
+        self.spawn();
+    }
+
+    fn stop(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let pid = rustix::process::Pid::from_child(&child);
+            let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+            let deadline = std::time::Instant::now() + Duration::from_secs(20);
+            while matches!(child.try_wait(), Ok(None)) && std::time::Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
     fn host(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
@@ -174,16 +193,7 @@ impl Drop for Engine {
         if args.len() > 2 {
             self.docker_output(&args);
         }
-        if let Some(mut child) = self.child.take() {
-            let pid = rustix::process::Pid::from_child(&child);
-            let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-            let deadline = std::time::Instant::now() + Duration::from_secs(20);
-            while matches!(child.try_wait(), Ok(None)) && std::time::Instant::now() < deadline {
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.stop();
         // The Engine may leave network namespaces mounted under its runtime directory.
         let exec = self.dir.path().join("exec");
         let _ = Command::new("sh")

@@ -1,0 +1,298 @@
+//! The Docker Engine API in front of real managers. Tests that use the Docker CLI are in
+//! `tests/engine/docker_cli`.
+
+use std::error::Error;
+
+use axum::body::Body;
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use regex::Regex;
+use serde_json::{Value, json};
+use swarm_manager::api::types::{ListServicesRequest, task_spec};
+use swarm_manager::docker_api::lifecycle::Lifecycle;
+use swarm_manager::docker_api::{Api, LocalNode, NodeState};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use crate::harness::group::Group;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, wait_for};
+
+const NO_EXECUTOR: &[&str] = &["--executor", "none", "--hostname", "node1"];
+
+/// A blocking client of an API handler that is connected to one manager.
+struct Client {
+    api: Api,
+    registry_auth: &'static str,
+    runtime: Runtime,
+    _node: watch::Sender<LocalNode>,
+}
+
+impl Client {
+    fn new(manager: &Swarmd) -> Client {
+        let runtime = Runtime::new().unwrap();
+        let state = NodeState::Manager(runtime.block_on(manager.channel()));
+        let (_node, receiver) = watch::channel(LocalNode {
+            state,
+            ..Default::default()
+        });
+        let api = runtime.block_on(async { Api::new(receiver, Lifecycle::channel().0) });
+        Client {
+            api,
+            registry_auth: "",
+            runtime,
+            _node,
+        }
+    }
+
+    /// Sends `METHOD PATH [BODY]`.
+    fn open(&self, line: &str) -> Response<Body> {
+        let mut parts = line.splitn(3, ' ');
+        let request = Request::builder()
+            .method(parts.next().unwrap())
+            .uri(parts.next().unwrap().replace('"', "%22"))
+            .header("content-type", "application/json")
+            .header("x-registry-auth", self.registry_auth)
+            .body(Body::from(parts.next().unwrap_or_default().to_owned()));
+        self.runtime.block_on(self.api.handle(request.unwrap()))
+    }
+
+    /// Returns the status and body. `$VERSION` in an update stands for the object's version.
+    fn send(&self, line: &str) -> (u16, Value) {
+        if line.contains("$VERSION") {
+            let (object, _) = line.split_once("/update").unwrap();
+            return wait_for(
+                "an update that does not race with the allocator",
+                SOON,
+                || {
+                    let version =
+                        self.ok(&object.replace("POST", "GET"))["Version"]["Index"].take();
+                    let (status, body) = self.send(&line.replace("$VERSION", &version.to_string()));
+                    let text = body.to_string();
+                    if text.contains("out of sequence") {
+                        Err(text)
+                    } else {
+                        Ok((status, body))
+                    }
+                },
+            );
+        }
+        let (head, body) = self.open(line).into_parts();
+        let bytes = self.runtime.block_on(body.collect()).unwrap().to_bytes();
+        let body = match head.headers.get("content-type") {
+            Some(kind) if kind == "application/json" => serde_json::from_slice(&bytes).unwrap(),
+            _ => json!(String::from_utf8_lossy(&bytes)),
+        };
+        (head.status.as_u16(), body)
+    }
+
+    fn ok(&self, line: &str) -> Value {
+        let (status, body) = self.send(line);
+        assert!(status < 300, "{line}: {body}");
+        body
+    }
+
+    fn next_event(&self, stream: &mut Body) -> Option<Value> {
+        let next = async { tokio::time::timeout(SOON, stream.frame()).await };
+        let frame = self.runtime.block_on(next).expect("an event")?.unwrap();
+        Some(serde_json::from_slice(frame.data_ref().unwrap()).unwrap())
+    }
+
+    /// Waits until the handler's watch on the manager is established.
+    fn wait_recording(&self) {
+        wait_for("a recorded event", SOON, || {
+            self.ok(r#"POST /configs/create {"Name":"probe","Data":"eA=="}"#);
+            self.ok("DELETE /configs/probe");
+            self.next_event(&mut self.past_events("{}"))
+                .ok_or_else(String::new)
+        });
+    }
+
+    fn past_events(&self, filters: &str) -> Body {
+        let now = swarm_manager::api::time::now();
+        let until = format!("{}.{:09}", now.seconds, now.nanos);
+        self.open(&format!("GET /events?until={until}&filters={filters}"))
+            .into_body()
+    }
+}
+
+/// Runs `METHOD PATH [BODY] [| POINTER]`. The JSON pointer selects a part of the response, or of
+/// each element of a list. `$TASK` stands for a minimal task template.
+impl goldenscript::Runner for Client {
+    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+        let line = command.name.replace(
+            "$TASK",
+            r#""TaskTemplate":{"ContainerSpec":{"Image":"a:1"}}"#,
+        );
+        let (request, pointer) = line.split_once(" | ").unwrap_or((&line, ""));
+        let (status, body) = self.send(request);
+        let select = |value: &Value| value.pointer(pointer).unwrap_or(&Value::Null).to_string();
+        let text = if let Some(items) = body.as_array() {
+            let mut items: Vec<_> = items.iter().map(select).collect();
+            items.sort();
+            format!("[{}]", items.join(","))
+        } else {
+            body["message"]
+                .as_str()
+                .map_or_else(|| select(&body), String::from)
+        };
+        Ok(format!(
+            "{status} {}",
+            Regex::new("[0-9a-z]{25}")?.replace_all(&text, "<id>")
+        ))
+    }
+}
+
+#[test]
+fn responses_match_golden_scripts() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api/scripts");
+    for script in std::fs::read_dir(dir).unwrap() {
+        let manager = Swarmd::start(NO_EXECUTOR);
+        let mut client = Client::new(&manager);
+        wait_for("the node to register", SOON, || {
+            match client.send("GET /nodes/node1") {
+                (200, _) => Ok(()),
+                (_, body) => Err(body.to_string()),
+            }
+        });
+        goldenscript::run(&mut client, script.unwrap().path()).unwrap();
+    }
+}
+
+fn service(image: &str, replicas: u32) -> Value {
+    json!({
+        "Name": "web",
+        "Mode": { "Replicated": { "Replicas": replicas } },
+        "TaskTemplate": { "ContainerSpec": { "Image": image } },
+    })
+}
+
+#[test]
+fn registry_credentials_survive_updates_and_are_never_returned() {
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let mut client = Client::new(&manager);
+    for (header, route, expected) in [
+        ("auth-1", "create", "auth-1"),
+        ("", "web/update?version=$VERSION", "auth-1"),
+        ("auth-2", "web/update?version=$VERSION", "auth-2"),
+        (
+            "",
+            "web/update?version=$VERSION&registryAuthFrom=previous-spec",
+            "auth-1",
+        ),
+    ] {
+        client.registry_auth = header;
+        client.ok(&format!("POST /services/{route} {}", service("a:1", 1)));
+        let list = async {
+            manager
+                .control()
+                .await
+                .list_services(ListServicesRequest::default())
+                .await
+        };
+        let stored = client
+            .runtime
+            .block_on(list)
+            .unwrap()
+            .into_inner()
+            .services
+            .remove(0);
+        let Some(task_spec::Runtime::Container(container)) =
+            stored.spec.unwrap().task.unwrap().runtime
+        else {
+            panic!("not a container service");
+        };
+        assert_eq!(container.pull_options.unwrap().registry_auth, expected);
+        for list in ["GET /services", "GET /tasks"] {
+            assert!(!client.ok(list).to_string().contains("auth-"));
+        }
+    }
+}
+
+#[test]
+fn streamed_list_contains_every_object() {
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let client = Client::new(&manager);
+    client.ok(&format!("POST /services/create {}", service("a:1", 200)));
+    wait_for("200 tasks", SOON, || {
+        match client.ok("GET /tasks").as_array().unwrap().len() {
+            200 => Ok(()),
+            count => Err(count.to_string()),
+        }
+    });
+}
+
+#[test]
+fn follower_serves_writes_and_events_and_reports_quorum_loss() {
+    let runtime = Runtime::new().unwrap();
+    let mut group = runtime.block_on(Group::start(2));
+    let leader = runtime.block_on(group.wait_leader());
+    let client = Client::new(&group.nodes[1 - leader]);
+    client.wait_recording();
+
+    let filters = r#"{"type":["service"]}"#;
+    let mut live = client
+        .open(&format!("GET /events?filters={filters}"))
+        .into_body();
+    client.ok(&format!("POST /services/create {}", service("a:1", 0)));
+    client.ok(&format!(
+        "POST /services/web/update?version=$VERSION {}",
+        service("a:2", 1)
+    ));
+    client.ok("DELETE /services/web");
+    let mut events = vec![client.next_event(&mut live).unwrap()];
+    while events.last().unwrap()["Action"] != "remove" {
+        events.push(client.next_event(&mut live).unwrap());
+    }
+    assert_eq!(events[0]["Action"], "create");
+    let change = json!({
+        "name": "web", "image.old": "a:1", "image.new": "a:2",
+        "replicas.old": "0", "replicas.new": "1",
+    });
+    assert!(
+        events
+            .iter()
+            .any(|event| event["Actor"]["Attributes"] == change),
+        "{events:?}"
+    );
+    let mut past = client.past_events(filters);
+    assert_eq!(
+        Vec::from_iter(std::iter::from_fn(|| client.next_event(&mut past))),
+        events
+    );
+
+    assert_eq!(client.ok("GET /info")["Swarm"]["Managers"], 2);
+    group.nodes[leader].kill();
+    wait_for("the no-leader error", SOON, || {
+        let (status, body) = client.send(&format!("POST /services/create {}", service("a:1", 0)));
+        let text = format!("{status} {body}");
+        if text.contains("The swarm does not have a leader") {
+            Ok(())
+        } else {
+            Err(text)
+        }
+    });
+    assert_ne!(client.ok("GET /info")["Swarm"]["Error"], "");
+}
+
+#[test]
+fn event_stream_continues_across_a_manager_restart() {
+    let mut manager = Swarmd::start(NO_EXECUTOR);
+    let client = Client::new(&manager);
+    client.wait_recording();
+    let mut live = client
+        .open(r#"GET /events?filters={"type":["secret"]}"#)
+        .into_body();
+    for name in ["before", "after"] {
+        let writer = Client::new(&manager);
+        writer.ok(&format!(
+            r#"POST /secrets/create {{"Name":"{name}","Data":"eA=="}}"#
+        ));
+        assert_eq!(
+            client.next_event(&mut live).unwrap()["Actor"]["Attributes"]["name"],
+            name
+        );
+        manager.kill();
+        manager.restart();
+    }
+}

@@ -1,0 +1,165 @@
+//! Runs the same CLI commands against a pair and against an Engine's own manager, through a
+//! recording proxy. Exit codes, HTTP error statuses and the shapes of responses must agree.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::Value;
+use swarm_manager::docker_api::ApiVersion;
+use tokio::net::{UnixListener, UnixStream};
+
+use super::{STACK_IMAGE, STACKS};
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::Lan;
+use crate::harness::pair::{self, Pair};
+
+const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
+const DIFFERENCES: &str = include_str!("../../data/docker-api/differences.txt");
+/// Objects whose keys are data.
+const MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
+
+/// One line of text for each distinct thing that a server was seen to do.
+type Observations = Arc<Mutex<BTreeSet<String>>>;
+
+fn lines(file: &str) -> impl Iterator<Item = &str> {
+    file.lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+#[test]
+#[ignore = "needs a current Docker CLI; runs in make test-compat"]
+fn cli_sees_the_same_behaviour_as_on_an_engine() {
+    // Separate networks give both hosts the same name and address.
+    let reference = std::thread::spawn(|| {
+        let mut engine = Engine::start_on(&Lan::new().host());
+        engine.docker(&["tag", IMAGE, STACK_IMAGE]);
+        observe(&engine.socket(), || engine.restart())
+    });
+    let mut ours = Pair::prepare(&Lan::new().host());
+    ours.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
+    pair::spawn(&mut ours.swarmd);
+    let actual = observe(&ours.socket(), || {
+        ours.swarmd.stop();
+        pair::spawn(&mut ours.swarmd);
+    });
+    let expected = reference.join().unwrap();
+
+    let intended = regex::RegexSet::new(lines(DIFFERENCES)).unwrap();
+    let side = |line| {
+        if actual.contains(line) {
+            "swarmd"
+        } else {
+            "engine"
+        }
+    };
+    let differences = actual.symmetric_difference(&expected);
+    let mut differences: Vec<_> = differences
+        .map(|line| format!("{}: {line}", side(line)))
+        .collect();
+    differences.retain(|line| !intended.is_match(line));
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Runs all commands against the server at `socket`.
+fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
+    let seen = Observations::default();
+    let scratch = tempfile::tempdir().unwrap();
+    let proxy = scratch.path().join("proxy.sock");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(async { UnixListener::bind(&proxy).unwrap() });
+    let (target, sink) = (socket.to_owned(), seen.clone());
+    let router = Router::new().fallback(move |request: Request| forward(request, target, sink));
+    runtime.spawn(axum::serve(listener, router).into_future());
+
+    let mut failures = Vec::new();
+    for line in lines(&COMMANDS.replace("\\\n", "")) {
+        if line == "restart" {
+            restart();
+            continue;
+        }
+        let (code, script) = line.split_once(' ').unwrap();
+        let output = Command::new("timeout")
+            .args(["120", "sh", "-c", script])
+            .env("DOCKER_HOST", format!("unix://{}", proxy.display()))
+            .env("TMP", scratch.path())
+            .current_dir(STACKS)
+            .output()
+            .unwrap();
+        if output.status.code() != code.parse().ok() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let stderr = stderr.trim().lines().last().unwrap_or_default();
+            // The socket path keeps a failure on both sides from cancelling out.
+            failures.push(format!(
+                "{script}: {} at {socket:?}: {stderr}",
+                output.status
+            ));
+        }
+    }
+    seen.lock().iter().cloned().chain(failures).collect()
+}
+
+async fn forward(request: Request, target: PathBuf, seen: Observations) -> Response {
+    let (_, path) = ApiVersion::split_path(request.uri().path());
+    let is_stream = path == "/events" || path.ends_with("/logs");
+    let route = format!("{} /{}", request.method(), path.split('/').nth(1).unwrap());
+
+    let stream = TokioIo::new(UnixStream::connect(target).await.unwrap());
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let (mut head, body) = sender.send_request(request).await.unwrap().into_parts();
+    head.headers.remove("transfer-encoding");
+    let route = format!("{route} {} ", head.status.as_u16());
+    seen.lock().insert(route.clone());
+    let record = move |bytes: &[u8]| match serde_json::from_slice(bytes) {
+        // Lists and single objects share their shape.
+        Ok(Value::Array(items)) => items
+            .iter()
+            .for_each(|item| record_shape(item, &route, &seen)),
+        Ok(value) => record_shape(&value, &route, &seen),
+        Err(_) => {}
+    };
+    let body = if is_stream {
+        Body::new(body.map_frame(move |frame| {
+            frame.data_ref().into_iter().for_each(|data| record(data));
+            frame
+        }))
+    } else {
+        let bytes = body.collect().await.unwrap().to_bytes();
+        record(&bytes);
+        Body::from(bytes)
+    };
+    Response::from_parts(head, body)
+}
+
+/// Records the path and type of every value in a document.
+fn record_shape(value: &Value, path: &str, seen: &Observations) {
+    let kind = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            items
+                .iter()
+                .for_each(|item| record_shape(item, &format!("{path}[]"), seen));
+            "array"
+        }
+        Value::Object(_) if MAPS.iter().any(|map| path.ends_with(map)) => "map",
+        Value::Object(members) => {
+            for (key, member) in members {
+                record_shape(member, &format!("{path}.{key}"), seen);
+            }
+            "object"
+        }
+    };
+    seen.lock().insert(format!("{path} {kind}"));
+}
