@@ -125,8 +125,15 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     nodes[2].revive();
     wait_whole(&nodes);
     wait_config(&nodes[2], "acked");
-    for node in &mut nodes[..2] {
-        node.wait_line("split-brain alarm cleared");
+    for node in &nodes {
+        wait_for("the alarm is cleared", SOON, || {
+            let text = wait_status(node, "3 of 3");
+            if text.contains("split brain") {
+                Err(text)
+            } else {
+                Ok(())
+            }
+        });
     }
     assert_contains(
         &text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])),
@@ -191,17 +198,20 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_known_address_is_enough_after_all_managers_move() {
-    let mut nodes = group(2);
+    let mut nodes = group(3);
     create(&nodes[0], "acked").await;
     for node in &mut nodes {
         node.kill();
         node.port = free_port();
     }
     let first = nodes[0].remote();
-    set_flags(&mut nodes[1], &["--join-addr", &first]);
+    for node in &mut nodes[1..] {
+        set_flags(node, &["--join-addr", &first]);
+    }
     nodes.iter_mut().for_each(Swarmd::revive);
-    wait_status(&nodes[1], &first);
-    wait_status(&nodes[0], &nodes[1].remote());
+    for node in &nodes {
+        wait_status(&nodes[1], &node.remote());
+    }
     wait_config(&nodes[1], "acked");
 }
 

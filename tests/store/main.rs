@@ -5,6 +5,7 @@ mod crash;
 mod full;
 mod inspect;
 mod member;
+#[allow(dead_code)]
 #[path = "../harness/mounts.rs"]
 mod mounts;
 mod recover;

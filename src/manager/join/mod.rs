@@ -165,70 +165,65 @@ pub async fn update_address(
     stop: CancellationToken,
 ) -> Result<(), JoinGroupError> {
     let addr = advertise.to_string();
+    let mut leadership = member.leadership();
     loop {
-        let book = member.configuration();
-        let own = book.member(member.raft_id()).cloned();
-        match own {
-            Some(own) if own.addr == addr => return Ok(()),
-            // The entry that adds this member is not applied yet.
-            None => {}
-            Some(own) => {
-                let others: Vec<String> = book
-                    .members()
-                    .filter(|other| other.raft_id != own.raft_id)
-                    .map(|other| {
-                        directory
-                            .announced(other.raft_id)
-                            .unwrap_or_else(|| other.addr.clone())
-                    })
-                    .collect();
+        let leads = leadership.borrow_and_update().term().is_some();
+        let members = member.configuration();
+        // A joiner is not listed until it has applied the entry that adds it.
+        let own = members.member(member.raft_id());
+        if own.is_some_and(|own| own.addr == addr) {
+            return Ok(());
+        }
+        let others: Vec<String> = members
+            .members()
+            .filter(|other| other.raft_id != member.raft_id())
+            .map(|other| {
+                directory
+                    .announced(other.raft_id)
+                    .unwrap_or_else(|| other.addr.clone())
+            })
+            .collect();
+        let attempt = async {
+            if let Some(own) = own
+                && (leads || !others.is_empty())
+            {
                 tracing::info!(from = own.addr, to = addr, "updating advertised address");
-                let mut leadership = member.leadership();
-                let leads = leadership.borrow_and_update().term().is_some();
-                if others.is_empty() && !leads {
-                    // A sole member proposes the update once it leads.
-                    tokio::select! {
-                        () = stop.cancelled() => return Ok(()),
-                        changed = leadership.changed() => match changed {
-                            Ok(()) => continue,
-                            Err(_) => return Ok(()),
-                        },
-                    }
-                }
-                let update = async {
-                    match leads {
-                        true => {
-                            let moved = RaftMember {
-                                addr: addr.clone(),
-                                ..own
-                            };
-                            let moved = member.update_member(moved).await;
-                            moved.map_err(JoinGroupError::Change)
-                        }
-                        false => request_join_any(
-                            &security,
-                            advertise,
-                            Some(directory.hello()),
-                            true,
-                            &others,
-                            ROUNDS_MAX,
-                        )
+                let result = if leads {
+                    let moved = RaftMember {
+                        addr: addr.clone(),
+                        ..own.clone()
+                    };
+                    member
+                        .update_member(moved)
                         .await
-                        .map(drop),
-                    }
+                        .map_err(JoinGroupError::Change)
+                } else {
+                    request_join_any(
+                        &security,
+                        advertise,
+                        Some(directory.hello()),
+                        true,
+                        &others,
+                        1,
+                    )
+                    .await
+                    .map(drop)
                 };
-                match stop.run_until_cancelled(update).await {
-                    Some(Err(error)) if error.is_final() => return Err(error),
-                    Some(Err(error)) => {
-                        tracing::warn!(%error, "address update failed");
-                    }
-                    Some(Ok(())) | None => {}
+                match result {
+                    Err(error) if error.is_final() => return Err(error),
+                    Err(error) => tracing::warn!(%error, "address update failed"),
+                    Ok(()) => {}
                 }
             }
-        }
+            tokio::time::sleep(RETRY_DELAY).await;
+            Ok(())
+        };
+        // Start over under a new leader. If that is this member, its own request would be forwarded
+        // to its old address.
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(RETRY_DELAY) => {}
+            Ok(()) = leadership.changed() => {}
+            result = attempt => result?,
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Records of replaced certificates and join tokens.
 
 use crate::api::time;
+use crate::api::types::issuance_status::State;
 use crate::api::types::{Node, Resource};
 use crate::identity::enroll::token::same_digest;
 use crate::identity::pki::cert::{Certificate, sha256};
 use crate::identity::pki::pem;
+use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::records::{self, Record};
 use crate::storage::{StoreError, Tx};
 
@@ -95,8 +97,14 @@ impl History {
     }
 }
 
-/// Returns the expiry of a node's certificate in Unix seconds, if it has a readable one.
+/// Returns the expiry of a node's certificate in Unix seconds, if known.
 pub fn certificate_not_after(node: &Node) -> Option<i64> {
-    let block = pem::first(&node.certificate.as_ref()?.certificate)?;
+    let stored = node.certificate.as_ref()?;
+    if stored.certificate.is_empty() && stored.status.as_ref()?.state() == State::Issued {
+        // The first manager issued its own certificate just before its node was created.
+        let created = node.meta.as_ref()?.created_at?.seconds;
+        return Some(created.saturating_add_unsigned(DEFAULT_NODE_LIFETIME.as_secs()));
+    }
+    let block = pem::first(&stored.certificate)?;
     Some(Certificate::from_der(&block.der).ok()?.not_after)
 }
