@@ -10,6 +10,7 @@ use tokio::sync::{broadcast, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::client::Client;
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
@@ -32,7 +33,8 @@ const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daem
 /// Recent events, and the subscribers to new ones.
 pub struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
-    live: broadcast::Sender<Arc<Event>>,
+    /// Replaced to disconnect all subscribers. Locked after `recent`.
+    live: Mutex<broadcast::Sender<Arc<Event>>>,
 }
 
 impl EventLog {
@@ -40,14 +42,14 @@ impl EventLog {
     pub fn new() -> EventLog {
         EventLog {
             recent: Mutex::default(),
-            live: broadcast::Sender::new(CAPACITY),
+            live: Mutex::new(broadcast::Sender::new(CAPACITY)),
         }
     }
 
     /// Returns the buffered events and a receiver that continues exactly after them.
     pub fn subscribe(&self) -> (VecDeque<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         let recent = self.recent.lock();
-        (recent.clone(), self.live.subscribe())
+        (recent.clone(), self.live.lock().subscribe())
     }
 
     fn push(&self, event: Arc<Event>) {
@@ -56,32 +58,34 @@ impl EventLog {
             recent.pop_front();
         }
         recent.push_back(event.clone());
-        let _ = self.live.send(event);
+        let _ = self.live.lock().send(event);
     }
 
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
-    /// version that it delivered.
+    /// version that it delivered. If that history is gone, subscribers are disconnected.
     pub async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
         let mut resume_from = None;
-        let mut node_id = String::new();
+        let mut cluster_id = String::new();
         loop {
-            let local = node.borrow_and_update().clone();
-            if local.id != node_id {
-                // The node has joined another cluster, whose versions are unrelated.
-                (node_id, resume_from) = (local.id, None);
-            }
-            let Ok(channel) = local.state.channel() else {
+            let Ok(channel) = node.borrow_and_update().state.channel() else {
                 if node.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
-            match self.watch(channel, &mut resume_from).await {
-                Err(error) if matches!(error.code(), Code::OutOfRange | Code::InvalidArgument) => {
-                    tracing::warn!(%error, "cannot resume event watch; events may be missing");
-                    resume_from = None;
+            if let Ok(cluster) = Client::new(channel.clone()).cluster().await {
+                if cluster.id != cluster_id {
+                    // The versions of different clusters are unrelated.
+                    (cluster_id, resume_from) = (cluster.id, None);
                 }
-                result => tracing::debug!(?result, "event watch ended"),
+                match self.watch(channel, &mut resume_from).await {
+                    Err(error) if matches!(error.code(), Code::OutOfRange | Code::InvalidArgument) => {
+                        tracing::warn!(%error, "cannot resume event watch");
+                        *self.live.lock() = broadcast::Sender::new(CAPACITY);
+                        resume_from = None;
+                    }
+                    result => tracing::debug!(?result, "event watch ended"),
+                }
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}

@@ -1,7 +1,7 @@
 //! Lookup of an image's digest and platforms in its registry.
 //!
 //! Registries are reached over HTTPS and verified against the system's roots. As in Docker, a
-//! registry on a loopback address may also use plain HTTP.
+//! registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use axum::response::Response;
 use http::StatusCode;
-use regex::RegexSet;
+use regex::Regex;
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -81,11 +81,9 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
 
 /// Returns a test for unanchored regular expressions. Invalid expressions match only themselves.
 fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
-    let set = (!patterns.is_empty()).then(|| RegexSet::new(patterns));
-    move |text| match &set {
-        None => true,
-        Some(Ok(set)) if set.is_match(text) => true,
-        Some(_) => patterns.iter().any(|pattern| pattern == text),
+    let valid: Vec<Regex> = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
+    move |text| {
+        patterns.is_empty() || patterns.iter().any(|pattern| pattern == text) || valid.iter().any(|regex| regex.is_match(text))
     }
 }
 
