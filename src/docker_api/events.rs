@@ -79,7 +79,9 @@ impl EventLog {
                     (cluster_id, resume_from) = (cluster.id, None);
                 }
                 match self.watch(channel, &mut resume_from).await {
-                    Err(error) if matches!(error.code(), Code::OutOfRange | Code::InvalidArgument) => {
+                    Err(error)
+                        if matches!(error.code(), Code::OutOfRange | Code::InvalidArgument) =>
+                    {
                         tracing::warn!(%error, "cannot resume event watch");
                         *self.live.lock() = broadcast::Sender::new(CAPACITY);
                         resume_from = None;

@@ -81,9 +81,14 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
 
 /// Returns a test for unanchored regular expressions. Invalid expressions match only themselves.
 fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
-    let valid: Vec<Regex> = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
+    let valid: Vec<Regex> = patterns
+        .iter()
+        .filter_map(|pattern| Regex::new(pattern).ok())
+        .collect();
     move |text| {
-        patterns.is_empty() || patterns.iter().any(|pattern| pattern == text) || valid.iter().any(|regex| regex.is_match(text))
+        patterns.is_empty()
+            || patterns.iter().any(|pattern| pattern == text)
+            || valid.iter().any(|regex| regex.is_match(text))
     }
 }
 
