@@ -114,7 +114,10 @@ impl Rendezvous {
 
     /// Reports whether to hold the port. A local Engine keeps it while down, for its restart.
     fn is_needed(&self, engines: &Engines) -> bool {
-        let is_local = |engine: &Engine| engine.ip == self.advertise || engine.ip.is_loopback();
+        let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+        let mut local: Vec<IpAddr> = interfaces.iter().map(if_addrs::Interface::ip).collect();
+        local.push(self.advertise);
+        let is_local = |engine: &Engine| engine.ip.is_loopback() || local.contains(&engine.ip);
         !engines.is_empty() && !engines.values().any(is_local)
     }
 

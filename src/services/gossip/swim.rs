@@ -12,7 +12,8 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
 use super::wire::{
-    self, Ack, Alive, Event, Failure, Health, Message, NetworkEntry, NetworkState, Ping, PushPull,
+    self, Ack, Alive, Event, Failure, Health, MEMBERS_MAX, Message, NETWORK_ENTRIES_MAX,
+    NetworkEntry, NetworkState, Ping, PushPull,
 };
 
 /// Interval between calls of [`Swim::tick`]. The timings match the Engine's.
@@ -36,8 +37,6 @@ const PACKET_BYTES_MAX: usize = 1350;
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 
 // Bounds on the state that a member holding the keys can create.
-const MEMBERS_MAX: usize = 20_000;
-const NETWORK_ENTRIES_MAX: usize = 250_000;
 const BROADCASTS_MAX: usize = 4096;
 const RELAYS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;

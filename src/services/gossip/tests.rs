@@ -271,3 +271,20 @@ fn mutated_packets_never_panic() {
             .all(|(_, packet)| packet.len() < 1400)
     );
 }
+
+#[test]
+fn small_input_cannot_decode_to_many_objects() {
+    let pings = wire::compound(&vec![b"\0\x80".to_vec(); 255]);
+    assert_eq!(wire::decode(&pings).unwrap().len(), 255);
+    assert_eq!(wire::decode_frame(&pings), Err(WireError::Oversized));
+    assert_eq!(
+        wire::decode(&wire::compound(&vec![pings; 5])),
+        Err(WireError::Oversized)
+    );
+    for (entries, accepted) in [(100, true), (wire::NETWORK_ENTRIES_MAX + 1, false)] {
+        let mut state = Sim::new(1).host(1).state();
+        state.networks.entries = vec![Default::default(); entries];
+        let frame = wire::compress(&Message::PushPull(state).encode()).unwrap();
+        assert_eq!(wire::decode_frame(&frame).is_ok(), accepted);
+    }
+}

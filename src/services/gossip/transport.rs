@@ -21,6 +21,8 @@ use crate::storage::metrics::registered;
 
 /// Inbound TCP connections served at a time. Others wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 32;
+/// Inbound connections per IP address, so that one host cannot occupy all of them.
+const CONNECTIONS_PER_IP_MAX: usize = 4;
 /// Time limit of one TCP exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to contact seeds that are not members.
@@ -92,7 +94,9 @@ impl<'a> Transport<'a> {
                     self.swim.lock().tick(Instant::now());
                 }
                 Ok((length, from)) = self.udp.recv_from(&mut buffer) => {
-                    for message in open(&keys, &[], &buffer[..length]).unwrap_or_default() {
+                    let plain = keys.open(&[], &buffer[..length]);
+                    let messages = plain.and_then(|plain| wire::decode(&plain));
+                    for message in messages.inspect_err(count_dropped).unwrap_or_default() {
                         self.swim.lock().receive(from, message, Instant::now());
                     }
                 }
@@ -109,10 +113,20 @@ impl<'a> Transport<'a> {
     }
 
     async fn serve_tcp(&self) {
+        let clients = Mutex::new(HashSet::<SocketAddr>::new());
+        let admit = |from: SocketAddr| {
+            let mut clients = clients.lock();
+            let open = clients.iter().filter(|client| client.ip() == from.ip());
+            open.count() < CONNECTIONS_PER_IP_MAX && clients.insert(from)
+        };
         let worker = |_| async {
             loop {
                 match self.tcp.accept().await {
-                    Ok((stream, from)) => exchange(from, self.respond(stream)).await,
+                    Ok((stream, from)) if admit(from) => {
+                        exchange(from, self.respond(stream)).await;
+                        clients.lock().remove(&from);
+                    }
+                    Ok((_, from)) => debug!(%from, "too many gossip connections"),
                     // Out of file descriptors, for example.
                     Err(_) => sleep(JOIN_INTERVAL).await,
                 }
@@ -173,7 +187,9 @@ impl<'a> Transport<'a> {
         let length = wire::frame_length(header).inspect_err(count_dropped)?;
         let mut packet = Vec::new();
         stream.take(length).read_to_end(&mut packet).await?;
-        Ok(open(&self.directory.keys(), &header, &packet)?.pop())
+        let plain = self.directory.keys().open(&header, &packet);
+        let message = plain.and_then(|plain| wire::decode_frame(&plain));
+        Ok(message.inspect_err(count_dropped)?)
     }
 
     async fn write(&self, stream: &mut TcpStream, message: &Message) -> anyhow::Result<()> {
@@ -193,12 +209,6 @@ async fn exchange(peer: SocketAddr, work: impl Future<Output = anyhow::Result<()
     if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         debug!(%peer, %error, "gossip exchange failed");
     }
-}
-
-fn open(keys: &Keyring, header: &[u8], packet: &[u8]) -> Result<Vec<Message>, WireError> {
-    keys.open(header, packet)
-        .and_then(|plain| wire::decode(&plain))
-        .inspect_err(count_dropped)
 }
 
 fn count_dropped(error: &WireError) {

@@ -47,8 +47,16 @@ pub const EVENT_LEAVE: i32 = 2;
 pub const HEADER_BYTES: usize = 5;
 /// Largest TCP frame. It is buffered before it can be authenticated.
 const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Most bytes that one packet or frame may decompress to.
-const INFLATED_BYTES_MAX: usize = 20 << 20;
+/// Most bytes that a TCP frame may decompress to.
+const FRAME_INFLATED_BYTES_MAX: usize = 20 << 20;
+/// Most bytes that a UDP packet may decompress to.
+const PACKET_INFLATED_BYTES_MAX: usize = 64 << 10;
+/// Most messages, including wrappers, in a UDP packet.
+const MESSAGES_MAX: usize = 1024;
+/// Most members in a state, besides its sender.
+pub const MEMBERS_MAX: usize = 20_000;
+/// Most network entries in a state.
+pub const NETWORK_ENTRIES_MAX: usize = 250_000;
 /// Deepest nesting of wrappers, and of MessagePack values. Engines use four levels.
 const DEPTH_MAX: usize = 8;
 
@@ -257,6 +265,13 @@ pub struct Event {
     pub network_id: String,
 }
 
+/// A [`NetworkState`] whose entries are counted without being allocated.
+#[derive(prost::Message)]
+struct EntryCount {
+    #[prost(message, repeated, tag = "2")]
+    entries: Vec<()>,
+}
+
 #[derive(prost::Message)]
 struct Envelope {
     #[prost(int32, tag = "1")]
@@ -360,6 +375,9 @@ impl PushPull {
 
     fn decode(mut body: &[u8]) -> Result<PushPull> {
         let header: PushPullHeader = unpack(&mut body)?;
+        if header.nodes > MEMBERS_MAX + 1 {
+            return Err(WireError::Oversized);
+        }
         let mut members = Vec::new();
         for _ in 0..header.nodes {
             let member: PushPullMember = unpack(&mut body)?;
@@ -379,6 +397,9 @@ impl PushPull {
             members.push((alive, health));
         }
         let envelope: Envelope = protobuf(take(&mut body, header.user_state_len)?)?;
+        if protobuf::<EntryCount>(&envelope.data)?.entries.len() > NETWORK_ENTRIES_MAX {
+            return Err(WireError::Oversized);
+        }
         Ok(PushPull {
             members,
             networks: protobuf(&envelope.data)?,
@@ -405,25 +426,39 @@ pub fn compress(message: &[u8]) -> Result<Vec<u8>> {
     Ok(pack(vec![COMPRESSED], &Compressed { algo: 0, buf }))
 }
 
-/// Decodes a decrypted packet or frame. Skips endpoint tables, which a rendezvous does not keep.
+/// Decodes a decrypted UDP packet. Skips endpoint tables, which a rendezvous does not keep.
 pub fn decode(plain: &[u8]) -> Result<Vec<Message>> {
-    let mut decoder = Decoder::default();
-    decoder.decode(plain, 0)?;
-    Ok(decoder.messages)
+    Decoder::run(plain, PACKET_INFLATED_BYTES_MAX, MESSAGES_MAX)
 }
 
-#[derive(Default)]
+/// Decodes a decrypted TCP frame: one message, which may be compressed.
+pub fn decode_frame(plain: &[u8]) -> Result<Option<Message>> {
+    Ok(Decoder::run(plain, FRAME_INFLATED_BYTES_MAX, 2)?.pop())
+}
+
 struct Decoder {
     messages: Vec<Message>,
-    inflated_bytes: usize,
+    bytes_left: usize,
+    messages_left: usize,
 }
 
 impl Decoder {
+    fn run(plain: &[u8], bytes_left: usize, messages_left: usize) -> Result<Vec<Message>> {
+        let mut decoder = Decoder {
+            messages: Vec::new(),
+            bytes_left,
+            messages_left,
+        };
+        decoder.decode(plain, 0)?;
+        Ok(decoder.messages)
+    }
+
     fn decode(&mut self, plain: &[u8], depth: usize) -> Result<()> {
         let (kind, mut body) = plain.split_first().ok_or(WireError::Malformed)?;
-        if depth > DEPTH_MAX {
+        if depth > DEPTH_MAX || self.messages_left == 0 {
             return Err(WireError::Oversized);
         }
+        self.messages_left -= 1;
         let message = match *kind {
             PING => Message::Ping(unpack(&mut body)?),
             INDIRECT_PING => Message::IndirectPing(unpack(&mut body)?),
@@ -470,11 +505,11 @@ impl Decoder {
     fn inflate(&mut self, mut input: &[u8]) -> Result<Vec<u8>> {
         let mut lzw = weezl::decode::Decoder::new(BitOrder::Lsb, 8);
         let (mut out, mut chunk) = (Vec::new(), [0; 4096]);
-        while self.inflated_bytes <= INFLATED_BYTES_MAX {
+        while self.bytes_left > 0 {
             let step = lzw.decode_bytes(input, &mut chunk);
             input = &input[step.consumed_in..];
             out.extend_from_slice(&chunk[..step.consumed_out]);
-            self.inflated_bytes += step.consumed_out;
+            self.bytes_left = self.bytes_left.saturating_sub(step.consumed_out);
             match step.status {
                 Ok(LzwStatus::Ok) => {}
                 Ok(LzwStatus::Done) => return Ok(out),
