@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
@@ -88,8 +89,14 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
     });
 }
 
-/// Rotates the keys if they are due at Unix time `now`, and returns the new Lamport clock.
-fn rotate_if_due(tx: &mut Tx, cluster_id: &str, now: i64) -> Result<Option<u64>, StoreError> {
+/// Rotates the keys if they are due at Unix time `now`, and returns the new Lamport clock. `waited`
+/// is the monotonic time for which this leader has gone without a rotation.
+fn rotate_if_due(
+    tx: &mut Tx,
+    cluster_id: &str,
+    now: i64,
+    waited: Duration,
+) -> Result<Option<u64>, StoreError> {
     let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
     let stored = tx.get::<Resource>(RECORD_ID)?;
     let rotated_at = match stored.as_deref().and_then(records::read::<Rotation>) {
@@ -99,8 +106,9 @@ fn rotate_if_due(tx: &mut Tx, cluster_id: &str, now: i64) -> Result<Option<u64>,
             .and_then(|meta| meta.created_at)
             .map_or(0, |created| created.seconds),
     };
-    // A time far in the future came from a wrong clock and must not suspend rotation.
-    if now.abs_diff(rotated_at) < ROTATION_PERIOD.as_secs() {
+    // A time in the future came from a wrong clock; `waited` keeps it from suspending rotation.
+    let age = u64::try_from(now.saturating_sub(rotated_at)).unwrap_or(0);
+    if Duration::from_secs(age).max(waited) < ROTATION_PERIOD {
         return Ok(None);
     }
     let record = records::resource(RECORD_ID, &Rotation { unix_seconds: now });
@@ -137,16 +145,18 @@ impl LeaderService for KeyManager {
 }
 
 async fn rotate_periodically(term: &Term) {
+    let mut since = Instant::now();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = time::now().seconds;
         match term
             .store
-            .update(|tx| rotate_if_due(tx, &term.cluster_id, now))
+            .update(|tx| rotate_if_due(tx, &term.cluster_id, now, since.elapsed()))
             .await
         {
             Ok(Some(lamport_clock)) => {
                 tracing::info!(lamport_clock, "rotated network keys");
+                since = Instant::now();
                 tokio::time::sleep(ROTATION_GAP_MIN).await;
             }
             Ok(None) => {}
@@ -213,18 +223,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn schedule_depends_only_on_the_store() {
+    async fn schedule_survives_leader_changes_and_clock_skew() {
         let test = TestStore::new();
         let store = test.store();
         store.update(|tx| tx.create(cluster())).await.unwrap();
         let created = time::now().seconds;
         let mut rotations = Vec::new();
-        for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 27] {
+        for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 9001] {
             let rotated = store
-                .update(|tx| rotate_if_due(tx, "c", created + hour * 3600))
+                .update(|tx| rotate_if_due(tx, "c", created + hour * 3600, Duration::ZERO))
                 .await;
             rotations.extend(rotated.unwrap().map(|_| hour));
         }
-        assert_eq!(rotations, [13, 25, 9000, 26]);
+        assert_eq!(rotations, [13, 25, 9000]);
+        let overdue = store.update(|tx| rotate_if_due(tx, "c", created, ROTATION_PERIOD));
+        assert!(overdue.await.unwrap().is_some());
     }
 }
