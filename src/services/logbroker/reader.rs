@@ -1,6 +1,7 @@
 //! A log client that survives leader changes.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher as _;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -16,9 +17,12 @@ use crate::api::types::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time without a subscription after which the reader fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Task streams whose position is tracked. Further ones repeat their lines after a leader change.
+const POSITIONS_MAX: usize = 100_000;
 
-/// The timestamp of the latest line in nanoseconds, by task ID and stream.
-type Positions = HashMap<(String, i32), i128>;
+/// The timestamp of the latest line in nanoseconds, by a hash of node, task and stream. Nodes choose
+/// the task IDs that they send; only the node ID is authenticated.
+type Positions = HashMap<u64, i128>;
 
 /// A log subscription that is reopened when the leader changes. Lines that were delivered before
 /// the change are recognised by their timestamps and skipped.
@@ -100,10 +104,11 @@ impl LogReader {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
-        let key = (context.task_id.clone(), message.stream);
+        let source = (&context.node_id, &context.task_id, message.stream);
+        let key = self.delivered.hasher().hash_one(source);
         let nanos = time::timestamp_nanos(timestamp);
         let is_new = self.resumed_at.get(&key).is_none_or(|seen| nanos > *seen);
-        if is_new {
+        if is_new && (self.delivered.len() < POSITIONS_MAX || self.delivered.contains_key(&key)) {
             self.delivered.insert(key, nanos);
         }
         is_new
@@ -115,7 +120,8 @@ impl LogReader {
         self.stream = None;
         self.interrupted = true;
         self.resumed_at.clone_from(&self.delivered);
-        if self.options.follow && self.options.tail < 0 {
+        let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
+        if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);
             self.options.since = Some(time::timestamp_from_nanos(since.max(self.started_ns)));
             self.options.tail = 0;

@@ -11,6 +11,7 @@
 //! | `RESOURCE_EXHAUSTED` | the client overflowed its queue in the store; resume |
 //! | `UNAVAILABLE` | the manager is stopping; resume on another one |
 //! | `OUT_OF_RANGE` | the version was compacted; list the objects again |
+//! | `INVALID_ARGUMENT` | the version is ahead of this manager; resume on the leader |
 
 mod filter;
 #[cfg(test)]
