@@ -145,6 +145,7 @@ async fn ipam_status_is_reported_in_engine_format() {
     );
 }
 
+#[cfg(feature = "failpoints")]
 #[test]
 fn v0_1_state_directory_gets_working_ingress() {
     let mut manager = crate::old_versions::unpack("state");

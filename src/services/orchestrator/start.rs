@@ -6,6 +6,9 @@
 //! while another task of its slot may be running on a node that is up. There is no timeout, since
 //! the agent kills a task after its grace period and an unresponsive node is marked down.
 //!
+//! A node that misses heartbeats counts as up, except for tasks that it has not accepted: these are
+//! replaced at once, and overlap with their replacement if the node did receive them.
+//!
 //! [`DelayedStarts`] decides when to try. It is bounded by the number of prepared tasks.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -36,7 +36,7 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, each_in_batches, read};
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
-use run::{Job, Run};
+use run::{Run, Step};
 use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
@@ -45,7 +45,7 @@ pub use dirty::is_dirty;
 pub use policy::{Policy, is_busy, is_rolling_back};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
-const JOBS_MAX: usize = 2_000;
+const STEPS_MAX: usize = 2_000;
 
 /// Returns true if the service has an update that is about to start, in progress or paused, and
 /// may therefore return to its previous spec.
@@ -146,7 +146,7 @@ impl Updates {
         let due: Vec<String> = due.map(|(_, service_id)| service_id.clone()).collect();
         let mut items = Vec::new();
         for service_id in due {
-            if items.len() >= JOBS_MAX {
+            if items.len() >= STEPS_MAX {
                 break;
             }
             let Some(run) = self.runs.get_mut(&service_id) else {
@@ -156,10 +156,10 @@ impl Updates {
                 service: Arc::clone(&run.service),
                 start_first: run.policy.start_first,
             });
-            let jobs = run.take(JOBS_MAX - items.len(), now.instant);
-            items.extend(jobs.into_iter().map(|job| Item {
+            let steps = run.take(STEPS_MAX - items.len(), now.instant);
+            items.extend(steps.into_iter().map(|step| Item {
                 target: Arc::clone(&target),
-                job,
+                step,
             }));
             self.refresh(&service_id, now.instant);
         }
@@ -173,12 +173,12 @@ impl Updates {
         for (item, outcome) in updated.outcomes {
             let service_id = &item.target.service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
-                match (item.job, outcome) {
+                match (item.step, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
-                    (Job::Status(change), _) => run.status_written(&change),
-                    (job, outcome) => {
-                        run.job_done(
-                            job,
+                    (Step::Status(change), _) => run.status_written(&change),
+                    (step, outcome) => {
+                        run.step_done(
+                            step,
                             outcome.as_ref().and_then(Outcome::progress),
                             now.instant,
                         );
@@ -259,7 +259,7 @@ struct Target {
 #[derive(Debug)]
 struct Item {
     target: Arc<Target>,
-    job: Job,
+    step: Step,
 }
 
 impl AsRef<str> for Item {
@@ -334,16 +334,16 @@ fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, Store
     let Some(service) = service.filter(|service| service.spec == target.service.spec) else {
         return Ok(Outcome::Superseded);
     };
-    match &item.job {
-        Job::Slot(slot) | Job::Unplaced(slot) => {
+    match &item.step {
+        Step::Slot(slot) | Step::Unplaced(slot) => {
             let progress = slot::advance(tx, &service, slot, target.start_first, maker)?;
             Ok(Outcome::Slot(progress))
         }
-        Job::Followed(slot) => {
+        Step::Followed(slot) => {
             let progress = slot::follow(tx, &service, slot, target.start_first)?;
             Ok(Outcome::Slot(progress))
         }
-        Job::Status(change) => {
+        Step::Status(change) => {
             let before = service;
             let mut service = Service::clone(&before);
             if change.apply(&mut service, maker.now) {

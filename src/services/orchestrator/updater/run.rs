@@ -29,7 +29,7 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Job {
+pub enum Step {
     Status(StatusChange),
     Slot(SlotKey),
     /// A slot whose task is unschedulable.
@@ -59,7 +59,7 @@ pub struct Run {
     /// Slots in progress that need another step.
     recheck: VecDeque<SlotKey>,
     /// Steps that are being executed.
-    in_flight: Vec<Job>,
+    in_flight: Vec<Step>,
     /// Slots in progress, by the ID of the new task that is not running yet.
     awaited: BTreeMap<String, SlotKey>,
     /// New tasks that do not count towards parallelism. When one starts, it may have taken the
@@ -224,33 +224,33 @@ impl Run {
     }
 
     /// Takes at most `jobs_max` due steps.
-    pub fn take(&mut self, jobs_max: usize, now: Instant) -> Vec<Job> {
+    pub fn take(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {
-            return vec![Job::Status(outcome.clone())];
+            return vec![Step::Status(outcome.clone())];
         }
-        let mut jobs = Vec::new();
+        let mut steps = Vec::new();
         if self.unannounced {
-            jobs.push(Job::Status(StatusChange::Begin));
+            steps.push(Step::Status(StatusChange::Begin));
         }
-        while jobs.len() < jobs_max {
-            let job = if let Some(slot) = self.recheck.pop_front() {
-                Job::Slot(slot)
+        while steps.len() < steps_max {
+            let step = if let Some(slot) = self.recheck.pop_front() {
+                Step::Slot(slot)
             } else if let Some(slot) = self.unplaced.pop_front() {
-                Job::Unplaced(slot)
+                Step::Unplaced(slot)
             } else if let Some(slot) = self.followed.pop_front() {
-                Job::Followed(slot)
+                Step::Followed(slot)
             } else if self.workers_free() > 0
                 && let Some(slot) = self.waiting.pop_front()
             {
-                Job::Slot(slot)
+                Step::Slot(slot)
             } else {
                 break;
             };
-            self.in_flight.push(job.clone());
-            jobs.push(job);
+            self.in_flight.push(step.clone());
+            steps.push(step);
         }
-        jobs
+        steps
     }
 
     /// Handles the completion of a status step.
@@ -263,11 +263,11 @@ impl Run {
     }
 
     /// Handles the completion of a slot step.
-    pub fn job_done(&mut self, job: Job, progress: Option<&Progress>, now: Instant) {
-        let (slot, is_in_progress) = match job {
-            Job::Slot(slot) => (slot, true),
-            Job::Unplaced(slot) | Job::Followed(slot) => (slot, false),
-            Job::Status(_) => return,
+    pub fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
+        let (slot, is_in_progress) = match step {
+            Step::Slot(slot) => (slot, true),
+            Step::Unplaced(slot) | Step::Followed(slot) => (slot, false),
+            Step::Status(_) => return,
         };
         match progress {
             Some(Progress::Awaits { task_id, created }) => {
@@ -282,7 +282,10 @@ impl Run {
                 return;
             }
             Some(Progress::Ended { task_id }) => self.follow_restart(task_id, slot, false),
-            Some(Progress::Done) | None => {}
+            Some(Progress::Done) => {}
+            None => {
+                self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
+            }
         }
         if is_in_progress {
             self.finish_slot(now);
@@ -296,12 +299,12 @@ impl Run {
 
     /// Requeues the issued steps, whose outcome is unknown.
     pub fn requeue_in_flight(&mut self) {
-        for job in std::mem::take(&mut self.in_flight) {
-            match job {
-                Job::Slot(slot) => self.recheck.push_back(slot),
-                Job::Unplaced(slot) => self.unplaced.push_back(slot),
-                Job::Followed(slot) => self.followed.push_back(slot),
-                Job::Status(_) => {}
+        for step in std::mem::take(&mut self.in_flight) {
+            match step {
+                Step::Slot(slot) => self.recheck.push_back(slot),
+                Step::Unplaced(slot) => self.unplaced.push_back(slot),
+                Step::Followed(slot) => self.followed.push_back(slot),
+                Step::Status(_) => {}
             }
         }
     }

@@ -24,6 +24,8 @@ pub enum StatusChange {
     RollBack {
         task_id: String,
     },
+    /// Pause because the store rejected the write for a slot.
+    PauseOnWriteError,
     /// A rollback that fails is not rolled back.
     PauseRollback {
         task_id: String,
@@ -34,7 +36,9 @@ impl StatusChange {
     /// Returns the ID of the task whose failure ended the update.
     pub fn failed_task(&self) -> Option<&str> {
         match self {
-            StatusChange::Begin | StatusChange::Complete { .. } => None,
+            StatusChange::Begin
+            | StatusChange::Complete { .. }
+            | StatusChange::PauseOnWriteError => None,
             StatusChange::Pause { task_id }
             | StatusChange::RollBack { task_id }
             | StatusChange::PauseRollback { task_id } => Some(task_id),
@@ -73,14 +77,22 @@ impl StatusChange {
                 };
                 status.completed_at = Some(now);
             }
+            StatusChange::PauseOnWriteError => {
+                let message = "update paused: cannot store a new task; see the leader's log";
+                pause(status, rolling_back, message);
+            }
             StatusChange::Pause { task_id } => {
-                pause(status, rolling_back, &because("update paused", task_id));
+                pause(
+                    status,
+                    rolling_back,
+                    &failure_message("update paused", task_id),
+                );
             }
             StatusChange::PauseRollback { task_id } => {
-                pause(status, true, &because("rollback paused", task_id));
+                pause(status, true, &failure_message("rollback paused", task_id));
             }
             StatusChange::RollBack { task_id } if service.previous_spec.is_none() => {
-                let reason = because("update paused", task_id);
+                let reason = failure_message("update paused", task_id);
                 let message = format!(
                     "{reason}; cannot roll back service because no previous spec is available"
                 );
@@ -88,7 +100,7 @@ impl StatusChange {
             }
             StatusChange::RollBack { task_id } => {
                 status.state = UpdateState::RollbackStarted as i32;
-                status.message = because("update rolled back", task_id);
+                status.message = failure_message("update rolled back", task_id);
                 service.spec = service.previous_spec.take();
                 service.spec_version = service.previous_spec_version.take();
             }
@@ -97,7 +109,7 @@ impl StatusChange {
     }
 }
 
-fn because(what: &str, task_id: &str) -> String {
+fn failure_message(what: &str, task_id: &str) -> String {
     format!("{what} due to failure or early termination of task {task_id}")
 }
 

@@ -32,9 +32,10 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     };
     let mut actual = actual.clone();
     if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed(task)) {
-        take_pull_options(&mut actual, desired);
+        ignore_pull_options(&mut actual, desired);
     }
-    actual != *desired && !(only_placement_differs(desired, &actual) && may_stay(desired, node))
+    actual != *desired
+        && !(only_placement_differs(desired, &actual) && satisfies_constraints(desired, node))
 }
 
 fn same_endpoint(service: &Service, task: &Task) -> bool {
@@ -56,7 +57,7 @@ fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
 }
 
 /// Returns true if the node satisfies the new constraints.
-fn may_stay(desired: &TaskSpec, node: Option<&Node>) -> bool {
+fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
     };
@@ -72,7 +73,7 @@ fn may_stay(desired: &TaskSpec, node: Option<&Node>) -> bool {
 }
 
 /// Ignores changed registry credentials for a task that has already pulled its image.
-fn take_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
+fn ignore_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
     if let (Some(Runtime::Container(desired)), Some(Runtime::Container(container))) =
         (&desired.runtime, &mut actual.runtime)
     {
