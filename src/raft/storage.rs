@@ -23,7 +23,7 @@ const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Entry bytes per history read, limited to keep an iteration short.
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
-/// The log marker that holds `raft_id:lost_index`. A new raft ID voids it.
+/// The log marker that holds `raft_id:index:term`. A new raft ID voids it.
 const ROLLBACK_MARKER: &str = "rolled-back";
 
 /// A failed read or write of the log or the state machine.
@@ -70,10 +70,10 @@ pub trait LogStore: Send + 'static {
     fn reseal(&mut self, _ring: &DekRing, _targets: &[u64]) -> Result<Option<u64>, DiskError> {
         Ok(Some(0))
     }
-    /// Returns the highest index that this member is known to have acknowledged and lost, or 0.
-    fn lost_index(&self) -> Result<u64, DiskError>;
-    /// Durably sets [`LogStore::lost_index`].
-    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError>;
+    /// Returns the position up to which this member lost acknowledged entries; index 0 if none.
+    fn lost_position(&self) -> Result<LogPosition, DiskError>;
+    /// Durably sets [`LogStore::lost_position`].
+    fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log, so that the next start can detect a lost tail.
@@ -129,14 +129,23 @@ impl LogStore for RaftLog {
         Ok(RaftLog::reseal(self, ring.clone(), targets)?)
     }
 
-    fn lost_index(&self) -> Result<u64, DiskError> {
+    fn lost_position(&self) -> Result<LogPosition, DiskError> {
         let marker = self.marker(ROLLBACK_MARKER)?.unwrap_or_default();
-        let index = marker.strip_prefix(&rollback_prefix(self));
-        Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
+        let parse = || {
+            let (index, term) = marker
+                .strip_prefix(&rollback_prefix(self))?
+                .split_once(':')?;
+            Some(LogPosition {
+                index: index.parse().ok()?,
+                term: term.parse().ok()?,
+            })
+        };
+        Ok(parse().unwrap_or_default())
     }
 
-    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
-        let marker = (index != 0).then(|| format!("{}{index}", rollback_prefix(self)));
+    fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
+        let LogPosition { index, term } = lost;
+        let marker = (index != 0).then(|| format!("{}{index}:{term}", rollback_prefix(self)));
         Ok(self.set_marker(ROLLBACK_MARKER, marker.as_deref())?)
     }
 

@@ -12,6 +12,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::apply::{Installed, Machine};
 use super::config::Retention;
 use super::storage::{DiskError, LogStore};
+use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
 /// The timeout for every wait in these tests.
@@ -69,7 +70,7 @@ pub struct MemState {
     /// A write is waiting.
     pub waiting: bool,
     pub closed: bool,
-    pub lost_index: u64,
+    pub lost: LogPosition,
 }
 
 /// A log in memory.
@@ -174,12 +175,12 @@ impl LogStore for MemLog {
         })
     }
 
-    fn lost_index(&self) -> Result<u64, DiskError> {
-        Ok(self.0.with(|log| log.lost_index))
+    fn lost_position(&self) -> Result<LogPosition, DiskError> {
+        Ok(self.0.with(|log| log.lost))
     }
 
-    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
-        self.0.with(|log| log.lost_index = index);
+    fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
+        self.0.with(|log| log.lost = lost);
         Ok(())
     }
 

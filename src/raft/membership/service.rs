@@ -337,13 +337,29 @@ impl RaftMembership for MembershipService {
             found.last_index,
             new_raft_id(),
         );
+        let has_engine = has_engine_manager(&before.members, self.allow_engine_managers);
         if changes
             .iter()
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
             check_learner_support(&found, &before.members)?;
+            // A running member that merely lags looks rolled back until its first acknowledgement.
+            let is_unheard =
+                |view: &MemberView| view.raft_id == found.raft_id && view.match_index == 0;
+            if Hello::of(&request)?.is_some() && before.members.iter().any(is_unheard) {
+                return Err(Status::unavailable(
+                    "the member has not responded to this leader yet",
+                ));
+            }
+            let is_down = |view: &MemberView| !view.reachable && view.node_id != caller.node_id;
+            if has_engine && before.members.iter().any(is_down) {
+                return Err(Status::failed_precondition(
+                    "cannot add a voter to a group with Docker Engines while a manager is \
+                     unreachable; start or remove that manager first",
+                ));
+            }
         }
-        let has_engine = has_engine_manager(&before.members, self.allow_engine_managers);
+
         for (mut kind, member) in changes {
             if kind == ChangeKind::AddLearner && has_engine {
                 tracing::warn!("group has Docker Engine managers; adding a voter directly");

@@ -2,7 +2,8 @@
 //!
 //! Below the reserve, only deletions are accepted. If a write to the log or the store fails, all
 //! proposals are rejected and the transactions in flight fail; those already in the log are still
-//! applied later. Reads continue in both cases, and a leader transfers leadership.
+//! applied later. Reads continue in both cases, and a leader transfers leadership. With a full log
+//! it only falls silent, and is replaced after an election timeout.
 
 use super::inbox::{Progress, Restriction};
 use super::watchdog::TRANSFER_BACKOFF;

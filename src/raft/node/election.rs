@@ -4,6 +4,7 @@ use crate::raft::config::Config;
 use crate::raft::logging::LogRateLimiter;
 use crate::raft::membership::Members;
 use crate::raft::storage::{DiskError, LogStore};
+use crate::storage::log::LogPosition;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, RawNode, StateRole, Storage};
 use rand::rngs::SmallRng;
@@ -116,17 +117,18 @@ impl ElectionTimer {
 /// it could now form a quorum that lacks them. The restriction survives restarts, and ends when the
 /// log has the entries again or the member gets a new raft ID.
 pub(super) struct RollbackGuard {
-    /// The highest committed index that this member acknowledged and no longer has, or 0.
-    lost_index: u64,
-    persisted: u64,
+    /// The highest committed index that this member acknowledged and no longer has, and the term
+    /// of the leader that revealed it. A log that ends in an earlier term may have other entries.
+    lost: LogPosition,
+    persisted: LogPosition,
     log_limiter: LogRateLimiter,
 }
 
 impl RollbackGuard {
-    pub fn new(lost_index: u64) -> RollbackGuard {
+    pub fn new(lost: LogPosition) -> RollbackGuard {
         RollbackGuard {
-            lost_index,
-            persisted: lost_index,
+            lost,
+            persisted: lost,
             log_limiter: LogRateLimiter::default(),
         }
     }
@@ -136,14 +138,15 @@ impl RollbackGuard {
         let allowed = match message.get_msg_type() {
             // A heartbeat's commit index never exceeds what the follower acknowledged.
             MessageType::MsgHeartbeat if message.commit > last_index => {
-                self.lost_index = self.lost_index.max(message.commit);
+                self.lost.index = self.lost.index.max(message.commit);
+                self.lost.term = self.lost.term.max(message.term);
                 false
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                message.index >= self.lost_index
+                message.index >= self.lost.index && message.log_term >= self.lost.term
             }
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
-                message.reject || self.lost_index == 0
+                message.reject || self.lost.index == 0
             }
             _ => true,
         };
@@ -155,12 +158,15 @@ impl RollbackGuard {
 
     /// Records a change of the restriction in the log. After a full disk, the next call retries.
     pub fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
-        if self.lost_index != 0 && log.last_index() >= self.lost_index {
-            self.lost_index = 0;
+        if self.lost.index != 0
+            && log.last_index() >= self.lost.index
+            && log.term(log.last_index())? >= self.lost.term
+        {
+            self.lost = LogPosition::default();
         }
-        if self.lost_index != self.persisted {
-            match log.set_lost_index(self.lost_index) {
-                Ok(()) => self.persisted = self.lost_index,
+        if self.lost != self.persisted {
+            match log.set_lost_position(self.lost) {
+                Ok(()) => self.persisted = self.lost,
                 Err(DiskError::Full(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -170,12 +176,39 @@ impl RollbackGuard {
 
     /// Describes the restriction, if there is one.
     pub fn error(&self) -> Option<String> {
-        (self.lost_index != 0).then(|| {
+        (self.lost.index != 0).then(|| {
             format!(
                 "raft data was rolled back or copied: acknowledged entries up to {} are missing; \
                  start it with --rejoin",
-                self.lost_index
+                self.lost.index
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {
+        let now = Instant::now();
+        let mut guard = RollbackGuard::new(LogPosition::default());
+        let heartbeat = Message {
+            msg_type: MessageType::MsgHeartbeat,
+            term: 3,
+            commit: 20,
+            ..Message::default()
+        };
+        assert!(!guard.allows(&heartbeat, 10, now));
+        for (index, log_term, allowed) in [(30, 2, false), (19, 3, false), (20, 3, true)] {
+            let vote = Message {
+                msg_type: MessageType::MsgRequestVote,
+                index,
+                log_term,
+                ..Message::default()
+            };
+            assert_eq!(guard.allows(&vote, 10, now), allowed, "{index} {log_term}");
+        }
     }
 }

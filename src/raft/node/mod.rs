@@ -143,7 +143,7 @@ impl<L: LogStore> Node<L> {
             shared,
             apply,
             timer: ElectionTimer::new(config, now),
-            rollback: RollbackGuard::new(log.log().lost_index()?),
+            rollback: RollbackGuard::new(log.log().lost_position()?),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
             reads: ReadIndex::default(),

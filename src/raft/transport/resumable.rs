@@ -2,7 +2,8 @@
 //!
 //! The sender holds one view of the store and sends it in chunks, each as an idempotent call. After
 //! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver keeps its
-//! partial spool between calls. If either process restarts, the transfer starts over.
+//! partial spool between calls. If either process restarts, the transfer starts over. If only the
+//! last acknowledgement is lost, the sender reports a failure and raft finds the peer caught up.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

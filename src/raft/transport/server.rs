@@ -480,6 +480,9 @@ impl Peer for PeerService {
         if let Some(reason) = raft.reason_to_drop(&raft.member.configuration(), &caller, &message) {
             return Err(Status::aborted(reason));
         }
+        if message.term() < raft.member.status().term {
+            return Err(Status::aborted("the sender is no longer the leader"));
+        }
         let complete = chunk.last.then_some(message);
         resumable::receive(&raft.receiving, incoming, chunk).await?;
         raft.process(&caller, complete)?;

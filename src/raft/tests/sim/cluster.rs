@@ -417,7 +417,7 @@ impl Cluster {
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
                 data.epoch = data.epoch.fork(self.last_epoch, fork, &former);
-                (data.raft_id, data.lost_index) = (raft_id, 0);
+                (data.raft_id, data.lost) = (raft_id, Default::default());
             }
             StartMode::Join => {
                 let stored = &mut disk.lock().data.raft_id;

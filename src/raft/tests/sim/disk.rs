@@ -47,7 +47,7 @@ pub struct Data {
     pub state: State,
     /// The index of an unreadable entry.
     pub corrupt: Option<u64>,
-    pub lost_index: u64,
+    pub lost: LogPosition,
     /// The commit index that survives a crash.
     synced_commit: u64,
     /// The state that survives a power loss.
@@ -241,12 +241,12 @@ impl LogStore for Disk {
         self.write_log(|data| data.reset(LogPosition { index, term }))
     }
 
-    fn lost_index(&self) -> Result<u64, DiskError> {
-        Ok(self.lock().data.lost_index)
+    fn lost_position(&self) -> Result<LogPosition, DiskError> {
+        Ok(self.lock().data.lost)
     }
 
-    fn set_lost_index(&mut self, index: u64) -> Result<(), DiskError> {
-        self.write_log(|data| data.lost_index = index)
+    fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
+        self.write_log(|data| data.lost = lost)
     }
 
     fn size_bytes(&self) -> u64 {
