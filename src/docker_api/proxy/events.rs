@@ -18,6 +18,7 @@ use tokio_util::io::StreamReader;
 
 use super::backends::Backends;
 use crate::docker_api::Result;
+use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
 /// Event types that a worker Engine never emits.
@@ -54,17 +55,14 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
 
 /// Returns whether the filters exclude all of the Engine's events.
 fn is_swarm_only(filters: &str) -> bool {
-    let filters: Value = serde_json::from_str(filters).unwrap_or_default();
-    let values = |key: &str| -> Vec<&str> {
-        match &filters[key] {
-            Value::Object(set) => set.keys().map(String::as_str).collect(),
-            Value::Array(list) => list.iter().filter_map(Value::as_str).collect(),
-            _ => Vec::new(),
-        }
-    };
-    let types = values("type");
-    values("scope") == ["swarm"]
-        || (!types.is_empty() && types.iter().all(|kind| SWARM_TYPES.contains(kind)))
+    Filters::parse(filters).is_ok_and(|filters| {
+        let types = filters.get("type");
+        filters.get("scope") == ["swarm"]
+            || (!types.is_empty()
+                && types
+                    .iter()
+                    .all(|kind| SWARM_TYPES.contains(&kind.as_str())))
+    })
 }
 
 /// Splits a body into lines, up to the first error.

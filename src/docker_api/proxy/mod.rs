@@ -33,6 +33,7 @@ pub fn router(api: Api, engine: Engine) -> Router {
 async fn route(backends: &Backends, request: Request) -> Result<Response> {
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let (_, path) = ApiVersion::split_path(uri.path());
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let path = path.trim_start_matches('/');
     let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
     match (method.as_str(), resource, rest) {

@@ -7,7 +7,7 @@
 use axum::extract::Request;
 use axum::response::Response;
 use http::{Method, StatusCode};
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::backends::{Backends, elements};
@@ -22,19 +22,18 @@ const LOCAL_ID_LEN: usize = 64;
 /// Serves `/networks/{rest}`.
 pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
-    let reference = percent_decode_str(rest).decode_utf8_lossy();
     let method = request.method().clone();
     match (method.as_str(), rest) {
         ("GET", "") => Ok(json(&list(backends, &uri).await?)),
         ("GET", _) => {
             let call = Call::read(request).await?;
             Ok(json(
-                &inspect(backends, &uri, &reference, call.param("scope")).await?,
+                &inspect(backends, &uri, rest, call.param("scope")).await?,
             ))
         }
         ("POST", "create") => create(backends, request).await,
         ("POST", "prune") => Ok(json(&prune(backends, &uri).await?)),
-        ("DELETE", _) if !is_local(&inspect(backends, &uri, &reference, "").await?) => {
+        ("DELETE", _) if !is_local(&inspect(backends, &uri, rest, "").await?) => {
             Ok(backends.api.handle(request).await)
         }
         _ => backends.engine.forward(request).await,
@@ -101,7 +100,10 @@ async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -
             Ok(engine)
         }
         (Err(error), Err(engine)) if error.status == StatusCode::NOT_FOUND => Err(engine),
-        (Err(error), Err(engine)) if error.status.is_server_error() => Err(engine),
+        // Without a quorum, Compose still needs status 404 before it creates a local network.
+        (Err(error), Err(engine)) if error.status.is_server_error() && scope != "swarm" => {
+            Err(engine)
+        }
         (Err(error), _) => Err(error),
     }
 }

@@ -53,7 +53,7 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Settings of the process, as opposed to those of its node.
 #[derive(Default)]
 pub struct DaemonConfig {
-    /// Wait for `init` or `join` if the state directory is empty, and retry a failed start.
+    /// Wait for `init` or `join` if the state directory is empty, and retry after a failure.
     pub wait_for_init: bool,
     /// The socket of the Docker API.
     pub api_socket: Option<ApiSocket>,
@@ -361,6 +361,12 @@ impl Daemon {
                 }
                 Phase::start(*previous, None, OnFailure::Keep)
             }
+            // The group may already count this manager as a voter.
+            OnFailure::Erase
+                if launch.config.join_token.is_some() && self.state_dir.has_raft_data() =>
+            {
+                Phase::Failed(launch.into(), message.clone())
+            }
             OnFailure::Erase => {
                 leave::wipe(&self.state_dir)?;
                 self.status.send_replace(LocalNode::default());
@@ -449,8 +455,17 @@ impl Daemon {
             }
             Stop::Failure(error) => {
                 tracing::error!(%error, "stopping after a failure");
-                let _ = stop(node).await;
-                Err(error)
+                let relaunch = self.relaunch(&node, &launch);
+                match (
+                    tokio::time::timeout(STOP_TIMEOUT, node.stop()).await,
+                    relaunch,
+                ) {
+                    // Exiting would also cut the clients of the paired Engine.
+                    (Ok(_), Ok(launch)) if self.wait_for_init => {
+                        Ok(Phase::Failed(launch.into(), error.to_string()))
+                    }
+                    _ => Err(error),
+                }
             }
             Stop::Restart(next) => stop(node).await.map(|()| next),
             Stop::Leave { force, reply } => {

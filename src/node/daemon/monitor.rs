@@ -122,7 +122,10 @@ impl Monitor<'_> {
         let engine_id = match manager {
             Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
             None if self.has_worker_token => pairing.join_as_worker(self.config).await?,
-            None if self.node.security().current().role() == Role::Worker => None,
+            None if self.node.security().current().role() == Role::Worker => {
+                pairing.check_joined().await?;
+                None
+            }
             None => anyhow::bail!("the manager is not running yet"),
         };
         if let Some(engine_id) = engine_id.filter(|id| *id != self.status.borrow().id) {

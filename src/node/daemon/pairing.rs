@@ -70,6 +70,16 @@ impl Pairing {
         self.membership().await.map(drop)
     }
 
+    /// Fails if the Engine is in no swarm, which a worker cannot fix: tokens are not saved.
+    pub async fn check_joined(&self) -> anyhow::Result<()> {
+        ensure!(
+            !self.membership().await?.is_inactive(),
+            "it has not joined, and a worker has no token for it; promote this node, or leave and \
+             join again"
+        );
+        Ok(())
+    }
+
     /// Fails unless the Engine can join a new cluster.
     pub async fn check_inactive(&self) -> anyhow::Result<()> {
         ensure!(
@@ -191,7 +201,7 @@ impl Pairing {
         token: &str,
         availability: &str,
     ) -> anyhow::Result<Membership> {
-        let settings = Settings {
+        let mut settings = Settings {
             engine_joining: true,
             ..Settings::load(&self.state_dir)?
         };
@@ -205,7 +215,12 @@ impl Pairing {
             "JoinToken": token,
             "Availability": availability,
         });
-        self.engine.post("/swarm/join", Some(request)).await?;
+        if let Err(error) = self.engine.post("/swarm/join", Some(request)).await {
+            // After a timeout, the Engine continues to join in the background.
+            settings.engine_joining = !self.membership().await?.is_inactive();
+            settings.save(&self.state_dir)?;
+            return Err(error.into());
+        }
         fail::fail_point!("pair::joined");
         self.membership().await
     }
