@@ -113,11 +113,7 @@ model!(ServiceSpec {
         None => {}
     });
 } read |this, input| {
-    let task = this.task.insert(input.field("TaskTemplate").decode()?);
-    let deprecated_networks = std::mem::take(&mut this.networks);
-    if task.networks.is_empty() {
-        task.networks = deprecated_networks;
-    }
+    this.task = Some(input.field("TaskTemplate").decode()?);
     this.mode = Some(read_mode(input.field("Mode").object()?)?);
 });
 

@@ -62,11 +62,11 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     });
     if let Some(dangling) = dangling {
         let services = client.list_services(Default::default()).await?;
-        let templates = services
+        let used: HashSet<_> = services
             .into_iter()
-            .filter_map(|service| service.spec?.task);
-        let used: HashSet<_> = templates
-            .flat_map(|t| t.networks)
+            .filter_map(|service| service.spec)
+            .flat_map(|spec| [spec.task.unwrap_or_default().networks, spec.networks])
+            .flatten()
             .map(|n| n.target)
             .collect();
         networks.retain(|network| dangling != (is_ingress(network) || used.contains(&network.id)));

@@ -122,7 +122,8 @@ pub async fn remove(client: Client, reference: &str) -> Result<Response> {
 /// Decodes the request's spec and replaces network names with IDs.
 async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
     let mut spec: ServiceSpec = Input::new(&call.json()?, call.version).decode()?;
-    for attachment in &mut spec.task.get_or_insert_default().networks {
+    let task_networks = &mut spec.task.get_or_insert_default().networks;
+    for attachment in task_networks.iter_mut().chain(&mut spec.networks) {
         attachment.target = match client.network(&attachment.target).await {
             Ok(network) => network.id,
             // Clients would take status 404 to mean that the service does not exist.

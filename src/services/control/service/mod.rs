@@ -178,7 +178,7 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc
 /// Tasks may not be attached to the ingress network by hand.
 pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let attachments = spec.task.iter().flat_map(|task| &task.networks);
-    for attachment in attachments {
+    for attachment in attachments.chain(&spec.networks) {
         if let Some(network) = tx.get::<Network>(&attachment.target)?
             && is_ingress(&network)
         {
