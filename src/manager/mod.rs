@@ -96,6 +96,14 @@ impl Manager {
             last,
             joined,
         } = start_member(&config).await?;
+        let checkpoints = match Checkpoints::open(&config.state_dir) {
+            Ok(checkpoints) => Arc::new(checkpoints),
+            Err(error) => {
+                member.stop().await;
+                store.close();
+                return Err(OpenError::from(error).into());
+            }
+        };
         let (failure, failed) = watch::channel(None);
         let stop_serving = CancellationToken::new();
         if joined {
@@ -117,7 +125,6 @@ impl Manager {
             state_dir: config.state_dir.path().to_owned(),
         };
         let metrics = start_metrics(&config, metrics_listener, running, &stop_serving);
-        let checkpoints = Arc::new(Checkpoints::open(&config.state_dir).map_err(OpenError::from)?);
         let rekey = Rekey::start(
             config.security.key_file().clone(),
             store.clone(),

@@ -76,7 +76,8 @@ pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerErro
     };
     let request = request(config, data.as_mut().ok())?;
     let (condition, addrs) = summarize(config, &data)?;
-    let mode = match choose_mode(config, request, condition, addrs).await {
+    let members = data.as_ref().map_or(0, |data| data.members.len());
+    let mode = match choose_mode(config, request, condition, members, addrs).await {
         // The error from opening names the corrupt file.
         Err(error @ StartError::Corrupt) => return Err(data.err().unwrap_or(error.into())),
         mode => mode?,
@@ -218,6 +219,7 @@ async fn choose_mode(
     config: &ManagerConfig,
     request: Request,
     data: RaftData,
+    members: usize,
     mut addrs: BTreeSet<String>,
 ) -> Result<StartMode, StartError> {
     // This process holds the port, so no copy of it can be running there.
@@ -230,9 +232,10 @@ async fn choose_mode(
         RECOVERY_PROBE_TIMEOUT
     };
     // Peers need up to two election timeouts to notice that they have lost the quorum.
-    let deadline = Instant::now() + config.raft_tick * config.election_ticks * 2;
+    let election = config.raft_tick * config.election_ticks * 2;
+    let start = Instant::now();
     loop {
-        let is_final = Instant::now() >= deadline;
+        let elapsed = start.elapsed();
         let peers = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
         let facts = StartFacts {
             request,
@@ -242,11 +245,13 @@ async fn choose_mode(
             peers: &peers,
         };
         match start_mode::choose(&facts) {
-            Err(StartError::ClusterAlive(_)) if !is_final => {
-                tokio::time::sleep(PROBE_INTERVAL).await
-            }
+            Err(StartError::ClusterAlive(_)) if elapsed < election => {}
+            // A majority without a leader may be about to elect one. Allow for one split vote.
+            Ok(StartMode::Force { detached: false })
+                if peers.len() > members / 2 && elapsed < election * 2 => {}
             result => return result,
         }
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 

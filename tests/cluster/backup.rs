@@ -579,7 +579,7 @@ async fn deleted_object_is_recovered_from_checkpoint() {
         "--snapshot-interval",
         "10",
         "--max-snapshots",
-        "2",
+        "10",
     ]);
     let mut client = node.control().await;
     create(&mut client, "wanted").await.expect("a write");

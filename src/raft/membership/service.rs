@@ -384,6 +384,7 @@ impl RaftMembership for MembershipService {
         &self,
         request: Request<LeaveRequest>,
     ) -> Result<Response<LeaveResponse>, Status> {
+        self.check_epoch(&request)?;
         let by = Caller::of(&request).map(|caller| caller.node_id);
         let Some(node) = request.into_inner().node else {
             return Err(Status::invalid_argument("no node information provided"));
