@@ -7,7 +7,6 @@ mod inspect;
 mod member;
 #[allow(dead_code)]
 #[path = "../harness/mounts.rs"]
-#[allow(dead_code, reason = "shared with the cluster tests")]
 mod mounts;
 mod recover;
 mod rotation;
