@@ -11,9 +11,9 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ClusterSpec, UpdateClusterRequest};
 use crate::docker_api::error::{Error, Result};
-use crate::docker_api::lifecycle::{ClusterOptions, Command, NodeOptions, Outcome};
+use crate::docker_api::lifecycle::{ClusterOptions, Command, NodeOptions, Outcome, PAIRING_FAILED};
 use crate::docker_api::models::{self, Input};
-use crate::docker_api::request::Call;
+use crate::docker_api::request::{ApiVersion, Call};
 use crate::docker_api::state::NodeState;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -21,6 +21,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// A new leader also writes to the cluster object, which may cause version conflicts.
 const SPEC_UPDATE_ATTEMPTS: u32 = 5;
+const SPEC_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Serves `POST /swarm/{verb}`.
 pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
@@ -30,7 +31,13 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
     };
     let operation = async {
         match verb {
-            "init" => return init(cx, call).await,
+            "init" => {
+                // The spec must be applied even if the client disconnects.
+                let task = tokio::spawn(init(cx.clone(), call.json()?, call.version));
+                return task
+                    .await
+                    .map_err(|error| Error::internal(error.to_string()))?;
+            }
             "join" => cx.lifecycle.execute(decode_join(call)?).await?,
             "leave" => leave(cx, call.flag("force")).await?,
             _ => cx.lifecycle.execute(decode_unlock(call)?).await?,
@@ -47,34 +54,40 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
         })?
 }
 
-async fn init(cx: &Context, call: &Call) -> Result<Response> {
-    let body = call.json()?;
-    let command = decode_init(Input::new(&body, call.version))?;
+async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response> {
+    let command = decode_init(Input::new(&body, version))?;
     let is_new = matches!(command, Command::Init(..));
-    let outcome = cx.lifecycle.execute(command).await?;
+    let outcome = match cx.lifecycle.execute(command).await {
+        Err(error) if error.status != PAIRING_FAILED => return Err(error),
+        outcome => outcome,
+    };
     for attempt in 1.. {
-        match apply_spec(cx, call, &body).await {
+        match apply_spec(&cx, &body, version).await {
             Ok(()) => break,
-            Err(error) if error.status.is_server_error() && attempt < SPEC_UPDATE_ATTEMPTS => {}
-            Err(error) => {
-                if is_new {
-                    cx.lifecycle.execute(Command::Leave { force: true }).await?;
-                }
+            Err(error) if error.status.is_server_error() && attempt < SPEC_UPDATE_ATTEMPTS => {
+                tokio::time::sleep(SPEC_UPDATE_BACKOFF * attempt).await;
+            }
+            Err(error) if is_new && error.status.is_client_error() => {
+                cx.lifecycle.execute(Command::Leave { force: true }).await?;
                 return Err(error);
+            }
+            Err(error) => {
+                let message = format!("the cluster is running, but its spec was not set: {error}");
+                return Err(Error::new(error.status, message));
             }
         }
     }
-    Ok(json(&outcome.node_id))
+    Ok(json(&outcome?.node_id))
 }
 
 /// Merges the spec of an init request into the cluster's. Clients omit what they do not change, so
 /// this never disables autolock or rotates the root CA of a recovered cluster.
-async fn apply_spec(cx: &Context, call: &Call, body: &Value) -> Result<()> {
+async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<()> {
     let client = cx.client()?;
     let cluster = client.cluster().await?;
     let current = cluster.spec.unwrap_or_default();
     let mut spec = current.clone();
-    models::merge_cluster_spec(&mut spec, Input::new(body, call.version).field("Spec"))?;
+    models::merge_cluster_spec(&mut spec, Input::new(body, version).field("Spec"))?;
     if current
         .encryption_config
         .is_some_and(|config| config.auto_lock_managers)

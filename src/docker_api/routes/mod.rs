@@ -33,6 +33,7 @@ use response::{empty, json};
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The state shared by all requests.
+#[derive(Clone)]
 pub struct Context {
     pub node: watch::Receiver<LocalNode>,
     pub lifecycle: Lifecycle,

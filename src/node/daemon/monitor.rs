@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::pairing::Pairing;
 use crate::api::roles::Role;
 use crate::api::types::Peer;
-use crate::docker_api::lifecycle::{Outcome, Reply};
+use crate::docker_api::lifecycle::{Outcome, PAIRING_FAILED, Reply};
 use crate::docker_api::{Error, LocalNode, NodeState};
 use crate::node::Node;
 use crate::node::NodeConfig;
@@ -98,7 +98,7 @@ impl Monitor<'_> {
                 tracing::warn!(error, "cannot pair with the Docker Engine");
                 if failures == FAILURES_BEFORE_REPLY {
                     let message = format!("the node is running, but pairing failed: {error}");
-                    self.respond(&mut reply, Err(Error::unavailable(message)));
+                    self.respond(&mut reply, Err(Error::new(PAIRING_FAILED, message)));
                 }
                 tokio::time::sleep(RECHECK_INTERVAL.min(RETRY_DELAY * failures)).await;
                 continue;
