@@ -7,8 +7,7 @@ use std::collections::{HashMap, VecDeque};
 
 use prost_types::Timestamp;
 
-use super::enforcer::was_evicted;
-use super::task::{self, SlotKey};
+use super::task::{self, SlotKey, was_evicted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
@@ -321,7 +320,7 @@ mod tests {
         let mut moved = task(1, 0, 0, once());
         let status = moved.status.get_or_insert_default();
         status.state = task::REJECTED;
-        status.message = super::super::enforcer::MESSAGE.to_owned();
+        status.message = task::EVICTED_MESSAGE.to_owned();
         let mut history = RestartHistory::default();
         let found = [moved.clone(), task(1, 10, 0, once())];
         history.rebuild(&key(), found.iter().filter_map(RestartRecord::of).collect());

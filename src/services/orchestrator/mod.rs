@@ -5,8 +5,8 @@
 //! moved to another node. Instead it is replaced by a new task in the same *slot*, which is a
 //! replica number or, for global services, a node.
 //!
-//! There is one [`mode::Orchestrator`] each for [`replicated`] services, replicated [`jobs`] and
-//! [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are
+//! There is one [`reconciler::Orchestrator`] each for [`replicated`] services, replicated [`jobs`]
+//! and [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are
 //! replaced by [`restart`] when they terminate or lose their node, by the [`updater`] when the spec
 //! changes, and by [`rebalance`] on request. A replacement is created with desired state READY, and
 //! [`start`] decides when it may run.
@@ -16,6 +16,7 @@
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
 
+pub mod eligibility;
 pub mod enforcer;
 pub mod global;
 pub mod history;
@@ -24,6 +25,7 @@ pub mod mode;
 pub mod pass;
 pub mod reaper;
 pub mod rebalance;
+pub mod reconciler;
 pub mod repair;
 pub mod replicated;
 pub mod restart;

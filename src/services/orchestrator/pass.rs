@@ -4,7 +4,6 @@
 //! so that replicas are counted after failed tasks have been replaced. Each change is its own
 //! transaction within a batch, and rereads the task and service it depends on.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tracing::{debug, info};
@@ -52,29 +51,6 @@ pub async fn run<F: ServiceMode>(
         waiting,
         unfinished,
     })
-}
-
-/// Queues the tasks on `nodes` that need repair.
-pub async fn queue_tasks_on<F: ServiceMode>(
-    store: &Store,
-    pass: &mut Pass<F>,
-    nodes: BTreeSet<String>,
-) -> Result<(), StoreError> {
-    for node_id in nodes {
-        let found = read(store, move |view| {
-            let node = view.get::<Node>(&node_id)?;
-            Ok((node, view.find::<Task>(By::NodeId(node_id))?))
-        });
-        let (node, tasks) = found.await?;
-        let to_repair = tasks.iter().filter(|task| {
-            let misplaced = task::must_leave(task, node.as_deref());
-            task::needs_repair(task, misplaced)
-        });
-        pass.pending
-            .tasks
-            .extend(to_repair.map(|task| task.id.clone()));
-    }
-    Ok(())
 }
 
 /// Removes the tasks of deleted services.

@@ -4,17 +4,15 @@
 //! runs. Labels on the new task name the old one, so any leader can finish the move. If the new
 //! task fails, the move is abandoned and the old task stays.
 
-use std::sync::Arc;
-
+use super::slots::{MOVED_TASK_LABEL, predecessor};
 use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskMaker};
 use super::updater::{is_busy, is_dirty};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};
 
-/// Labels of the new task with the IDs of the old task and its node.
-const TASK_LABEL: &str = "swarmmanager.moved-task";
-const NODE_LABEL: &str = "swarmmanager.moved-node";
+/// Label of a move's new task with the ID of the old task's node.
+const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 
 /// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced.
 pub fn begin(
@@ -46,7 +44,10 @@ pub fn begin(
         return Ok(false);
     }
     let mut new = maker.make(&service, old.slot, "");
-    let labels = [(TASK_LABEL, &old.id), (NODE_LABEL, &old.node_id)];
+    let labels = [
+        (MOVED_TASK_LABEL, &old.id),
+        (MOVED_NODE_LABEL, &old.node_id),
+    ];
     let labels = labels.map(|(key, value)| (key.to_owned(), value.clone()));
     let annotations = new.annotations.get_or_insert_default();
     annotations.labels.extend(labels);
@@ -58,11 +59,6 @@ pub fn begin(
         task::raise_desired(tx, task_id, SHUTDOWN, &StopReason::Rebalance)?;
     }
     Ok(true)
-}
-
-/// Returns the ID of the task that this one replaces in a move.
-fn predecessor(task: &Task) -> Option<&String> {
-    task.annotations.as_ref()?.labels.get(TASK_LABEL)
 }
 
 /// Returns true if the task is the target of a move and is not running yet.
@@ -94,7 +90,7 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     } else {
         let reason = match new.node_id.as_str() {
             "" => StopReason::Surplus,
-            _ => StopReason::of_loss(tx, new)?,
+            _ => task::loss_reason(tx, new)?,
         };
         let state = if task::is_inactive(new) {
             REMOVE
@@ -104,16 +100,4 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
         task::raise_desired(tx, &new.id, state, &reason)?;
     }
     Ok(true)
-}
-
-/// Drops the target of a move in progress from a slot's tasks.
-pub fn without_successor(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
-    let takes_over = |new: &Arc<Task>| {
-        let old = predecessor(new);
-        old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
-    };
-    match tasks.iter().position(takes_over) {
-        Some(at) if tasks.len() == 2 => vec![Arc::clone(&tasks[1 - at])],
-        _ => tasks,
-    }
 }

@@ -6,7 +6,6 @@ use tracing::warn;
 
 use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
-use super::stop::StopReason;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskMaker};
 use super::updater::is_dirty;
 use crate::api::time;
@@ -40,7 +39,7 @@ pub fn restart(
     if task.desired_state > COMPLETE {
         return Ok(None);
     }
-    let reason = StopReason::of_loss(tx, task)?;
+    let reason = task::loss_reason(tx, task)?;
     task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = if task.node_id.is_empty() {

@@ -91,6 +91,26 @@ pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Ite
     (1u64..).filter(move |slot| !taken.contains(slot))
 }
 
+/// Label of a move's new task with the ID of the old task.
+pub(super) const MOVED_TASK_LABEL: &str = "swarmmanager.moved-task";
+
+/// Returns the ID of the task that this one replaces in a move.
+pub(super) fn predecessor(task: &Task) -> Option<&String> {
+    task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
+}
+
+/// Drops the target of a move in progress from a slot's tasks.
+pub fn without_successor(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+    let takes_over = |new: &Arc<Task>| {
+        let old = predecessor(new);
+        old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
+    };
+    match tasks.iter().position(takes_over) {
+        Some(at) if tasks.len() == 2 => vec![Arc::clone(&tasks[1 - at])],
+        _ => tasks,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

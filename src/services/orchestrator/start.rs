@@ -18,9 +18,8 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::enforcer::was_evicted;
 use super::rebalance;
-use super::task::{self, READY, SlotKey};
+use super::task::{self, READY, SlotKey, was_evicted};
 use super::updater::Policy;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, Task};
@@ -262,7 +261,6 @@ impl DelayedStarts {
 mod tests {
     use super::*;
     use crate::api::types::task_status::RuntimeStatus;
-    use crate::services::orchestrator::enforcer;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -344,7 +342,7 @@ mod tests {
         let mut task = Task::default();
         let status = task.status.get_or_insert_default();
         status.state = task::REJECTED;
-        status.message = enforcer::MESSAGE.to_owned();
+        status.message = task::EVICTED_MESSAGE.to_owned();
         status.applied_at = Some(at(100));
         assert_eq!(remaining_eviction_grace(&task, at(104)), Duration::ZERO);
         task.status.get_or_insert_default().runtime_status =

@@ -3,11 +3,7 @@
 //! The reason is stored in the task's labels, so it appears in `inspect` and in watch events. Only
 //! the first reason is kept.
 
-use super::enforcer::was_evicted;
-use super::task::{self, ORPHANED};
-use crate::api::time;
-use crate::api::types::{Node, Task};
-use crate::storage::{StoreError, Tx};
+use crate::api::types::Task;
 
 /// Label with the reason code, such as `update`.
 pub const REASON_LABEL: &str = "swarmmanager.stop-reason";
@@ -40,29 +36,6 @@ pub enum StopReason {
 }
 
 impl StopReason {
-    /// Returns the reason for a runnable task that has terminated or must leave its node.
-    pub fn of_loss(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
-        let id = task.node_id.clone();
-        if was_evicted(task) {
-            return Ok(StopReason::Constraint(id));
-        }
-        if task::is_terminal(task) && task::observed(task) != ORPHANED {
-            return Ok(StopReason::Ended);
-        }
-        let Some(node) = tx.get::<Node>(&id)? else {
-            return Ok(StopReason::NodeRemoved(id));
-        };
-        Ok(if task::is_down(&node) {
-            StopReason::NodeDown(down_since(&node))
-        } else if task::is_drained(&node) {
-            StopReason::NodeDrained(id)
-        } else if task::is_late(&node) {
-            StopReason::NodeSilent(id)
-        } else {
-            StopReason::Constraint(id)
-        })
-    }
-
     /// Returns the value of [`REASON_LABEL`].
     pub fn reason(&self) -> &'static str {
         match self {
@@ -122,17 +95,4 @@ impl StopReason {
 pub fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;
     Some((labels.get(REASON_LABEL)?, labels.get(DETAIL_LABEL)?))
-}
-
-fn down_since(node: &Node) -> String {
-    let written = node.meta.as_ref().and_then(|meta| meta.updated_at);
-    let since = written.map_or(String::new(), |at| {
-        format!(" since {}", time::rfc3339_nano(&at))
-    });
-    let message = node.status.as_ref().map_or("", |status| &status.message);
-    let message = match message {
-        "" => String::new(),
-        message => format!(" ({message})"),
-    };
-    format!("{} is down{since}{message}", node.id)
 }

@@ -16,8 +16,8 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    Cluster, Endpoint, Meta, Node, RestartPolicy, Service, Task, TaskSpec, TaskState, TaskStatus,
-    Version, node_status,
+    Cluster, Endpoint, Meta, Node, Resources, RestartPolicy, Service, Task, TaskSpec, TaskState,
+    TaskStatus, Version, node_status,
 };
 use crate::api::{defaults, time};
 use crate::storage::{By, StoreError, Tx};
@@ -42,6 +42,25 @@ pub fn observed(task: &Task) -> i32 {
 /// Returns true if the observed state is past RUNNING.
 pub fn is_terminal(task: &Task) -> bool {
     observed(task) > RUNNING
+}
+
+/// Status message of an evicted task, as in SwarmKit.
+pub const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
+
+/// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
+pub fn was_evicted(task: &Task) -> bool {
+    let status = task.status.as_ref();
+    status.is_some_and(|status| status.state == REJECTED && status.message == EVICTED_MESSAGE)
+}
+
+/// Returns the task's resource reservations.
+pub fn reservations(task: &Task) -> Option<&Resources> {
+    task.spec
+        .as_ref()?
+        .resources
+        .as_ref()?
+        .reservations
+        .as_ref()
 }
 
 /// Returns true if the task has not been told to stop.
@@ -413,6 +432,42 @@ pub fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
         };
         true
     })
+}
+
+/// Returns the stop reason for a runnable task that has terminated or must leave its node.
+pub fn loss_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
+    let id = task.node_id.clone();
+    if was_evicted(task) {
+        return Ok(StopReason::Constraint(id));
+    }
+    if is_terminal(task) && observed(task) != ORPHANED {
+        return Ok(StopReason::Ended);
+    }
+    let Some(node) = tx.get::<Node>(&id)? else {
+        return Ok(StopReason::NodeRemoved(id));
+    };
+    Ok(if is_down(&node) {
+        StopReason::NodeDown(down_since(&node))
+    } else if is_drained(&node) {
+        StopReason::NodeDrained(id)
+    } else if is_late(&node) {
+        StopReason::NodeSilent(id)
+    } else {
+        StopReason::Constraint(id)
+    })
+}
+
+fn down_since(node: &Node) -> String {
+    let written = node.meta.as_ref().and_then(|meta| meta.updated_at);
+    let since = written.map_or(String::new(), |at| {
+        format!(" since {}", time::rfc3339_nano(&at))
+    });
+    let message = node.status.as_ref().map_or("", |status| &status.message);
+    let message = match message {
+        "" => String::new(),
+        message => format!(" ({message})"),
+    };
+    format!("{} is down{since}{message}", node.id)
 }
 
 #[cfg(test)]

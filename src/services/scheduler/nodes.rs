@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::order::Order;
-use super::requirements::{Filter, HostPort, Requirements, host_ports, reservations};
 use crate::api::generic;
+use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
-use crate::services::orchestrator::task::COMPLETE;
+use crate::services::orchestrator::task::{COMPLETE, reservations};
 
 /// The slot of a node. It is reused once the node is removed and its tasks have terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,6 +29,18 @@ impl NodeIndex {
 
 /// The service-independent sort key of a node: active tasks, then ID order.
 pub type Rank = (u32, u64, NodeIndex);
+
+/// A host port: protocol number and published port.
+pub type HostPort = (i32, u32);
+
+/// Returns the task's fixed host-mode ports, excluding those that the node chooses.
+pub fn host_ports(task: &Task) -> Vec<HostPort> {
+    let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    ports
+        .filter(|port| port.publish_mode == PublishMode::Host as i32 && port.published_port != 0)
+        .map(|port| (port.protocol, port.published_port))
+        .collect()
+}
 
 /// The resources that one task holds on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,12 +66,18 @@ impl TaskUsage {
     }
 
     /// Returns the usage of a task that is about to be placed.
-    pub fn new(service: Arc<str>, requirements: &Requirements, desired_state: i32) -> TaskUsage {
+    pub fn new(
+        service: Arc<str>,
+        nano_cpus: i64,
+        memory_bytes: i64,
+        host_ports: &[HostPort],
+        desired_state: i32,
+    ) -> TaskUsage {
         TaskUsage {
             service,
-            nano_cpus: requirements.nano_cpus,
-            memory_bytes: requirements.memory_bytes,
-            host_ports: requirements.host_ports.as_slice().into(),
+            nano_cpus,
+            memory_bytes,
+            host_ports: host_ports.into(),
             active: desired_state <= COMPLETE,
         }
     }
@@ -223,20 +241,12 @@ impl Nodes {
         Some((info.node()?, info))
     }
 
-    /// Runs the filters on a known node. Returns the node and the first filter that rejects it.
-    pub fn run_filters(
-        &self,
-        index: NodeIndex,
-        service: &str,
-        requirements: &Requirements,
-    ) -> Option<(&NodeInfo, Option<Filter>)> {
-        let (node, info) = self.known(index)?;
+    /// Records one run of the filters on a node.
+    pub(super) fn count_evaluation(&self) {
         self.evaluations.fetch_add(1, Ordering::Relaxed);
-        let of_service = self.of_service(service, index);
-        Some((info, requirements.rejected_by(node, info, of_service)))
     }
 
-    /// Returns the number of [`Nodes::run_filters`] calls.
+    /// Returns the number of filter runs.
     pub fn evaluations(&self) -> u64 {
         self.evaluations.load(Ordering::Relaxed)
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::commit::{CommitOutcome, Decision, Placement};
-use super::nodes::{NodeIndex, TaskUsage};
+use super::nodes::NodeIndex;
 use super::placement::{Candidates, Ranking};
 use super::queue::{Blocked, Group};
 use super::requirements::{Filter, FilterCounts};
@@ -90,9 +90,7 @@ impl State {
         let waiting = self.unconfirmed.get_mut(&task_id)?;
         let index = self.nodes.find(&waiting.node_id)?;
         let requirements = &waiting.requirements;
-        let (info, rejected) = self
-            .nodes
-            .run_filters(index, &waiting.service, requirements)?;
+        let (info, rejected) = requirements.run_filters(&self.nodes, index, &waiting.service)?;
         if let Some(filter) = rejected {
             if waiting.reported.replace(filter) == Some(filter) {
                 return None;
@@ -104,11 +102,7 @@ impl State {
                 verdict: CommitOutcome::Explain { node_id, reason },
             });
         }
-        let hold = TaskUsage::new(
-            Arc::clone(&waiting.service),
-            requirements,
-            waiting.desired_state,
-        );
+        let hold = requirements.usage(Arc::clone(&waiting.service), waiting.desired_state);
         let placement = Placement {
             node_id: Arc::clone(&info.id),
             requirements: Arc::clone(requirements),
@@ -189,7 +183,7 @@ impl State {
                 return;
             };
             budget.placements -= 1;
-            let hold = TaskUsage::new(Arc::clone(&group.key.0), &group.requirements, RUNNING);
+            let hold = group.requirements.usage(Arc::clone(&group.key.0), RUNNING);
             self.decide(&task_id, index, hold, &placement.generic);
             candidates.placed(&self.nodes, index);
             decisions.push(Decision {
@@ -228,7 +222,7 @@ impl State {
     ) -> Option<(NodeIndex, Placement)> {
         let requirements = &group.requirements;
         while let Some(index) = candidates.next(&self.nodes) {
-            let Some((info, rejected)) = self.nodes.run_filters(index, &group.key.0, requirements)
+            let Some((info, rejected)) = requirements.run_filters(&self.nodes, index, &group.key.0)
             else {
                 continue;
             };

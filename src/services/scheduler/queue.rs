@@ -90,7 +90,7 @@ impl Blocked {
         };
         reasons.resize(nodes.slots(), None);
         for index in touched {
-            let reason = match nodes.run_filters(*index, &key.0, requirements) {
+            let reason = match requirements.run_filters(nodes, *index, &key.0) {
                 Some((_, None)) => return false,
                 Some((_, rejected)) => rejected,
                 None => None,

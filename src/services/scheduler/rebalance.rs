@@ -73,7 +73,7 @@ impl State {
         let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
         let mut found = None;
         while let Some(index) = candidates.next(&self.nodes) {
-            let result = self.nodes.run_filters(index, &id, &requirements);
+            let result = requirements.run_filters(&self.nodes, index, &id);
             let fits = result.is_some_and(|(_, rejected)| rejected.is_none());
             if fits && let Some(generic) = self.nodes.claim(index, &requirements.generic) {
                 found = Some((index, generic));

@@ -144,7 +144,7 @@ fn survey(
     for (_, _, index) in nodes.ranking() {
         let info = nodes.info(*index).filter(|info| !skip(&info.id));
         let Some((info, rejected)) =
-            info.and_then(|_| nodes.run_filters(*index, service, requirements))
+            info.and_then(|_| requirements.run_filters(nodes, *index, service))
         else {
             continue;
         };

@@ -6,8 +6,8 @@ use crate::service::wait::observed;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::{Node, Resources, Task, TaskState};
 use swarm_manager::services::explain::amount;
+use swarm_manager::services::orchestrator::task::reservations;
 use swarm_manager::services::scheduler::requirements::rejection::Resource;
-use swarm_manager::services::scheduler::requirements::reservations;
 
 /// Maximum number of tasks listed, largest reservation first.
 const NAMED_MAX: usize = 5;

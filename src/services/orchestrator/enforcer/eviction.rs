@@ -6,9 +6,8 @@ use std::sync::Arc;
 use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
 use crate::api::types::{Node, Resources, Service, Task};
-use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE};
+use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, reservations};
 use crate::services::orchestrator::updater::is_busy;
-use crate::services::scheduler::requirements::reservations;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// An evaluator of nodes that caches the parsed constraints of each service.

@@ -27,15 +27,8 @@ use eviction::Evictor;
 
 const NAME: &str = "constraint-enforcer";
 
-/// Status message of an evicted task. This text and `ERROR` match SwarmKit.
-pub const MESSAGE: &str = "task rejected by constraint enforcer";
+/// Status error of an evicted task, as in SwarmKit.
 const ERROR: &str = "assigned node no longer meets constraints";
-
-/// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
-pub fn was_evicted(task: &Task) -> bool {
-    let status = task.status.as_ref();
-    status.is_some_and(|status| status.state == REJECTED && status.message == MESSAGE)
-}
 
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
@@ -179,7 +172,7 @@ fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
         }
         let status = task.status.get_or_insert_default();
         status.state = REJECTED;
-        status.message = MESSAGE.to_owned();
+        status.message = task::EVICTED_MESSAGE.to_owned();
         status.err = ERROR.to_owned();
         status.timestamp = Some(pass.now);
         status.applied_at = Some(pass.now);

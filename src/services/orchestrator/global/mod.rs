@@ -12,8 +12,10 @@ mod visit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_of;
-use super::mode::{Orchestrator, OrchestratorService, Pass, ServiceMode};
+use super::mode::{Pass, ServiceMode};
+use super::reconciler::{Orchestrator, OrchestratorService};
 use super::restart::{RestartContext, restart};
 use super::slots;
 use super::start::DelayedStart;
@@ -23,7 +25,7 @@ use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
-use place::{Eligibility, NodeRequirements, create_missing};
+use place::create_missing;
 
 /// The leader service.
 pub type GlobalOrchestrator = OrchestratorService<PerNode>;
@@ -54,7 +56,7 @@ impl ServiceMode for PerNode {
         if node.is_some_and(|node| is_eligible(service, &node)) {
             return restart(tx, task, service, context);
         }
-        let reason = StopReason::of_loss(tx, task)?;
+        let reason = task::loss_reason(tx, task)?;
         task::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
     }
 
@@ -88,7 +90,7 @@ impl ServiceMode for PerNode {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
-            let reason = StopReason::of_loss(tx, &task)?;
+            let reason = task::loss_reason(tx, &task)?;
             task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
@@ -98,11 +100,6 @@ impl ServiceMode for PerNode {
         .await?;
         Ok(false)
     }
-}
-
-/// Returns true if the service may create tasks on the node.
-pub fn is_eligible(service: &Service, node: &Node) -> bool {
-    NodeRequirements::of(service).place(node) == Eligibility::Eligible
 }
 
 /// A service, its tasks and all nodes.

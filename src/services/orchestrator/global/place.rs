@@ -1,4 +1,4 @@
-//! Node eligibility and task creation for global services.
+//! Task creation for global services.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,69 +6,12 @@ use std::sync::Arc;
 use prost::Message as _;
 use tracing::info;
 
-use super::PerNode;
-use crate::api::constraint::{self, Constraint};
-use crate::api::types::node_spec::Availability;
-use crate::api::types::{Node, Service, Task, node_status};
+use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::update_item;
-use crate::services::orchestrator::mode::ServiceMode as _;
+use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::start;
 use crate::services::orchestrator::task::{self, TaskMaker};
-use crate::services::scheduler::requirements::{has_executor, is_process};
 use crate::storage::{By, Store, StoreError, Tx};
-
-/// The eligibility of a node for a global service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Eligibility {
-    /// The node should run a task.
-    Eligible,
-    /// The node is paused: its task stays, but is not replaced.
-    Paused,
-    /// The node must not run a task.
-    Ineligible,
-}
-
-/// The requirements that a global service has of a node.
-#[derive(Debug)]
-pub struct NodeRequirements {
-    constraints: Vec<Constraint>,
-    is_process: bool,
-    is_job: bool,
-}
-
-impl NodeRequirements {
-    pub fn of(service: &Service) -> NodeRequirements {
-        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        NodeRequirements {
-            constraints: constraint::from_spec(spec),
-            is_process: spec.is_some_and(is_process),
-            is_job: task::is_job(service),
-        }
-    }
-
-    /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
-    pub fn place(&self, node: &Node) -> Eligibility {
-        let suits =
-            constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
-        if task::is_invalid_node(Some(node)) || !suits {
-            return Eligibility::Ineligible;
-        }
-        let availability = node.spec.as_ref().map_or(0, |spec| spec.availability);
-        if availability == Availability::Active as i32 {
-            Eligibility::Eligible
-        } else {
-            Eligibility::Paused
-        }
-    }
-
-    /// Returns true if a first task may be created on the node. Jobs require a ready node, because
-    /// an unreachable one would prevent completion.
-    pub fn can_create_on(&self, node: &Node) -> bool {
-        let state = node.status.as_ref().map(|status| status.state);
-        let is_ready = state == Some(node_status::State::Ready as i32);
-        self.place(node) == Eligibility::Eligible && (is_ready || !self.is_job)
-    }
-}
 
 /// Limits per transaction, which keep a raft entry below its maximum of 1.5 MiB.
 const CHUNK_TASKS_MAX: usize = 200;
@@ -134,7 +77,7 @@ fn create_chunk(
             .iter()
             .any(|task| task::is_runnable(task) && !task::is_stale_iteration(task, &service));
         if !occupied
-            && PerNode::owns(&service)
+            && task::is_global(&service)
             && NodeRequirements::of(&service).can_create_on(&node)
         {
             let task = maker.make(&service, 0, node_id);

@@ -1,12 +1,12 @@
 //! Node eligibility. See also the golden scripts `services/tests/scripts/global*`.
 
-use super::place::{Eligibility, NodeRequirements};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ContainerSpec, GlobalJob, GlobalService, Node, PluginDescription, Service, node_status,
 };
+use crate::services::orchestrator::eligibility::{Eligibility, NodeRequirements};
 use crate::services::testutil::objects;
 
 fn node(state: node_status::State, availability: Availability) -> Node {

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::place::{NodeRequirements, create_missing};
+use super::place::create_missing;
 use super::{PerNode, occupants};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
+use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
 use crate::services::orchestrator::task;
 use crate::services::orchestrator::updater::is_dirty;

@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
-use super::mode::{Orchestrator, OrchestratorService, Pass, Pending, ServiceMode};
+use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
+use super::reconciler::{Orchestrator, OrchestratorService};
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;

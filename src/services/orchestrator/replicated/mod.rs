@@ -5,7 +5,8 @@
 
 mod pass;
 
-use super::mode::{Orchestrator, OrchestratorService, Pass, Pending, ServiceMode};
+use super::mode::{Pass, Pending, ServiceMode};
+use super::reconciler::{Orchestrator, OrchestratorService};
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};

@@ -8,7 +8,7 @@ use super::dirty::is_dirty;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 
-use crate::services::orchestrator::global::is_eligible;
+use crate::services::orchestrator::eligibility::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
     self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,

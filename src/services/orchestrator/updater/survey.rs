@@ -8,7 +8,7 @@ use super::policy;
 use super::slot::{Vacancy, vacancy};
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::rebalance::without_successor;
+use crate::services::orchestrator::slots::without_successor;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 

@@ -8,27 +8,21 @@ pub mod rejection;
 mod tests;
 
 use std::fmt;
+use std::sync::Arc;
 
-use super::nodes::NodeInfo;
+use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
-use crate::api::types::port_config::PublishMode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    ContainerSpec, GenericResource, Node, Placement, Platform, Resources, Task, TaskSpec,
-    node_status,
+    ContainerSpec, GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status,
 };
-
-/// The plugin type through which a node advertises its executor.
-const EXECUTOR_PLUGIN: &str = "Executor";
-
-/// The name of the process executor and the only image that it accepts.
-const PROCESS_EXECUTOR: &str = "process";
-const PROCESS_IMAGE: &str = "host";
+use crate::services::orchestrator::eligibility::{has_executor, is_process};
+use crate::services::orchestrator::task::reservations;
 
 /// Maximum depth of the preference tree. A spec may list any number of preferences, and each level
 /// costs memory per node.
@@ -132,9 +126,6 @@ impl fmt::Display for FilterCounts {
     }
 }
 
-/// A host port: protocol number and published port.
-pub type HostPort = (i32, u32);
-
 /// A plugin that a task needs: type and name.
 type Plugin = (&'static str, String);
 
@@ -190,6 +181,30 @@ impl Requirements {
             platforms: placement.platforms.iter().map(normalized).collect(),
             max_replicas: placement.max_replicas,
         }
+    }
+
+    /// Returns the usage of a task with these requirements.
+    pub fn usage(&self, service: Arc<str>, desired_state: i32) -> TaskUsage {
+        TaskUsage::new(
+            service,
+            self.nano_cpus,
+            self.memory_bytes,
+            &self.host_ports,
+            desired_state,
+        )
+    }
+
+    /// Runs the filters on a known node. Returns the node and the first filter that rejects it.
+    pub fn run_filters<'a>(
+        &self,
+        nodes: &'a Nodes,
+        index: NodeIndex,
+        service: &str,
+    ) -> Option<(&'a NodeInfo, Option<Filter>)> {
+        let (node, info) = nodes.known(index)?;
+        nodes.count_evaluation();
+        let of_service = nodes.of_service(service, index);
+        Some((info, self.rejected_by(node, info, of_service)))
     }
 
     /// Returns the first filter that rejects the node, which runs `of_service` active tasks of the
@@ -283,38 +298,6 @@ fn is_ready(node: &Node) -> bool {
     state == Some(node_status::State::Ready as i32) && availability == Availability::Active as i32
 }
 
-/// Returns whether the spec needs the process executor.
-pub fn is_process(spec: &TaskSpec) -> bool {
-    matches!(&spec.runtime, Some(Runtime::Container(container)) if container.image == PROCESS_IMAGE)
-}
-
-/// Returns whether the node can run this kind of task. A node that advertises no executor runs
-/// containers, `process` runs host processes, and `none` runs nothing.
-pub fn has_executor(node: &Node, is_process: bool) -> bool {
-    let engine = node
-        .description
-        .as_ref()
-        .and_then(|node| node.engine.as_ref());
-    let advertised = engine.and_then(|engine| {
-        let mut plugins = engine.plugins.iter();
-        plugins.find(|plugin| plugin.r#type == EXECUTOR_PLUGIN)
-    });
-    match advertised {
-        Some(plugin) => is_process && plugin.name == PROCESS_EXECUTOR,
-        None => !is_process,
-    }
-}
-
-/// Returns the task's resource reservations.
-pub fn reservations(task: &Task) -> Option<&Resources> {
-    task.spec
-        .as_ref()?
-        .resources
-        .as_ref()?
-        .reservations
-        .as_ref()
-}
-
 /// Merges reservations of the same kind, so that each can be checked independently.
 fn summed(reservations: &[GenericResource]) -> Vec<GenericResource> {
     let mut sums: Vec<GenericResource> = Vec::new();
@@ -331,15 +314,6 @@ fn summed(reservations: &[GenericResource]) -> Vec<GenericResource> {
         }
     }
     sums
-}
-
-/// Returns the task's fixed host-mode ports, excluding those that the node chooses.
-pub fn host_ports(task: &Task) -> Vec<HostPort> {
-    let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    ports
-        .filter(|port| port.publish_mode == PublishMode::Host as i32 && port.published_port != 0)
-        .map(|port| (port.protocol, port.published_port))
-        .collect()
 }
 
 /// Returns the spread labels, skipping duplicates and unsupported preferences.

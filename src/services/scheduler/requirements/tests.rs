@@ -1,12 +1,10 @@
 //! Tests of each filter and its explanation.
 
-use std::sync::Arc;
-
 use super::*;
+use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
     Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig, SpreadOver, mount,
 };
-use crate::services::scheduler::nodes::Nodes;
 use crate::services::testutil::objects;
 
 fn with_container(container: ContainerSpec) -> Task {

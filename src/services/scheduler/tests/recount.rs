@@ -324,7 +324,7 @@ fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
         if (ASSIGNED..=RUNNING).contains(&tasks::observed(task))
             && let Some((reserved, _)) = nodes.get_mut(&task.node_id)
         {
-            *reserved += cpus(crate::services::scheduler::requirements::reservations(task));
+            *reserved += cpus(crate::services::orchestrator::task::reservations(task));
         }
     }
     nodes

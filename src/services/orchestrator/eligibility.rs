@@ -1,0 +1,94 @@
+//! Node eligibility: executor matching, and the nodes on which a global service runs.
+
+use super::task;
+use crate::api::constraint::{self, Constraint};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Node, Service, TaskSpec, node_status};
+
+/// The plugin type through which a node advertises its executor.
+const EXECUTOR_PLUGIN: &str = "Executor";
+
+/// The name of the process executor and the only image that it accepts.
+const PROCESS_EXECUTOR: &str = "process";
+const PROCESS_IMAGE: &str = "host";
+
+/// The eligibility of a node for a global service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Eligibility {
+    /// The node should run a task.
+    Eligible,
+    /// The node is paused: its task stays, but is not replaced.
+    Paused,
+    /// The node must not run a task.
+    Ineligible,
+}
+
+/// The requirements that a global service has of a node.
+#[derive(Debug)]
+pub struct NodeRequirements {
+    constraints: Vec<Constraint>,
+    is_process: bool,
+    is_job: bool,
+}
+
+impl NodeRequirements {
+    pub fn of(service: &Service) -> NodeRequirements {
+        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+        NodeRequirements {
+            constraints: constraint::from_spec(spec),
+            is_process: spec.is_some_and(is_process),
+            is_job: task::is_job(service),
+        }
+    }
+
+    /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
+    pub fn place(&self, node: &Node) -> Eligibility {
+        let matches =
+            constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
+        if task::is_invalid_node(Some(node)) || !matches {
+            return Eligibility::Ineligible;
+        }
+        let availability = node.spec.as_ref().map_or(0, |spec| spec.availability);
+        if availability == Availability::Active as i32 {
+            Eligibility::Eligible
+        } else {
+            Eligibility::Paused
+        }
+    }
+
+    /// Returns true if a first task may be created on the node. Jobs require a ready node, because
+    /// an unreachable one would prevent completion.
+    pub fn can_create_on(&self, node: &Node) -> bool {
+        let state = node.status.as_ref().map(|status| status.state);
+        let is_ready = state == Some(node_status::State::Ready as i32);
+        self.place(node) == Eligibility::Eligible && (is_ready || !self.is_job)
+    }
+}
+
+/// Returns true if the service may create tasks on the node.
+pub fn is_eligible(service: &Service, node: &Node) -> bool {
+    NodeRequirements::of(service).place(node) == Eligibility::Eligible
+}
+
+/// Returns whether the spec needs the process executor.
+pub fn is_process(spec: &TaskSpec) -> bool {
+    matches!(&spec.runtime, Some(Runtime::Container(container)) if container.image == PROCESS_IMAGE)
+}
+
+/// Returns whether the node can run this kind of task. A node that advertises no executor runs
+/// containers, `process` runs host processes, and `none` runs nothing.
+pub fn has_executor(node: &Node, is_process: bool) -> bool {
+    let engine = node
+        .description
+        .as_ref()
+        .and_then(|node| node.engine.as_ref());
+    let advertised = engine.and_then(|engine| {
+        let mut plugins = engine.plugins.iter();
+        plugins.find(|plugin| plugin.r#type == EXECUTOR_PLUGIN)
+    });
+    match advertised {
+        Some(plugin) => is_process && plugin.name == PROCESS_EXECUTOR,
+        None => !is_process,
+    }
+}
