@@ -19,6 +19,7 @@ pub mod server;
 mod snapshot;
 #[cfg(test)]
 mod testutil;
+mod unary;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

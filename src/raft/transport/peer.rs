@@ -15,13 +15,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::send_queue::Queue;
-use super::server::MESSAGE_BYTES_MAX;
+use super::unary::deliver;
 use super::{Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
-use crate::api::types::ProcessRaftMessageRequest;
-use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
 use crate::raft::error::RaftError;
 
@@ -379,15 +377,6 @@ fn unavailable(error: ConnectError) -> Status {
 
 fn timed_out() -> Status {
     Status::deadline_exceeded("peer timed out")
-}
-
-/// Sends one message in a unary call.
-pub(super) async fn deliver(channel: Channel, message: raftpb::Message) -> Result<(), Status> {
-    let mut client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let request = ProcessRaftMessageRequest {
-        message: Some(message),
-    };
-    client.process_raft_message(request).await.map(drop)
 }
 
 pub(super) async fn within<T>(

@@ -40,10 +40,9 @@ use crate::raft::membership::Members;
 use crate::raft::membership::service::{KnownNodes, MembershipService, plain};
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
+pub use super::unary::MESSAGE_BYTES_MAX;
 pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
-/// The largest message or chunk, as in SwarmKit.
-pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// Messages assembled from several chunks at a time.
 const ASSEMBLIES_MAX: usize = 4;
 /// Concurrent dial-backs to candidates. Further vote requests are dropped.

@@ -15,8 +15,8 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::server::MESSAGE_BYTES_MAX;
-use super::{Shared, peer, resumable};
+use super::unary::{self, MESSAGE_BYTES_MAX};
+use super::{Shared, resumable};
 use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
@@ -131,7 +131,7 @@ async fn deliver_unary(
         .await
         .map_err(|_| Status::internal("snapshot reader was interrupted"))??;
     let bytes = message.encoded_len();
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, peer::deliver(channel, message)).await;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, unary::deliver(channel, message)).await;
     response.map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))??;
     Ok(bytes)
 }
