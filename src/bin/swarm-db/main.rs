@@ -3,27 +3,20 @@
 //! This binary only parses arguments and prints; the logic is in `storage::inspect` and
 //! `storage::backup`. Only `renew-certs` modifies an existing state directory.
 
-mod backup;
-mod check;
-mod diff;
-mod export;
-mod inspect;
+mod commands;
 mod keys;
-mod log;
 mod node_files;
-mod objects;
 mod print;
-mod recover;
 mod redact;
-mod renew_certs;
-mod restore;
-mod stats;
-mod verify;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use commands::{
+    backup, check, diff, export, inspect, log, objects, recover, renew_certs, restore, stats,
+    verify,
+};
 use swarm_manager::cli::output::{causes, print_completion};
 
 const EXAMPLES: &str = "\

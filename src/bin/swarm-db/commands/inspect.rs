@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use super::objects::{COLUMNS, cells};
 use crate::keys::Unlock;
-use crate::objects::{COLUMNS, cells};
 use crate::print::{self, Document, Format, FormatArgument, List};
 use swarm_manager::cli::output::{causes, table};
 use swarm_manager::storage::Table;
