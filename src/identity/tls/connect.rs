@@ -154,12 +154,6 @@ pub async fn connect(
         .map_err(|error| ConnectError::new(address, &error))
 }
 
-/// Returns a channel that connects on first use.
-pub fn connect_lazy(address: &Address, protection: TransportSecurity) -> Channel {
-    let dialer = dialer(address.clone(), protection.clone());
-    endpoint(&protection).connect_with_connector_lazy(dialer)
-}
-
 /// Connects to a manager over TCP with this node's certificate.
 pub async fn connect_manager(
     security: &SecurityConfig,
