@@ -153,7 +153,7 @@ fn run(case: &Case) -> Run {
         passes += begin.elapsed();
         let assigned = decisions
             .iter()
-            .filter(|decision| matches!(decision.verdict, CommitOutcome::Assign(_)));
+            .filter(|decision| matches!(decision.outcome, CommitOutcome::Assign(_)));
         let assigned = assigned.count();
         assert!(
             assigned > 0,

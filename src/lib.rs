@@ -1,17 +1,17 @@
 //! A durable, highly available Swarm cluster manager.
 //!
-//! The rooms, each depending only on rooms above it:
+//! Each module depends only on those listed before it:
 //!
-//! - [`api`] – generated wire types; IDs, names, times that several rooms share
-//! - [`storage`] – everything that touches the disk, and the typed tables
+//! - [`api`] – generated wire types and shared helpers for IDs, names and time
+//! - [`storage`] – the raft log, the object store, snapshots and backups
 //! - [`identity`] – CA, certificates, join tokens, TLS, key file, caller authorization
 //! - [`raft`] – consensus
-//! - [`services`] – what runs on top of the store
+//! - [`services`] – gRPC services and control loops
 //! - [`agent`] – the worker side of a node
-//! - [`manager`] – builds one manager and runs it
+//! - [`manager`] – manager startup and wiring
 //! - [`docker_api`] – the swarm part of the Docker Engine API
 //! - [`node`] – one node, supervising its agent and its manager
-//! - [`cli`] – what the command-line tools share: the control socket, tables, JSON, units
+//! - [`cli`] – helpers for the command-line tools: the control socket, tables, JSON, units
 
 pub mod agent;
 pub mod api;
@@ -24,14 +24,14 @@ pub mod raft;
 pub mod services;
 pub mod storage;
 
-/// Writers, the raft thread and the applier free what another of them allocated, which the C library's
-/// allocator answers with waits for its locks. RocksDB's memory comes from here as well.
+/// Writers, the raft thread and the applier free each other's allocations, which causes lock
+/// contention in the system allocator. RocksDB allocates through jemalloc too.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// How the allocator is set up: two arenas are enough for the few threads that allocate at a time, and
-/// what was freed goes back to the system within a second, so that an idle manager stays small.
+/// The jemalloc options. Two arenas suffice because few threads allocate concurrently. Freed pages
+/// return to the system within a second, which keeps an idle manager small.
 #[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: Option<&'static std::ffi::c_char> =

@@ -36,7 +36,7 @@ pub const STATUS_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatus
 
 /// Label that marked the ingress network before `NetworkSpec.ingress` existed.
 const LEGACY_INGRESS_LABEL: &str = "com.docker.swarm.internal";
-/// The longest prefix that leaves room for a gateway, a node, a VIP and a task.
+/// The longest prefix that has addresses for a gateway, a node, a VIP and a task.
 const SUBNET_SIZE_MAX: u32 = 29;
 
 /// Network settings that are fixed when a cluster is created.

@@ -76,9 +76,9 @@ impl Filters {
         let get = |name: &str| labels?.get(name);
         self.get(key)
             .iter()
-            .all(|wanted| match wanted.split_once('=') {
+            .all(|requested| match requested.split_once('=') {
                 Some((name, value)) => get(name).is_some_and(|actual| actual == value),
-                None => get(wanted).is_some(),
+                None => get(requested).is_some(),
             })
     }
 

@@ -66,7 +66,7 @@ pub struct Manager {
     rekey: Rekey,
     backups: Backups,
     checkpoints: CheckpointKeeper,
-    fingerprints: StateHasher,
+    state_hashes: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
     /// Stops the listeners and background tasks.
@@ -144,7 +144,7 @@ impl Manager {
             store: store.clone(),
             member: member.clone(),
         });
-        let (fingerprints, taker) = StateHashes::start(&store);
+        let (state_hashes, hasher) = StateHashes::start(&store);
         let stop_terms = CancellationToken::new();
         let remote_health = HealthService::with_liveness(liveness.clone());
         remote_health.set_serving(health::RAFT, true);
@@ -168,7 +168,7 @@ impl Manager {
             wiring::LocalServices {
                 rekey: &rekey,
                 backups: &backups,
-                fingerprints: &fingerprints,
+                state_hashes: &state_hashes,
                 liveness: &liveness,
                 diagnostics: &diagnostics,
                 lookup: &lookup,
@@ -277,7 +277,7 @@ impl Manager {
             rekey,
             backups,
             checkpoints,
-            fingerprints: taker,
+            state_hashes: hasher,
             control_socket: config.control_socket,
             proxy,
             stop_serving,
@@ -361,7 +361,7 @@ impl Manager {
         self.rekey.stop();
         self.backups.stop().await;
         self.checkpoints.stop().await;
-        self.fingerprints.stop().await;
+        self.state_hashes.stop().await;
         if let Err(error) = self.terms.await {
             tracing::error!(%error, "term loop panicked");
         }

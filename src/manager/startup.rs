@@ -111,7 +111,7 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
         accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_used(&dir)?,
         ..Default::default()
     };
-    blocking(move || {
+    blocking_step(move || {
         quarantine::resume(&dir)?;
         let Engines { db, log, loss, .. } = Engines::open(&dir, &ring, &options)?;
         if let Some(loss) = loss {
@@ -327,7 +327,7 @@ async fn rejoin(
         Kind::Superseded
     };
     let dir = config.state_dir.clone();
-    blocking(move || Ok(quarantine::create(&dir, kind)?)).await?;
+    blocking_step(move || Ok(quarantine::create(&dir, kind)?)).await?;
     adopt(config, open(config).await?, admission, &managers).await
 }
 
@@ -394,7 +394,7 @@ async fn force(
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
-    let mut data = blocking(move || {
+    let mut data = blocking_step(move || {
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),
@@ -444,7 +444,8 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
         Transport::new(directory.clone(), config.security.clone(), store.clone());
     let (last, machine) = (log.last(), store.clone());
     let member =
-        blocking(move || Ok(raft::start(raft_config, log, machine, Box::new(transport))?)).await?;
+        blocking_step(move || Ok(raft::start(raft_config, log, machine, Box::new(transport))?))
+            .await?;
     attach.attach(&member);
     Ok(Started {
         member,
@@ -471,7 +472,7 @@ async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
 }
 
 /// Runs `work` on the blocking pool.
-async fn blocking<R: Send + 'static>(
+async fn blocking_step<R: Send + 'static>(
     work: impl FnOnce() -> Result<R, ManagerError> + Send + 'static,
 ) -> Result<R, ManagerError> {
     tokio::task::spawn_blocking(work)

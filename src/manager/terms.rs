@@ -99,7 +99,7 @@ impl Terms {
     /// Runs one term: bootstraps the cluster objects, then starts the services.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();
-        let founder = BootstrapConfig {
+        let bootstrap_config = BootstrapConfig {
             credentials: credentials.clone(),
             availability: self.availability,
             network: self.network.clone(),
@@ -113,7 +113,7 @@ impl Terms {
             () = cancel.cancelled() => return TermEnd::Cancelled,
             result = tokio::time::timeout(
                 BOOTSTRAP_TIMEOUT,
-                bootstrap::ensure_initial_objects(&self.store, &founder),
+                bootstrap::ensure_initial_objects(&self.store, &bootstrap_config),
             ) => result,
         };
         let Ok(result) = result else {

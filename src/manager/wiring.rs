@@ -80,7 +80,7 @@ pub struct Parts {
 pub struct LocalServices<'a> {
     pub rekey: &'a Rekey,
     pub backups: &'a Backups,
-    pub fingerprints: &'a StateHashes,
+    pub state_hashes: &'a StateHashes,
     pub liveness: &'a Liveness,
     pub diagnostics: &'a Diagnostics,
     pub lookup: &'a LeaderLookup,
@@ -105,7 +105,7 @@ impl Parts {
             member: member.clone(),
             security: config.security.clone(),
         };
-        let consistency = ConsistencyCheck::new(Arc::new(peers), local.fingerprints.clone());
+        let consistency = ConsistencyCheck::new(Arc::new(peers), local.state_hashes.clone());
         Parts {
             admin: AdminService::new(AdminParts {
                 node_id: credentials.node_id().to_owned(),
@@ -148,7 +148,7 @@ impl Parts {
             roles: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
             root_rotation: Arc::new(RootRotation(config.security.clone())),
             root_key,
-            explainer: Explainer::new(store.clone(), scheduler.knowledge()),
+            explainer: Explainer::new(store.clone(), scheduler.shared_view()),
             scheduler,
         }
     }
@@ -372,8 +372,8 @@ pub(super) fn managers(
     member: &Handle,
 ) -> watch::Receiver<Vec<WeightedPeer>> {
     let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
-    let list_of = move |book: &Members| -> Vec<WeightedPeer> {
-        let peers = book.members().map(|member| WeightedPeer {
+    let list_of = move |members: &Members| -> Vec<WeightedPeer> {
+        let peers = members.members().map(|member| WeightedPeer {
             peer: Some(Peer {
                 node_id: member.node_id.clone(),
                 addr: if member.raft_id == own_id {
@@ -402,10 +402,10 @@ pub(super) fn managers(
                 _ = member.ended() => return,
                 () = tokio::time::sleep(interval) => {}
             }
-            let book = member.configuration();
-            if !Arc::ptr_eq(&seen, &book) {
-                list.send_replace(list_of(&book));
-                seen = book;
+            let members = member.configuration();
+            if !Arc::ptr_eq(&seen, &members) {
+                list.send_replace(list_of(&members));
+                seen = members;
             }
         }
     });

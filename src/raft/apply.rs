@@ -344,7 +344,7 @@ impl<M: Machine> Applier<M> {
             _ if self.abandoned => {}
             Task::BeginTerm(term) => {
                 self.machine.begin_term(*term);
-                self.inbox.report(|progress| progress.terms_begun += 1);
+                self.inbox.report(|progress| progress.terms_started += 1);
             }
             Task::Entries(entries) => {
                 self.machine

@@ -306,9 +306,9 @@ impl Machine for RecordingMachine {
             .with(|recording| recording.calls.push(Call::Begin(term)));
     }
 
-    fn end_term(&mut self, why: ProposeError) {
+    fn end_term(&mut self, reason: ProposeError) {
         self.0
-            .with(|recording| recording.calls.push(Call::End(why)));
+            .with(|recording| recording.calls.push(Call::End(reason)));
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {

@@ -1,4 +1,13 @@
-//! What runs on top of the store. Leader-gated services live for one leadership term.
+//! The gRPC services and control loops that run on top of the store.
+//!
+//! [`server`] authenticates requests and forwards them to the leader where necessary. Control loops
+//! run only on the leader: [`leader`] starts them for each term, and they rebuild their state from
+//! the store.
+//!
+//! A service becomes running tasks in stages, each of which watches the store for the output of the
+//! previous one. [`control`] validates and stores the spec, the [`orchestrator`] creates tasks, the
+//! [`allocator`] assigns addresses, the [`scheduler`] picks nodes, and the [`dispatcher`] sends the
+//! tasks to agents and stores the statuses they report.
 
 pub mod admin;
 pub mod allocator;

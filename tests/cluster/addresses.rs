@@ -25,7 +25,7 @@ async fn observed_address_never_replaces_advertised_address() {
     let before = addresses(&group.nodes[0]);
     for at in 0..3 {
         group.kill_and_restart(at).await;
-        group.wait_whole().await;
+        group.wait_converged().await;
         for node in &group.nodes {
             assert_eq!(addresses(node), before);
         }
@@ -138,8 +138,8 @@ async fn worker_behind_forwarded_port_reconnects() {
 // The message also lists the local addresses.
 #[test]
 fn non_local_address_is_reported_at_startup() {
-    let nobody = format!("192.0.2.1:{}", free_port());
-    let mut node = Swarmd::prepare(&[IDLE, &["--advertise-remote-api", &nobody]].concat());
+    let dead_addr = format!("192.0.2.1:{}", free_port());
+    let mut node = Swarmd::prepare(&[IDLE, &["--advertise-remote-api", &dead_addr]].concat());
     node.spawn();
     node.wait_line("no interface of this machine has the advertised address 192.0.2.1;");
     node.wait_ready();

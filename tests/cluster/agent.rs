@@ -77,7 +77,7 @@ fn killed_agent_reattaches_to_its_tasks() {
     let pid = std::fs::read_to_string(&stays).expect("a process ID");
     assert!(Path::new("/proc").join(pid.trim()).exists(), "it goes on");
     std::fs::write(&gate, "").expect("a file");
-    wait_for("one task ends while nobody is there", SOON, || {
+    wait_for("one task ends while the agent is down", SOON, || {
         if ended.exists() {
             Ok(())
         } else {

@@ -182,7 +182,7 @@ async fn only_managers_may_forward_calls() {
         let metadata = request.metadata_mut();
         for (key, value) in [
             ("forwarded_cert", "true"),
-            ("forwarded_cert_cn", "somebody"),
+            ("forwarded_cert_cn", "other-node"),
             ("forwarded_cert_org", manager.authority.cluster_id.as_str()),
             ("forwarded_cert_ou", "swarm-manager"),
             ("remote_addr", "192.0.2.1:2377"),
@@ -272,12 +272,12 @@ fn offer(remote: &str, version: [u8; 2]) -> Vec<u8> {
     let limit = Some(SILENCE_MAX);
     stream.set_read_timeout(limit).expect("a limit");
     stream.write_all(&record).expect("a write");
-    let mut answer = vec![0; 5];
-    stream.read_exact(&mut answer).expect("a record");
-    let length = usize::from(answer[3]) << 8 | usize::from(answer[4]);
-    answer.resize(5 + length, 0);
-    stream.read_exact(&mut answer[5..]).expect("a record");
-    answer
+    let mut response = vec![0; 5];
+    stream.read_exact(&mut response).expect("a record");
+    let length = usize::from(response[3]) << 8 | usize::from(response[4]);
+    response.resize(5 + length, 0);
+    stream.read_exact(&mut response[5..]).expect("a record");
+    response
 }
 
 #[tokio::test]
@@ -292,8 +292,8 @@ async fn removed_node_is_denied() {
         .map(|role| own.issue_for(role, &node_id, &own.cluster_id, now));
     let heartbeat = |channel| async move {
         let mut dispatcher = DispatcherClient::new(channel);
-        let answer = dispatcher.heartbeat(HeartbeatRequest::default()).await;
-        answer.map(|_| ()).expect_err("no session").code()
+        let response = dispatcher.heartbeat(HeartbeatRequest::default()).await;
+        response.map(|_| ()).expect_err("no session").code()
     };
     let channels = [
         manager.dial(Some(&identities[0])).await,
@@ -327,10 +327,10 @@ async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Statu
         token: token.to_owned(),
         ..Default::default()
     };
-    let answer = NodeCaClient::new(manager.dial(None).await)
+    let response = NodeCaClient::new(manager.dial(None).await)
         .issue_node_certificate(request)
         .await?;
-    Ok((answer.into_inner().node_id, csr))
+    Ok((response.into_inner().node_id, csr))
 }
 
 #[tokio::test]
@@ -413,8 +413,8 @@ async fn idle_connections_time_out_without_delaying_others() {
         stream
             .set_read_timeout(Some(left.max(Duration::from_millis(1))))
             .expect("a limit");
-        let mut answer = Vec::new();
-        let end = stream.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let end = stream.read_to_end(&mut response);
         let is_closed = match &end {
             Ok(_) => true,
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,

@@ -1,6 +1,6 @@
 //! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
-use crate::harness::members::{IDLE, create, group, id_of, status, wait_whole};
+use crate::harness::members::{IDLE, create, group, id_of, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
 use crate::leave::{error_of, leave};
@@ -178,7 +178,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         service: "ControlAPI".into(),
     };
     let health = HealthClient::new(node.channel().await).check(request).await;
-    assert_eq!(health.expect("an answer").into_inner().status, 2);
+    assert_eq!(health.expect("a response").into_inner().status, 2);
     let refused = error_of(&leave(&node, &[]));
     assert!(
         refused.contains("locked") && refused.contains("--force"),
@@ -259,7 +259,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     third.wait_ready();
     third.extra.drain(..4);
     nodes.push(third);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     create(&nodes[0], "kept").await;
 
     // A manager that is down during the rotation needs the previous key.
@@ -275,7 +275,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     nodes[2].restart();
     nodes[2].extra.pop();
     wait_opened_by(&nodes, &second);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
 
     // A manager that is down when autolock is disabled needs its key one last time.
     nodes[2].kill();

@@ -48,22 +48,22 @@ async fn names(node: &Swarmd) -> BTreeSet<String> {
 
 /// A write load that records attempted and acknowledged writes until stopped or disconnected.
 struct Load {
-    begun: Names,
+    started: Names,
     acknowledged: Names,
     callers: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Load {
     async fn start(node: &Swarmd, prefix: &str) -> Load {
-        let (begun, acknowledged) = (Names::default(), Names::default());
+        let (started, acknowledged) = (Names::default(), Names::default());
         let client = node.control().await;
         let callers = (0..CALLERS).map(|caller| {
-            let (begun, acknowledged) = (begun.clone(), acknowledged.clone());
+            let (started, acknowledged) = (started.clone(), acknowledged.clone());
             let (mut client, prefix) = (client.clone(), prefix.to_owned());
             tokio::spawn(async move {
                 for number in 0.. {
                     let name = format!("{prefix}-{caller}-{number}");
-                    begun.lock().unwrap().insert(name.clone());
+                    started.lock().unwrap().insert(name.clone());
                     if create(&mut client, &name).await.is_err() {
                         return;
                     }
@@ -73,7 +73,7 @@ impl Load {
         });
         Load {
             callers: callers.collect(),
-            begun,
+            started,
             acknowledged,
         }
     }
@@ -97,7 +97,7 @@ impl Load {
         for caller in self.callers {
             let _ = caller.await;
         }
-        self.begun.lock().unwrap().clone()
+        self.started.lock().unwrap().clone()
     }
 }
 
@@ -159,7 +159,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(output.status.success(), "{}", text(&output));
     let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     load.wait_for(50).await;
-    let begun = load.stop().await;
+    let started = load.stop().await;
     let backup = info["path"].as_str().expect("a path").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
 
@@ -168,17 +168,17 @@ async fn backup_under_load_restores_as_separate_cluster() {
     restore(&backup, &restored, &[]);
     let refused = restored.command().output().expect("swarmd runs");
     assert!(!refused.status.success());
-    let said = text(&refused);
+    let printed = text(&refused);
     assert!(
-        said.contains("--force-new-cluster") && said.contains("backup"),
-        "{said}"
+        printed.contains("--force-new-cluster") && printed.contains("backup"),
+        "{printed}"
     );
     let plain = restored.extra.clone();
     restored.extra.push("--force-new-cluster".into());
     restored.restart();
     let found = names(&restored).await;
     assert!(before.is_subset(&found), "an acknowledged write is missing");
-    assert!(found.is_subset(&begun));
+    assert!(found.is_subset(&started));
     assert_eq!(info["objectCounts"]["config"], found.len());
     let now = restored.ctl_json(&["cluster", "status"]);
     let members = now["members"].as_array().expect("members");
@@ -252,7 +252,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     let mut whole = BTreeSet::new();
     for round in 0..scaled(20) {
         let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
-        let asking = tokio::task::spawn_blocking(move || {
+        let request = tokio::task::spawn_blocking(move || {
             swarmctl(
                 &socket,
                 &["--format", "json", "backup", "create", "--dir", &dir],
@@ -261,7 +261,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
         // Vary the crash time per round. A backup of this size takes tens of milliseconds.
         tokio::time::sleep(Duration::from_millis((round as u64 * 37) % 160)).await;
         node.kill();
-        let output = asking.await.expect("swarmctl ends");
+        let output = request.await.expect("swarmctl ends");
         if output.status.success() {
             let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
             whole.insert(PathBuf::from(info["path"].as_str().expect("a path")));

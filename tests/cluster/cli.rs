@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::Output;
 use swarm_manager::api::types::{ListServicesRequest, UpdateServiceRequest};
 
-fn assert_one_line(output: &Output, wanted: &str) {
+fn assert_one_line(output: &Output, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "it should fail: {text}");
     assert_eq!(text.trim_end().lines().count(), 1, "one line, not: {text}");
-    assert!(text.contains(wanted), "{wanted:?} is not in {text:?}");
+    assert!(text.contains(expected), "{expected:?} is not in {text:?}");
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn invalid_flag_is_named_in_error() {
 #[test]
 fn unknown_objects_and_invalid_specs() {
     let node = Swarmd::start(&["--executor", "none"]);
-    for (args, wanted) in [
+    for (args, expected) in [
         (
             vec!["service", "inspect", "ghost"],
             "service ghost not found",
@@ -55,7 +55,7 @@ fn unknown_objects_and_invalid_specs() {
             "name",
         ),
     ] {
-        assert_one_line(&node.ctl_output(&args), wanted);
+        assert_one_line(&node.ctl_output(&args), expected);
     }
     assert_eq!(node.ctl(&["service", "ls", "--quiet"]), "");
 
@@ -121,8 +121,8 @@ async fn update_retries_on_version_conflict() {
         let _ = control.update_service(request).await;
         // Write once per command duration, so that some retry fits between two writes.
         let socket = node.socket();
-        let look = move || swarmctl(&socket, &["service", "ls"]);
-        tokio::task::spawn_blocking(look).await.expect("a list");
+        let run_ls = move || swarmctl(&socket, &["service", "ls"]);
+        tokio::task::spawn_blocking(run_ls).await.expect("a list");
     }
     changes.await.expect("every change is made");
 }

@@ -68,26 +68,26 @@ async fn clock_jumps_cause_no_disruption() {
     group.nodes[leader].ctl(&["cluster", "update", "--heartbeatperiod", "1s"]);
     let follower = (leader + 1) % 3;
     let mut workers = Vec::new();
-    for (who, offset_secs) in [
+    for (case, offset_secs) in [
         (follower, HOUR_SECS),
         (follower, -HOUR_SECS),
         (leader, HOUR_SECS),
         (leader, -HOUR_SECS),
     ] {
-        group.nodes[who].set_clock(offset_secs);
+        group.nodes[case].set_clock(offset_secs);
         // A certificate issued now is immediately valid on nodes with a correct clock.
-        workers.push(tokio::task::block_in_place(|| join(&group.nodes[who])));
+        workers.push(tokio::task::block_in_place(|| join(&group.nodes[case])));
         wait_for("all nodes are ready", SOON, || {
             match states(&group.nodes[follower]) {
                 states if states.iter().all(|state| state == "READY") => Ok(()),
                 states => Err(format!("{states:?}")),
             }
         });
-        watch(&group, &format!("{who}-{offset_secs}")).await;
+        watch(&group, &format!("{case}-{offset_secs}")).await;
         // Reset the clock unless the next jump replaces this one.
         if offset_secs < 0 {
-            group.nodes[who].set_clock(0);
-            watch(&group, &format!("{who}-back")).await;
+            group.nodes[case].set_clock(0);
+            watch(&group, &format!("{case}-back")).await;
         }
     }
     // The same certificates work for new connections.
@@ -95,7 +95,7 @@ async fn clock_jumps_cause_no_disruption() {
     group.kill_and_restart(follower).await;
     group.nodes[leader].set_clock(-HOUR_SECS);
     group.kill_and_restart(leader).await;
-    group.wait_whole().await;
+    group.wait_converged().await;
     let expected = names(&group.nodes[leader]).await.expect("a list");
     assert!(!expected.is_empty());
     for node in &group.nodes {

@@ -42,15 +42,18 @@ async fn manager_reissues_its_own_certificate() {
     node.extra.extend(flags.clone());
 
     node.set_clock(120 * DAY);
-    let why = refused(&mut node);
+    let reason = refused(&mut node);
     assert!(
-        why.contains("expired") && why.contains("swarm-db renew-certs"),
-        "{why}"
+        reason.contains("expired") && reason.contains("swarm-db renew-certs"),
+        "{reason}"
     );
     assert!(error_of(&renew_certs(&node, &[])).contains("--unlock-key-file"));
     node.variables.pop();
-    let why = error_of(&renew_certs(&node, &flags));
-    assert!(why.contains("cannot decrypt the root CA key"), "{why}");
+    let reason = error_of(&renew_certs(&node, &flags));
+    assert!(
+        reason.contains("cannot decrypt the root CA key"),
+        "{reason}"
+    );
     node.variables.push(passphrase);
     let done = renew_certs(&node, &flags);
     assert!(done.status.success(), "{done:?}");
@@ -59,10 +62,10 @@ async fn manager_reissues_its_own_certificate() {
     node.stop();
 
     node.set_clock(0);
-    let why = refused(&mut node);
+    let reason = refused(&mut node);
     assert!(
-        why.contains("not valid before") && why.contains("swarm-db renew-certs"),
-        "{why}"
+        reason.contains("not valid before") && reason.contains("swarm-db renew-certs"),
+        "{reason}"
     );
     assert!(renew_certs(&node, &flags).status.success());
     node.restart();
@@ -73,12 +76,12 @@ async fn manager_reissues_its_own_certificate() {
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let whole = std::fs::read(&certificate).expect("a certificate");
     std::fs::write(&certificate, &whole[..whole.len() / 2]).expect("half a file");
-    let why = refused(&mut node);
-    assert!(why.contains("swarm-db renew-certs"), "{why}");
+    let reason = refused(&mut node);
+    assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());
     std::fs::remove_file(&certificate).expect("a certificate");
-    let why = refused(&mut node);
-    assert!(why.contains("swarm-db renew-certs"), "{why}");
+    let reason = refused(&mut node);
+    assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());
     node.restart();
     assert_eq!((id_of(&node), config_count(&node).await), (id, 1));
@@ -149,7 +152,7 @@ async fn cluster_restarts_after_a_year() {
     for node in &mut group.nodes {
         node.spawn();
     }
-    group.wait_whole().await;
+    group.wait_converged().await;
     for (node, id) in group.nodes.iter().zip(ids) {
         assert_eq!((id_of(node), config_count(node).await), (id, 1));
         assert_eq!(about(node), before);

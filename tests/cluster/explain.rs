@@ -14,16 +14,16 @@ fn any_manager_explains_pending_tasks() {
     let spec = ["--image", "host", "--command", "sleep", "--args", "1000"];
     let create = ["service", "create", "--name", "web", "--replicas", "2"];
     follower.ctl(&[&create[..], &spec].concat());
-    let told = wait_for("the task needs a node", SOON, || {
-        let told = follower.ctl_json(&["task", "explain", "web.1"]);
-        if told["stage"] == "scheduling" {
-            Ok(told)
+    let report = wait_for("the task needs a node", SOON, || {
+        let report = follower.ctl_json(&["task", "explain", "web.1"]);
+        if report["stage"] == "scheduling" {
+            Ok(report)
         } else {
-            Err(told.to_string())
+            Err(report.to_string())
         }
     });
-    assert_eq!(told["refusals"][0]["filter"], "executor", "{told}");
-    assert_eq!(told["nodes"], 2, "{told}");
+    assert_eq!(report["refusals"][0]["filter"], "executor", "{report}");
+    assert_eq!(report["nodes"], 2, "{report}");
     let text = follower.ctl(&["service", "explain", "web"]);
     assert!(
         text.contains("2 without an executor for processes"),
@@ -31,8 +31,8 @@ fn any_manager_explains_pending_tasks() {
     );
 
     let simulate = ["service", "simulate", "--replicas", "3"];
-    let told = follower.ctl_json(&[&simulate[..], &spec].concat());
-    assert_eq!(told["tried"], 3, "{told}");
+    let report = follower.ctl_json(&[&simulate[..], &spec].concat());
+    assert_eq!(report["tried"], 3, "{report}");
     let services = follower.ctl_json(&["service", "ls"]);
     assert_eq!(services.as_array().map(Vec::len), Some(1), "{services}");
 

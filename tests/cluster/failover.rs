@@ -52,8 +52,8 @@ fn leader_of(nodes: &[Swarmd]) -> Option<usize> {
 }
 
 fn wait_leader(nodes: &[Swarmd]) -> usize {
-    wait_for("somebody leads", SOON, || {
-        leader_of(nodes).ok_or_else(|| "nobody".to_string())
+    wait_for("a leader is elected", SOON, || {
+        leader_of(nodes).ok_or_else(|| "no leader".to_string())
     })
 }
 
@@ -73,8 +73,8 @@ pub async fn create(control: &mut ControlClient<Channel>, name: &str) -> Result<
 
 pub async fn names(node: &Swarmd) -> Result<BTreeSet<String>, tonic::Status> {
     let mut control = node.control().await;
-    let answer = control.list_configs(ListConfigsRequest::default());
-    let configs = answer.await?.into_inner().configs;
+    let response = control.list_configs(ListConfigsRequest::default());
+    let configs = response.await?.into_inner().configs;
     let name = |spec: ConfigSpec| spec.annotations.unwrap_or_default().name;
     Ok(configs
         .into_iter()
@@ -238,8 +238,11 @@ fn quorum_loss_error_lists_missing_members() {
     });
     // Stopping this manager loses quorum, so it logs a warning first.
     nodes[1].stop();
-    let said = nodes[1].drain().join("\n");
-    assert!(said.contains("3 managers, 1 reachable, 2 needed"), "{said}");
+    let printed = nodes[1].drain().join("\n");
+    assert!(
+        printed.contains("3 managers, 1 reachable, 2 needed"),
+        "{printed}"
+    );
     let mut text = String::new();
     wait_for("the loss is noticed", SOON, || {
         let begin = Instant::now();
@@ -251,14 +254,16 @@ fn quorum_loss_error_lists_missing_members() {
         );
         text = String::from_utf8_lossy(&output.stderr).into_owned();
         // The loss of the leader may be detected before the last peer is marked unreachable.
-        let told = [
+        let report = [
             "does not have a leader",
             "1 of 3 managers reachable, 2 needed",
         ];
-        match told.iter().all(|part| text.contains(part)) {
-            true if output.status.code() == Some(3) => Ok(()),
-            true => Err(output.status.to_string()),
-            false => Err(text.clone()),
+        if !report.iter().all(|part| text.contains(part)) {
+            Err(text.clone())
+        } else if output.status.code() == Some(3) {
+            Ok(())
+        } else {
+            Err(output.status.to_string())
         }
     });
     for address in gone {
@@ -275,7 +280,7 @@ fn quorum_loss_error_lists_missing_members() {
     for node in &mut nodes {
         node.revive();
     }
-    wait_for("the group is whole again", SOON, || {
+    wait_for("the group has converged again", SOON, || {
         match reachable(&survivor) {
             3 => Ok(()),
             up => Err(up.to_string()),

@@ -241,8 +241,8 @@ async fn crash_during_snapshot_install_recovers() {
         joiner.variables.clear();
         joiner.restart();
         wait_compacted(&joiner, point);
-        let wanted = acknowledged.lock().unwrap().clone();
-        assert_eq!(names(&joiner).await, wanted, "{point}");
+        let expected = acknowledged.lock().unwrap().clone();
+        assert_eq!(names(&joiner).await, expected, "{point}");
         joiner.kill();
         check(&joiner, point);
     }

@@ -1,8 +1,8 @@
 //! Forced recovery, and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    IDLE, config_count, content, create, group, id_of, raft_ids, status, twin_of,
-    wait_acknowledged, wait_applied, wait_whole,
+    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, status,
+    wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, scaled, wait_for};
@@ -108,7 +108,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     }
     let begin = Instant::now();
     survivor.restart();
-    wait_whole(std::slice::from_ref(&survivor));
+    wait_converged(std::slice::from_ref(&survivor));
     assert!(
         begin.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -132,7 +132,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(IDLE);
     let fresh = Swarmd::start(&flags);
-    wait_whole(&[survivor, fresh]);
+    wait_converged(&[survivor, fresh]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,13 +177,13 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     let text = dry_run(&survivor, &["--discard-uncommitted"]);
     assert!(text.contains("are dropped"), "{text}");
 
-    let mut copy = twin_of(&survivor);
+    let mut copy = clone_node(&survivor);
     survivor.extra.push(FORCE.to_owned());
     copy.extra
         .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
     for (node, configs) in [(&mut survivor, 2), (&mut copy, 1)] {
         node.restart();
-        wait_whole(std::slice::from_ref(node));
+        wait_converged(std::slice::from_ref(node));
         assert_eq!(config_count(node).await, configs);
         create(node, "after").await;
         node.kill();
@@ -221,7 +221,7 @@ fn demotion_that_costs_the_quorum_needs_force() {
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
     nodes[3].revive();
     let (first, second) = (nodes.remove(0), nodes.remove(2));
-    wait_whole(&[first, second]);
+    wait_converged(&[first, second]);
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
@@ -298,7 +298,7 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
     let flags = rejoin.iter().chain(IDLE).map(|flag| flag.to_string());
     nodes[1].extra = flags.collect();
     nodes[1].revive();
-    wait_whole(&nodes[..2]);
+    wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
     assert_eq!(config_count(&nodes[1]).await, 2);
     assert!(nodes[1].state_dir().join("quarantine").exists());
@@ -316,7 +316,7 @@ async fn covered_members_rejoin_by_themselves() {
     }
     nodes[0].extra.push(FORCE.to_owned());
     nodes[0].revive();
-    wait_whole(&nodes[..1]);
+    wait_converged(&nodes[..1]);
     create(&nodes[0], "after").await;
     for node in &mut nodes[1..] {
         node.spawn();
@@ -324,7 +324,7 @@ async fn covered_members_rejoin_by_themselves() {
     for node in &mut nodes[1..] {
         node.wait_line("state quarantined");
     }
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(status(&nodes[0])["isLeader"], true);
     let after = raft_ids(&nodes[0]);
     for (at, id) in ids.iter().enumerate() {
@@ -337,6 +337,6 @@ async fn covered_members_rejoin_by_themselves() {
     nodes[0].kill();
     nodes[0].spawn();
     nodes[0].wait_line("flag was already used");
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(raft_ids(&nodes[1]), after);
 }

@@ -1,7 +1,7 @@
 //! Forced recovery with a crash at each durable write.
 
 use crate::failpoints::{arm, check};
-use crate::harness::members::{config_count, create, group, id_of, twin_of, wait_whole};
+use crate::harness::members::{clone_node, config_count, create, group, id_of, wait_converged};
 use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
 
@@ -29,7 +29,7 @@ async fn recovery_is_atomic() {
     for point in POINTS {
         for pass in 1..=scaled(PASSES).max(3) {
             let when = format!("{point} at pass {pass}");
-            let mut copy = twin_of(&nodes[2]);
+            let mut copy = clone_node(&nodes[2]);
             copy.extra.push(FORCE.to_owned());
             arm(&mut copy, point, pass);
             copy.spawn();
@@ -43,7 +43,7 @@ async fn recovery_is_atomic() {
             check(&copy, &when);
             copy.variables.clear();
             copy.restart();
-            wait_whole(std::slice::from_ref(&copy));
+            wait_converged(std::slice::from_ref(&copy));
             assert_eq!(
                 (id_of(&copy), config_count(&copy).await),
                 (id.clone(), 10),

@@ -1,7 +1,7 @@
 //! Runs the command blocks of `docs/operations.md` and `README.md`.
 
 use crate::harness::members::{
-    config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole,
+    config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
 };
 use crate::harness::recipe::{self, Ran};
 use crate::harness::swarmd::Swarmd;
@@ -123,7 +123,7 @@ async fn recover_from_a_lost_majority() {
     let joined = follow("new-manager", &new, &join);
     late.spawn();
     let all = [survivor, new, late];
-    wait_whole(&all);
+    wait_converged(&all);
     for node in &all {
         assert_eq!(config_count(node).await, 2);
     }
@@ -133,7 +133,7 @@ async fn recover_from_a_lost_majority() {
     new.extra = survivor.extra.clone();
     restart_in_harness(&mut survivor, ran);
     restart_in_harness(&mut new, joined);
-    wait_whole(&[survivor, new, late]);
+    wait_converged(&[survivor, new, late]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,7 +161,7 @@ async fn replace_lost_and_corrupt_disks() {
     ];
     let _joined = follow("new-manager", &new, &join);
     nodes.push(new);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
     assert!(!raft_ids(&nodes[0]).contains_key(&id));
 
@@ -170,7 +170,7 @@ async fn replace_lost_and_corrupt_disks() {
     nodes[1].kill();
     corrupt_log(&nodes[1]);
     let _rejoined = follow("corrupt-data", &nodes[1], &[]);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(config_count(&nodes[1]).await, 1);
     assert_ne!(raft_ids(&nodes[0])[&id], before[&id]);
 
@@ -194,12 +194,12 @@ async fn change_addresses() {
         let variables = [("FLAGS", flags(node, false)), ("ADDRESS", node.remote())];
         let begin = std::time::Instant::now();
         let ran = follow("new-address", node, &variables);
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         wait_addresses(&nodes);
         assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
-        assert_eq!(raft_ids(&nodes[0]), before, "no member joined anew");
+        assert_eq!(raft_ids(&nodes[0]), before, "no member rejoined");
         restart_in_harness(&mut nodes[at], ran);
-        wait_whole(&nodes);
+        wait_converged(&nodes);
     }
     create(&nodes[leader], "moved").await;
     wait_applied(&nodes);
@@ -217,7 +217,7 @@ async fn change_addresses() {
     }
     restart_in_harness(&mut survivor, ran);
     nodes.push(survivor);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_addresses(&nodes);
     for node in &nodes {
         assert_eq!(config_count(node).await, 2);
@@ -265,7 +265,7 @@ async fn restore_a_backup_at_a_new_address() {
     let token = ("TOKEN", machine.token("manager"));
     let new = Swarmd::prepare(&[]);
     let _joined = follow("new-manager", &new, &[join, token]);
-    wait_whole(&[machine, new]);
+    wait_converged(&[machine, new]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A leader that stalls but keeps sending heartbeats is replaced, and reports the stalled
 //! component.
 
-use crate::harness::members::{IDLE, create, status, wait_applied, wait_whole};
+use crate::harness::members::{IDLE, create, status, wait_applied, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
 use std::io::{Read as _, Write as _};
@@ -27,18 +27,18 @@ fn manager(flags: &[&str]) -> Swarmd {
 
 /// Returns the status line and body of the health endpoint.
 fn healthz(address: &str) -> Result<String, String> {
-    let ask = || -> std::io::Result<String> {
+    let call = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         write!(
             stream,
             "GET /healthz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
         )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     };
-    ask().map_err(|error| error.to_string())
+    call().map_err(|error| error.to_string())
 }
 
 fn wait_healthy(address: &str) {
@@ -52,8 +52,8 @@ async fn serves(node: &Swarmd) -> ServingStatus {
     let request = HealthCheckRequest {
         service: "ControlAPI".to_owned(),
     };
-    let answer = HealthClient::new(node.channel().await).check(request).await;
-    answer.expect("an answer").into_inner().status()
+    let response = HealthClient::new(node.channel().await).check(request).await;
+    response.expect("a response").into_inner().status()
 }
 
 /// Blocks the leader at a failpoint. `part` is the component it should report as stalled.
@@ -72,12 +72,12 @@ async fn hangs(point: &str, part: &str) {
         node.restart();
         nodes.push(node);
     }
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     create(&nodes[1], "before").await;
     // A two-second disk stall can also move leadership.
-    let leader = wait_for("somebody leads", SOON, || {
+    let leader = wait_for("a leader is elected", SOON, || {
         let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        nodes.iter().position(leads).ok_or("nobody".to_owned())
+        nodes.iter().position(leads).ok_or("no leader".to_owned())
     });
     nodes.swap(0, leader);
     let metrics = &pages[leader];
@@ -100,12 +100,13 @@ async fn hangs(point: &str, part: &str) {
     };
     let stuck = tokio::spawn(async move { control.create_config(request).await });
     wait_for("another manager leads", SOON, || {
-        match nodes[1..]
+        if nodes[1..]
             .iter()
             .any(|node| status(node)["isLeader"] == true)
         {
-            true => Ok(()),
-            false => Err(status(&nodes[1]).to_string()),
+            Ok(())
+        } else {
+            Err(status(&nodes[1]).to_string())
         }
     });
     println!("{part}: taken over after {:?}", begin.elapsed());
@@ -114,7 +115,7 @@ async fn hangs(point: &str, part: &str) {
     stuck.abort();
 
     let named = format!("{part}: ");
-    let page = healthz(metrics).expect("an answer");
+    let page = healthz(metrics).expect("a response");
     assert!(page.starts_with("HTTP/1.1 503"), "{page}");
     assert!(page.contains(&named), "{page}");
     assert_eq!(serves(&nodes[0]).await, ServingStatus::NotServing);

@@ -2,7 +2,7 @@
 
 use crate::failpoints::arm;
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, create, group, status, wait_whole};
+use crate::harness::members::{IDLE, create, group, status, wait_converged};
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -36,9 +36,9 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
     for (node, (_, stage)) in nodes.iter_mut().zip(STAGES) {
         assert!(!node.ready_or_ended(), "{stage}");
         assert!(!node.wait_end().success(), "{stage}");
-        let said = node.drain().join("\n");
+        let output = node.drain().join("\n");
         let error = format!("joining failed at stage {stage}: ");
-        assert!(said.contains(&error), "{said}");
+        assert!(output.contains(&error), "{output}");
     }
     group.network().heal();
     for node in &mut nodes {
@@ -58,7 +58,7 @@ async fn stalled_join_names_its_stage_and_resumes() {
         group.network().heal();
         node.wait_line("join completed");
         group.nodes.push(node);
-        group.wait_whole().await;
+        group.wait_converged().await;
     }
 }
 
@@ -73,7 +73,7 @@ async fn killed_learner_does_not_block_writes() {
     node.spawn();
     node.wait_line("join completed");
     group.nodes.push(node);
-    group.wait_whole().await;
+    group.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +90,7 @@ async fn learner_joins_again_after_a_forced_recovery() {
     node.spawn();
     node.wait_line("join completed");
     group.nodes.push(node);
-    group.wait_whole().await;
+    group.wait_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,7 +112,7 @@ async fn rejoin_killed_after_admission_completes_on_restart() {
     nodes[1].variables.clear();
     nodes[1].spawn();
     nodes[1].wait_line("join completed");
-    wait_whole(&nodes);
+    wait_converged(&nodes);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,5 +148,5 @@ async fn corrupt_snapshot_is_sent_again() {
     node.release();
     node.wait_line("snapshot is unusable");
     nodes.push(node);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
 }

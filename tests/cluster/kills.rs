@@ -32,7 +32,7 @@ async fn random_kills_under_load() {
         tokio::time::sleep(moment).await;
         let killed = Instant::now();
         group.kill_and_restart(victim).await;
-        group.wait_whole().await;
+        group.wait_converged().await;
         slowest = slowest.max(killed.elapsed());
     }
     load.stop();
@@ -69,7 +69,7 @@ async fn cold_start_in_any_order() {
         // The target is 25 s with ticks that are ten times longer.
         assert!(started.elapsed() < Duration::from_secs(10));
         group.nodes[third].spawn();
-        group.wait_whole().await;
+        group.wait_converged().await;
         let found = names(&group.nodes[third]).await.expect("a list");
         assert_eq!(found.len(), round + 1, "{found:?}");
     }
@@ -98,8 +98,9 @@ async fn write_overload_causes_no_election() {
                     Ok(()) => done.fetch_add(1, Ordering::Relaxed),
                     Err(status) => {
                         let code = status.code();
-                        let is_told = matches!(code, Code::ResourceExhausted | Code::Unavailable);
-                        assert!(is_told, "{status}");
+                        let is_expected =
+                            matches!(code, Code::ResourceExhausted | Code::Unavailable);
+                        assert!(is_expected, "{status}");
                         refused.fetch_add(1, Ordering::Relaxed)
                     }
                 };
@@ -127,7 +128,7 @@ async fn write_overload_causes_no_election() {
 
     let begin = Instant::now();
     group.kill_and_restart(away).await;
-    group.wait_whole().await;
+    group.wait_converged().await;
     println!("the follower has caught up after {:?}", begin.elapsed());
     wait_applied(&group.nodes);
     let status = group.status(away).await.expect("a status");
@@ -155,7 +156,7 @@ async fn rolling_restart_fails_no_write() {
         assert!(status.success(), "{status}");
         assert!(took < Duration::from_secs(10), "{took:?}");
         tokio::task::block_in_place(|| node.revive());
-        group.wait_whole().await;
+        group.wait_converged().await;
         for writer in others {
             let (done, failures) = writer.end().await;
             assert!(!done.is_empty());

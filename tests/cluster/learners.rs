@@ -4,7 +4,7 @@
 use std::os::unix::fs::FileExt as _;
 
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, config_count, create, status, wait_whole};
+use crate::harness::members::{IDLE, config_count, create, status, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
@@ -62,7 +62,7 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
     joiner.thaw();
     disk.clear();
     let nodes = [leader, joiner];
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     drop(disk);
 }
 
@@ -81,7 +81,7 @@ async fn stalled_learner_is_removed_and_joins_again() {
     create(&leader, "while-stalled").await;
     leader.wait_line("removing stalled learner");
     joiner.release();
-    wait_whole(&[leader, joiner]);
+    wait_converged(&[leader, joiner]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,13 +99,13 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     let mut joiner = prepare_joiner(&leader);
     joiner.spawn();
     let mut nodes = [leader, joiner];
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_for_status(&nodes[0], "no data was lost");
     assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
 
     nodes[0].kill();
     nodes[0].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(config_count(&nodes[0]).await, 10);
 }
 
@@ -132,7 +132,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     group.network().heal();
     group.nodes[0].wait_line("resumed snapshot transfer");
     group.nodes.push(joiner);
-    group.wait_whole().await;
+    group.wait_converged().await;
     assert_eq!(status(&group.nodes[1])["objectCounts"]["config"], 26);
     let log = group.nodes[0].drain();
     assert_eq!(

@@ -38,7 +38,7 @@ pub fn check(history: History) {
             panic!("name {name} is not linearizable:\n{}", lines.join("\n"));
         }
     }
-    println!("judged in {:?}", begin.elapsed());
+    println!("checked in {:?}", begin.elapsed());
 }
 
 /// Injects one fault into one member, and heals it before returning.
@@ -89,7 +89,7 @@ async fn assert_linearizable_under_faults(members: usize, calls: usize) {
         inject_fault(&mut group).await;
         disturbances += 1;
     }
-    group.wait_whole().await;
+    group.wait_converged().await;
     println!("{members} managers, {disturbances} disturbances");
     check(load.finish().await);
 }

@@ -1,4 +1,4 @@
-//! Whole processes: `swarmd` with its tools, killed, restarted, refused, measured.
+//! End-to-end tests of `swarmd` processes and the command-line tools.
 
 #[path = "../harness/mod.rs"]
 mod harness;

@@ -3,7 +3,7 @@
 
 use super::failover::Writer;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole,
+    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
@@ -46,8 +46,8 @@ fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
             let record = query(by, &["node", "inspect", id])?;
             let is_manager = record["role"] == "MANAGER";
             let status = if is_manager { "REACHABLE" } else { "" };
-            let is_wanted = record["spec"]["desiredRole"] == "MANAGER";
-            if node["manager_status"] != status || is_manager != is_wanted {
+            let is_desired = record["spec"]["desiredRole"] == "MANAGER";
+            if node["manager_status"] != status || is_manager != is_desired {
                 return Err(format!("{node}: {record}"));
             }
             if is_manager {
@@ -77,8 +77,11 @@ fn manager_with_broken_executor_does_not_join() {
     node.spawn();
     assert!(!node.ready_or_ended());
     assert!(!node.wait_end().success());
-    let said = node.drain().join("\n");
-    assert!(said.contains("cannot create the task executor"), "{said}");
+    let output = node.drain().join("\n");
+    assert!(
+        output.contains("cannot create the task executor"),
+        "{output}"
+    );
     assert_eq!(raft_ids(&first).len(), 1);
 }
 
@@ -168,7 +171,7 @@ async fn four_workers_are_promoted_at_once() {
         let begin = Instant::now();
         change[1] = "promote";
         nodes[0].ctl(&change);
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         println!("promoted after {:?}", begin.elapsed());
         assert!(begin.elapsed() < FOUR_WITHIN, "{:?}", begin.elapsed());
         create(&nodes[4], &format!("through-the-last-{round}")).await;
@@ -193,7 +196,7 @@ async fn wiped_managers_rejoin_under_load() {
         let begin = Instant::now();
         let joined = join(&nodes[1], "manager");
         nodes.push(joined);
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         slowest = slowest.max(begin.elapsed());
     }
     let (done, failures) = writer.end().await;
@@ -220,10 +223,10 @@ async fn rolled_back_disk_causes_no_disruption() {
     };
     copy(&nodes[2].state_dir(), &snapshot);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let raft_id = raft_ids(&nodes[0])[&id].clone();
     assert_ne!(raft_id, old_raft_id);
     create(&nodes[0], "later").await;
@@ -243,22 +246,22 @@ async fn rolled_back_disk_causes_no_disruption() {
             now => Err(format!("{now:?}")),
         }
     });
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let (done, failures) = writer.end().await;
     assert!(!done.is_empty() && failures.is_empty(), "{failures:?}");
     assert_eq!(status(&nodes[0])["term"], before, "an election");
     let after = raft_ids(&nodes[0])[&id].clone();
-    assert!(after != old_raft_id, "an ID that was struck off is in use");
+    assert!(after != old_raft_id, "a removed raft ID was reused");
     wait_applied(&nodes);
     assert_eq!(config_count(&nodes[2]).await, done.len() + 2);
 }
 
 #[test]
 fn join_and_recovery_never_bootstrap_a_cluster() {
-    let nobody = format!("127.0.0.1:{}", crate::harness::free_port());
+    let dead_addr = format!("127.0.0.1:{}", crate::harness::free_port());
     let first = Swarmd::start(IDLE);
     let token = first.token("manager");
-    let joining = ["--join-addr", &nobody, "--join-token", &token];
+    let joining = ["--join-addr", &dead_addr, "--join-token", &token];
     for flags in [&joining[..], &["--force-new-cluster"]] {
         let mut node = Swarmd::prepare(IDLE);
         node.extra
@@ -266,9 +269,12 @@ fn join_and_recovery_never_bootstrap_a_cluster() {
         node.spawn();
         assert!(!node.ready_or_ended(), "{flags:?} founded a cluster");
         assert!(!node.wait_end().success());
-        let said = node.drain().join("\n");
+        let output = node.drain().join("\n");
         let reason = ["cannot connect", "nothing to recover"];
-        assert!(reason.iter().any(|reason| said.contains(reason)), "{said}");
+        assert!(
+            reason.iter().any(|reason| output.contains(reason)),
+            "{output}"
+        );
         assert!(!node.state_dir().join("raft/MARK").exists(), "{flags:?}");
     }
 }

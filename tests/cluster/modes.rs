@@ -51,9 +51,9 @@ fn global_services_and_jobs_from_the_command_line() {
     // The CLI does not wait for a job that can never complete.
     let args = ["--mode", "global-job", "--restart-condition", "none"];
     let check = create("check", &[&args[..], &["--command", "false"]].concat());
-    let told = String::from_utf8_lossy(&check.stderr);
+    let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
-    assert!(told.contains("no task is going to run"), "{told}");
+    assert!(report.contains("no task is going to run"), "{report}");
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/2 (4/4 completed)"), "{table}");
 

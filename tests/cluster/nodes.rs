@@ -1,6 +1,6 @@
 //! Node status across leader changes, network faults and node failures.
 
-use crate::harness::members::{IDLE, group, id_of, status, wait_whole};
+use crate::harness::members::{IDLE, group, id_of, status, wait_converged};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, leftovers, scaled, wait_for};
@@ -27,10 +27,10 @@ fn state_of(manager: &Swarmd, id: &str) -> Result<String, String> {
     state.map(str::to_owned).ok_or_else(|| format!("{nodes:?}"))
 }
 
-pub fn wait_state(manager: &Swarmd, id: &str, wanted: &str) {
-    wait_for(&format!("{id} is {wanted}"), SOON, || {
+pub fn wait_state(manager: &Swarmd, id: &str, expected: &str) {
+    wait_for(&format!("{id} is {expected}"), SOON, || {
         match state_of(manager, id)? {
-            state if state == wanted => Ok(()),
+            state if state == expected => Ok(()),
             state => Err(state),
         }
     });
@@ -49,9 +49,12 @@ pub fn wait_all_ready(manager: &Swarmd, count: usize) {
 }
 
 fn leader_of(managers: &[Swarmd]) -> usize {
-    wait_for("somebody leads", SOON, || {
+    wait_for("a leader is elected", SOON, || {
         let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers.iter().position(leads).ok_or("nobody".to_owned())
+        managers
+            .iter()
+            .position(leads)
+            .ok_or("no leader".to_owned())
     })
 }
 
@@ -221,7 +224,7 @@ fn frozen_leader_marks_no_node_down() {
             std::thread::sleep(Duration::from_millis(100));
         }
         managers[old].thaw();
-        wait_whole(&managers);
+        wait_converged(&managers);
         // Stop other leaders until the old one is re-elected.
         for _ in 0..20 {
             let leader = leader_of(&managers);
@@ -234,7 +237,7 @@ fn frozen_leader_marks_no_node_down() {
             managers[leader].stop();
             managers[third].revive();
             managers[leader].revive();
-            wait_whole(&managers);
+            wait_converged(&managers);
         }
         assert_eq!(leader_of(&managers), old);
         let leads = Instant::now();
@@ -255,7 +258,7 @@ fn frozen_leader_marks_no_node_down() {
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(IDLE);
     manager.ctl(&["cluster", "update", "--heartbeatperiod", "1s"]);
-    let host = ["--hostname", "twin"];
+    let host = ["--hostname", "duplicate"];
     let mut dead = join(&manager, &host);
     let id = id_of(&dead);
     sleepers(&manager, "3");

@@ -123,8 +123,8 @@ async fn subcommands_do_not_modify_crashed_state() {
     let dir = state.to_str().expect("a printable path");
     let before = tree(&state);
     let check = |output: &Output, words: &[String]| {
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{words:?}: {said}");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{words:?}: {printed}");
         assert!(!output.stdout.is_empty(), "{words:?}");
         assert!(tree(&state) == before, "{words:?} has changed something");
     };
@@ -154,9 +154,12 @@ fn running_node_is_not_touched() {
     let out = tempfile::tempdir().expect("a directory");
     for words in subcommands(dir, out.path()) {
         let output = swarm_db(&words);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{words:?}: {said}");
-        assert!(said.contains("is in use by process"), "{words:?}: {said}");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{words:?}: {printed}");
+        assert!(
+            printed.contains("is in use by process"),
+            "{words:?}: {printed}"
+        );
     }
     assert_eq!(std::fs::read_dir(out.path()).expect("a list").count(), 0);
 }

@@ -21,8 +21,8 @@ fn rows(flags: &[&str]) -> Vec<serde_json::Value> {
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    told["rows"].as_array().unwrap().clone()
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    report["rows"].as_array().unwrap().clone()
 }
 
 /// Every workload completes. Each node has its own certificate and session.

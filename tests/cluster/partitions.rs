@@ -12,17 +12,17 @@ const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Performs a linearizable list. Errors and timeouts are equivalent.
 async fn listed(group: &Group, at: usize) -> Result<Vec<String>, String> {
-    let ask = async {
+    let call = async {
         let mut control = group.nodes[at].control().await;
         let mut request = tonic::Request::new(ListConfigsRequest::default());
         request.set_timeout(Duration::from_secs(3));
-        let answer = control.list_configs(request).await;
-        let answer = answer.map_err(|status| status.to_string())?;
-        let configs = answer.into_inner().configs.into_iter();
+        let response = control.list_configs(request).await;
+        let response = response.map_err(|status| status.to_string())?;
+        let configs = response.into_inner().configs.into_iter();
         let spec = |config: swarm_manager::api::types::Config| config.spec?.annotations;
         Ok(configs.filter_map(spec).map(|it| it.name).collect())
     };
-    let limited = tokio::time::timeout(Duration::from_secs(5), ask).await;
+    let limited = tokio::time::timeout(Duration::from_secs(5), call).await;
     limited.unwrap_or_else(|_| Err("no answer".into()))
 }
 
@@ -89,7 +89,7 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     assert!(!matches!(refused, Ok(Ok(()))), "a write without a quorum");
 
     group.network().heal();
-    group.wait_whole().await;
+    group.wait_converged().await;
     for node in &group.nodes {
         let found = names(node).await.expect("a list");
         for name in ["before", "after"] {
@@ -99,7 +99,7 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
 }
 
 /// Waits until a manager reports that it hears its peers but cannot reach them.
-async fn wait_reaches_nobody(group: &Group, at: usize) {
+async fn wait_isolated(group: &Group, at: usize) {
     let begin = Instant::now();
     loop {
         let status = group.status(at).await.expect("a status");
@@ -116,10 +116,10 @@ async fn wait_reaches_nobody(group: &Group, at: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_one_way_links_steps_down() {
     let group = Group::start_apart(3).await;
-    for is_deaf in [true, false] {
+    for drops_inbound in [true, false] {
         let old = group.wait_leader().await;
         for other in others(old) {
-            if is_deaf {
+            if drops_inbound {
                 group.network().set(other, old, Link::Lost)
             } else {
                 group.network().set(old, other, Link::Lost)
@@ -127,15 +127,15 @@ async fn leader_with_one_way_links_steps_down() {
         }
         let cut = Instant::now();
         let new = group.wait_leader_among(&others(old)).await;
-        write(&group, new, &format!("after-{is_deaf}")).await;
+        write(&group, new, &format!("after-{drops_inbound}")).await;
         assert!(cut.elapsed() < FAILOVER_WITHIN, "{:?}", cut.elapsed());
         wait_deposed(&group, old).await;
-        if !is_deaf {
-            wait_reaches_nobody(&group, old).await;
+        if !drops_inbound {
+            wait_isolated(&group, old).await;
         }
         group.network().heal();
-        group.wait_whole().await;
-        write(&group, old, &format!("healed-{is_deaf}")).await;
+        group.wait_converged().await;
+        write(&group, old, &format!("healed-{drops_inbound}")).await;
     }
 }
 
@@ -152,7 +152,7 @@ async fn network_stalls_cause_no_election() {
         tokio::time::sleep(Duration::from_secs(2)).await;
         group.network().heal();
         write(&group, leader, &format!("thawed-{round}")).await;
-        group.wait_whole().await;
+        group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
     assert_eq!(term(&group, leader).await, before);
@@ -183,7 +183,7 @@ async fn a_follower_has_a_one_way_link(group: &Group, leader: usize) {
             write(group, leader, &format!("w{at}-{number}")).await;
         }
         group.network().heal();
-        group.wait_whole().await;
+        group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
     assert_eq!(term(group, leader).await, before);
@@ -214,7 +214,7 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
     );
     assert_eq!(term(group, leader).await, before);
     group.network().heal();
-    group.wait_whole().await;
+    group.wait_converged().await;
 }
 
 // No write is lost either.
@@ -235,8 +235,8 @@ async fn a_flapping_follower_causes_no_election() {
         write(&group, leader, &format!("open-{round}")).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    group.wait_whole().await;
-    assert_eq!(term(&group, leader).await, before, "somebody was elected");
+    group.wait_converged().await;
+    assert_eq!(term(&group, leader).await, before, "the term changed");
     for node in &group.nodes {
         assert_eq!(names(node).await.expect("a list").len(), rounds * 2);
     }

@@ -1,7 +1,7 @@
 //! Concurrent promotions, including unreachable nodes.
 
 use crate::failover::{Writer, next_write};
-use crate::harness::members::{IDLE, create, group, id_of, status, wait_whole};
+use crate::harness::members::{IDLE, create, group, id_of, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
 use std::time::Instant;
@@ -22,8 +22,8 @@ async fn unreachable_nodes_do_not_become_voters() {
     let reachable: Vec<Swarmd> = (0..2).map(|_| worker(&first, &[])).collect();
     let mut blocked: Vec<Swarmd> = (0..2)
         .map(|_| {
-            let nobody = format!("127.0.0.1:{}", free_port());
-            worker(&first, &["--advertise-remote-api", &nobody])
+            let dead_addr = format!("127.0.0.1:{}", free_port());
+            worker(&first, &["--advertise-remote-api", &dead_addr])
         })
         .collect();
     let begin = Instant::now();
@@ -35,7 +35,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     first.ctl(&promote);
     let mut voters = vec![first];
     voters.extend(reachable);
-    wait_whole(&voters);
+    wait_converged(&voters);
     for node in &mut blocked {
         node.wait_line("could not connect to prospective new cluster member");
     }
@@ -83,7 +83,7 @@ async fn metrics_port_conflict_does_not_lose_quorum() {
         "it was let in"
     );
     drop(taken);
-    wait_whole(&[first, second]);
+    wait_converged(&[first, second]);
 }
 
 // The leader is not yet in the returning member's log.
@@ -92,13 +92,13 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = group(3);
     let mut away = nodes.pop().expect("a member");
     away.kill();
-    let newcomer = {
+    let joiner = {
         let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
         flags.extend_from_slice(IDLE);
         Swarmd::start(&flags)
     };
-    nodes.push(newcomer);
+    nodes.push(joiner);
     // Stop each leader gracefully until the new member leads.
     for _ in 0..20 {
         if status(&nodes[2])["isLeader"] == true {
@@ -130,7 +130,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     create(&nodes[2], "meanwhile").await;
     away.revive();
     nodes.push(away);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_for("it has everything", SOON, || {
         let applied = |node: &Swarmd| status(node)["appliedIndex"].as_u64();
         if applied(&nodes[3]) == applied(&nodes[2]) {

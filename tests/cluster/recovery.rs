@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use crate::forced::refused;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_whole,
+    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -123,7 +123,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     nodes[2].kill();
     set_flags(&mut nodes[2], &["--rejoin"]);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     for node in &nodes {
         wait_for("the alarm is cleared", SOON, || {
@@ -149,18 +149,18 @@ async fn force_flag_stays_used_after_demotion() {
     first.restart();
     let id = id_of(&first);
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let epoch = status(&nodes[0])["epoch"].clone();
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[2].wait_line("state quarantined");
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     nodes[2].kill();
     create(&nodes[0], "acked").await;
     nodes.iter_mut().for_each(Swarmd::kill);
 
     nodes.iter_mut().rev().for_each(Swarmd::revive);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 }
@@ -176,7 +176,7 @@ async fn running_member_follows_a_recovery_that_covers_its_log() {
     set_flags(&mut nodes[0], &[FORCE]);
     nodes[0].port = free_port();
     nodes[0].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_config(&nodes[1], "acked");
 }
 
@@ -260,7 +260,7 @@ async fn restore_beside_a_live_majority_is_refused() {
 
     set_flags(&mut nodes[2], &["--rejoin"]);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
 }
 
@@ -311,13 +311,13 @@ fn raft_directory_may_be_a_mount_point() {
     set_join_flags(&mut node, &first, "manager");
     node.restart();
     let mut nodes = [first, node];
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let id = id_of(&nodes[1]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[1].wait_line("state quarantined");
     assert_eq!(std::fs::read_dir(&raft).unwrap().count(), 0);
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     set_join_flags(&mut node, &nodes[0], "manager");
     node.restart();
     nodes.push(node);
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     disk.resize(12 << 20);
     disk.fill(0);
     wait_status(&nodes[0], &format!("at {}: ", nodes[2].remote()));
@@ -492,7 +492,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
         disk.resize(200 << 20);
         wait_applied(&nodes);
     }
-    wait_whole(&nodes);
+    wait_converged(&nodes);
 }
 
 #[test]

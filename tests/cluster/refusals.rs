@@ -19,9 +19,9 @@ fn garbage_on_the_port_is_harmless() {
             .set_read_timeout(Some(Duration::from_secs(10)))
             .expect("a limit");
         let _ = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        assert!(!answer.starts_with(b"HTTP/1.1 2"), "garbage was served");
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response);
+        assert!(!response.starts_with(b"HTTP/1.1 2"), "garbage was served");
     }
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }

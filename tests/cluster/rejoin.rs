@@ -1,8 +1,8 @@
 //! Managers whose raft data is lost, corrupt, rolled back or copied.
 
 use crate::harness::members::{
-    IDLE, config_count, content, create, group, id_of, raft_ids, status, twin_of,
-    wait_acknowledged, wait_whole,
+    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, status,
+    wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
@@ -43,14 +43,14 @@ async fn copy_of_a_running_manager_is_refused() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     nodes[2].stop();
-    let mut copy = twin_of(&nodes[2]);
+    let mut copy = clone_node(&nodes[2]);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = refused(&copy, &[]);
     let expected = format!("this manager already runs at {}", nodes[2].remote());
     assert!(text.contains(&expected), "{text}");
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
     create(&nodes[2], "still-here").await;
     wait_acknowledged(&nodes);
@@ -59,7 +59,7 @@ async fn copy_of_a_running_manager_is_refused() {
     copy.revive();
     nodes[2] = copy;
     nodes[2].wait_line("joined the raft group");
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
     for (at, id) in nodes.iter().map(id_of).enumerate() {
         assert_eq!(after[&id] != before[&id], at == 2, "node {at}");
@@ -71,9 +71,9 @@ async fn copy_of_a_running_manager_is_refused() {
 async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = group(3);
     nodes[2].stop();
-    let copy = twin_of(&nodes[2]);
+    let copy = clone_node(&nodes[2]);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     create(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
     nodes[2].kill();
@@ -82,18 +82,19 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
     first[0].stop();
     first[0].revive();
     wait_for("a leader is elected", SOON, || {
-        match [&first[0], &rest[0]]
+        if [&first[0], &rest[0]]
             .iter()
             .any(|node| status(node)["isLeader"] == true)
         {
-            true => Ok(()),
-            false => Err("no leader".to_owned()),
+            Ok(())
+        } else {
+            Err("no leader".to_owned())
         }
     });
 
     nodes[2] = copy;
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     wait_acknowledged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
@@ -115,7 +116,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
 
     nodes[2].extra.push("--rejoin".to_owned());
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
     assert_eq!(
         before.keys().collect::<Vec<_>>(),
@@ -147,7 +148,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
             nodes[2].extra.push("--rejoin".to_owned());
         }
         nodes[2].revive();
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         let after = &raft_ids(&nodes[0])[&id];
         assert_eq!(*after != before, raft_id_changes, "with the flag: {flag}");
     }
@@ -159,9 +160,9 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
 async fn rolled_back_disk_is_reported() {
     let mut nodes = group(3);
     nodes[2].stop();
-    let earlier = twin_of(&nodes[2]);
+    let earlier = clone_node(&nodes[2]);
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     create(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
     let term = status(&nodes[0])["term"].as_u64();
@@ -183,7 +184,7 @@ async fn rolled_back_disk_is_reported() {
     nodes[2].kill();
     nodes[2].extra.push("--rejoin".to_owned());
     nodes[2].revive();
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
 
@@ -197,7 +198,7 @@ async fn member_without_raft_data_joins_again() {
         nodes[at].kill();
         std::fs::remove_dir_all(nodes[at].state_dir().join("raft")).expect("an emptied disk");
         nodes[at].revive();
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         assert_ne!(raft_ids(&nodes[1])[&id], before);
         assert_eq!(config_count(&nodes[at]).await, 1);
     }
@@ -258,7 +259,7 @@ async fn rejoin_survives_kills() {
             nodes[2].kill();
         }
         nodes[2].revive();
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
         assert!(quarantined(&nodes[2]).len() <= 3);
         // Without the flag, the raft ID stays.
@@ -266,7 +267,7 @@ async fn rejoin_survives_kills() {
         let before = raft_ids(&nodes[0]);
         nodes[2].kill();
         nodes[2].revive();
-        wait_whole(&nodes);
+        wait_converged(&nodes);
         assert_eq!(raft_ids(&nodes[0]), before);
     }
 }

@@ -20,7 +20,7 @@ fn key_headers(node: &Swarmd) -> Vec<String> {
 async fn rotation(node: &Swarmd) -> DataKeyRotation {
     let status = node.admin().await.status(StatusRequest {}).await;
     let status = status.expect("a status").into_inner();
-    status.data_key_rotation.expect("always told")
+    status.data_key_rotation.expect("a rotation status")
 }
 
 /// Waits until the key file holds a single key that differs from `before`.
@@ -92,16 +92,16 @@ async fn data_key_rotates_on_request() {
     let (status, _) = node.stop();
     assert!(status.success());
     // The new key alone decrypts everything.
-    let verdict = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+    let verified = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("check")
         .arg(node.state_dir())
         .output()
         .expect("swarm-db runs");
     assert!(
-        verdict.status.success(),
+        verified.status.success(),
         "{}{}",
-        String::from_utf8_lossy(&verdict.stdout),
-        String::from_utf8_lossy(&verdict.stderr)
+        String::from_utf8_lossy(&verified.stdout),
+        String::from_utf8_lossy(&verified.stderr)
     );
 }
 
@@ -122,10 +122,10 @@ async fn rotation_retries_when_key_file_is_unwritable() {
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
     std::fs::create_dir(&obstacle).expect("a directory");
     node.spawn();
-    let wanted = ["will retry", "node is ready"];
+    let expected = ["will retry", "node is ready"];
     wait_for("a failed exchange of a ready node", SOON, || {
         let log = node.drain().join("\n");
-        if wanted.iter().all(|text| log.contains(text)) {
+        if expected.iter().all(|text| log.contains(text)) {
             Ok(())
         } else {
             Err(log)

@@ -155,12 +155,13 @@ async fn managers_join_and_forward_calls() {
     wait_for("all managers are remembered", SOON, || {
         let known = std::fs::read_to_string(third.state_dir().join("state.json"));
         let known = known.map_err(|error| error.to_string())?;
-        match [&first, &second, &third]
+        if [&first, &second, &third]
             .iter()
             .all(|node| known.contains(&node.remote()))
         {
-            true => Ok(()),
-            false => Err(known),
+            Ok(())
+        } else {
+            Err(known)
         }
     });
 
@@ -216,9 +217,12 @@ fn promotion_and_demotion_leave_tasks_alone() {
 #[test]
 fn the_leader_and_a_stopped_manager_are_demoted() {
     let mut managers = three_managers();
-    let leader = wait_for("somebody leads", SOON, || {
+    let leader = wait_for("a leader is elected", SOON, || {
         let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers.iter().position(leads).ok_or("nobody".to_owned())
+        managers
+            .iter()
+            .position(leads)
+            .ok_or("no leader".to_owned())
     });
     managers.swap(0, leader);
     let [first, second, mut third] = managers;
@@ -351,7 +355,7 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
                     let spec = Some(spec.clone());
                     match connected.create_config(CreateConfigRequest { spec }).await {
                         Ok(_) => break,
-                        // The answer to the first attempt was lost.
+                        // The response to the first attempt was lost.
                         Err(status) if status.code() == tonic::Code::AlreadyExists => break,
                         Err(status) => {
                             control = None;

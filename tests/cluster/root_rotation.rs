@@ -1,7 +1,7 @@
 //! Root CA rotation with failing managers and an offline node.
 
 use super::nodes::wait_all_ready;
-use crate::harness::members::{IDLE, group, id_of, status, wait_whole};
+use crate::harness::members::{IDLE, group, id_of, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
 use std::time::SystemTime;
@@ -89,7 +89,7 @@ fn root_rotation_survives_failures() {
     let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
         refused.contains("external CA"),
-        "nobody could sign: {refused}"
+        "no signer is available: {refused}"
     );
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_left(&managers[other], 1);
@@ -107,7 +107,7 @@ fn root_rotation_survives_failures() {
         manager.kill();
         manager.restart();
     }
-    wait_whole(&managers);
-    let _newcomer = worker(&managers[other]);
+    wait_converged(&managers);
+    let _joiner = worker(&managers[other]);
     wait_all_ready(&managers[other], 6);
 }

@@ -2,7 +2,7 @@
 //! out.
 
 use super::nodes::{join, wait_all_ready};
-use crate::harness::members::{IDLE, group, wait_whole};
+use crate::harness::members::{IDLE, group, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
 use rand::Rng as _;
@@ -22,13 +22,13 @@ const ROTATIONS: [&[&str]; 7] = [
 const KEYS: usize = 4;
 
 fn wait_ready(all: &[Swarmd]) {
-    wait_whole(&all[..MANAGERS]);
+    wait_converged(&all[..MANAGERS]);
     wait_all_ready(&all[0], all.len());
 }
 
 /// Returns the current unlock key, or an empty string. Retries while there is no leader.
 fn unlock_key(manager: &Swarmd) -> String {
-    wait_for("somebody knows the unlock key", SOON, || {
+    wait_for("a manager returns the unlock key", SOON, || {
         let output = manager.ctl_output(&["unlock-key", "--quiet"]);
         let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         if output.status.success() {
@@ -77,7 +77,7 @@ fn rotations_and_kills_in_any_order() {
         wait_ready(&all);
     }
     all[0].ctl(&["ca", "wait", "--timeout", "60s"]);
-    let newcomer = join(&all[1], IDLE);
-    all.push(newcomer);
+    let joiner = join(&all[1], IDLE);
+    all.push(joiner);
     wait_ready(&all);
 }

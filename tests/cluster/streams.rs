@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::harness::members::{id_of, status, wait_whole};
+use crate::harness::members::{id_of, status, wait_converged};
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
 
@@ -82,7 +82,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
         "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
     );
     for _ in 0..scaled(10) {
-        wait_whole(&managers);
+        wait_converged(&managers);
         let leader = leader(&managers);
         let lines = managers[(leader + 1) % 3].ctl_lines(&[
             "--format=json",
@@ -122,7 +122,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
     std::fs::write(&file, "value").unwrap();
     let mut version = "0".to_owned();
     for round in 0..1 + scaled(5) {
-        wait_whole(&managers);
+        wait_converged(&managers);
         let leader = leader(&managers);
         let create = |manager: &Swarmd, name: &str| {
             manager.ctl(&["secret", "create", "--file", file.to_str().unwrap(), name]);

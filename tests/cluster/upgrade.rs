@@ -48,11 +48,11 @@ async fn agree(group: &Group, seen: &mut BTreeSet<u32>) -> (u32, Duration) {
             views.extend(view(group, at).await);
         }
         seen.extend(views.iter().map(|(_, _, level)| *level));
-        let is_whole = |(leader, releases, _): &View| {
+        let is_converged = |(leader, releases, _): &View| {
             *leader != 0 && releases.iter().all(|(_, _, level)| *level != 0)
         };
         if views.len() == group.nodes.len()
-            && is_whole(&views[0])
+            && is_converged(&views[0])
             && views.iter().all(|v| *v == views[0])
         {
             return (views[0].2, begin.elapsed());
@@ -68,7 +68,7 @@ async fn oldest_release_limits_feature_level() {
     let mut group = Group::start(3).await;
     for (at, release) in [OLD, NEW, NEW].into_iter().enumerate() {
         start_as(&mut group, at, release);
-        group.wait_whole().await;
+        group.wait_converged().await;
     }
     let begin = Instant::now();
     let writer = Writer::start(&group.nodes[0], "w", begin);
@@ -104,7 +104,7 @@ async fn oldest_release_limits_feature_level() {
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     assert!(!text.contains("Upgrade:"), "{text}");
     let (done, _) = writer.end().await;
-    group.wait_whole().await;
+    group.wait_converged().await;
     let stored = names(&group.nodes[1]).await.expect("a list");
     assert!(!done.is_empty() && done.iter().all(|name| stored.contains(name)));
 }

@@ -2,7 +2,7 @@
 //! running, and it can join through any manager.
 
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{group, status, wait_whole};
+use crate::harness::members::{group, status, wait_converged};
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use crate::harness::{SOON, engine_available, wait_for};
 use std::path::{Path, PathBuf};
@@ -113,12 +113,13 @@ pub fn join(engine: &Engine, token: &str, at: &Swarmd) -> String {
 pub fn wait_ready(manager: &Swarmd, id: &str) {
     wait_for("the Engine's node is ready", SOON, || {
         let states = engine_states(&manager.socket())?;
-        match states
+        if states
             .iter()
             .any(|(found, state)| found == id && state == "READY")
         {
-            true => Ok(()),
-            false => Err(format!("{states:?}")),
+            Ok(())
+        } else {
+            Err(format!("{states:?}"))
         }
     });
 }
@@ -147,9 +148,12 @@ pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
 }
 
 pub fn leader_of(managers: &[Swarmd]) -> usize {
-    wait_for("somebody leads", SOON, || {
+    wait_for("a leader is elected", SOON, || {
         let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers.iter().position(leads).ok_or("nobody".to_owned())
+        managers
+            .iter()
+            .position(leads)
+            .ok_or("no leader".to_owned())
     })
 }
 
@@ -191,7 +195,7 @@ fn engine_survives_manager_failover() {
         times.push(lost.elapsed());
         assert_eq!(containers(&engine), before, "round {round}");
         managers[leader].restart();
-        wait_whole(&managers);
+        wait_converged(&managers);
         assert_eq!(containers(&engine), before, "round {round}");
     }
     println!(

@@ -141,7 +141,7 @@ fn engine_on_the_managers_host_gets_the_gossip_port() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn traffic_survives_leader_kill_and_key_rotations() {
-    use crate::harness::members::wait_whole;
+    use crate::harness::members::wait_converged;
 
     if !engine_available("traffic_survives_leader_kill_and_key_rotations") {
         return;
@@ -159,7 +159,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
         node.restart();
         managers.push(node);
     }
-    wait_whole(&managers);
+    wait_converged(&managers);
     let hosts = [lan.host(), lan.host()];
     let [near, far] = start_engines(&managers[0], &hosts);
     start_client(&near);

@@ -2,7 +2,7 @@
 
 use super::failover::{Watch, containers, leader_of, version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{IDLE, group, wait_whole};
+use crate::harness::members::{IDLE, group, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, engine_available, scale as counts, wait_for};
 use std::time::{Duration, Instant};
@@ -88,17 +88,17 @@ impl Fixture {
         let other = (leader + 1) % self.managers.len();
         let known = |id: &String| version(&self.managers[other], id).expect("a version");
         let known: Vec<u64> = self.ids.iter().map(known).collect();
-        let begun = begin(&self.managers[other]);
+        let started = begin(&self.managers[other]);
         self.managers[leader].kill();
-        prepare(&mut self.managers, &begun);
+        prepare(&mut self.managers, &started);
         for (id, known) in self.ids.iter().zip(known) {
             wait_reregistered(&self.managers[other], id, known);
         }
         self.managers[leader].restart();
-        wait_whole(&self.managers);
+        wait_converged(&self.managers);
         self.check(what);
         println!("{what}: {:?}", time.elapsed());
-        begun
+        started
     }
 
     fn check(&self, what: &str) {

@@ -28,10 +28,10 @@ fn engine_node(manager: &Swarmd) -> Option<serde_json::Value> {
         .cloned()
 }
 
-fn wait_status(manager: &Swarmd, wanted: &str, limit: Duration) {
-    wait_for(&format!("the Engine's node is {wanted}"), limit, || {
+fn wait_status(manager: &Swarmd, expected: &str, limit: Duration) {
+    wait_for(&format!("the Engine's node is {expected}"), limit, || {
         let node = engine_node(manager).ok_or("no such node")?;
-        if node["status"] == wanted {
+        if node["status"] == expected {
             Ok(())
         } else {
             Err(node.to_string())

@@ -139,15 +139,15 @@ impl Default for Tls {
 
 /// Connects and waits for the server's first byte or TLS alert.
 pub async fn handshake(remote: &str, config: Arc<ClientConfig>) -> Result<(), AlertDescription> {
-    let shaking = async {
+    let connecting = async {
         let stream = TcpStream::connect(remote).await.expect("a connection");
         let name = ServerName::try_from("swarm-manager").expect("a name");
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
         // In TLS 1.3 the client finishes before the server has verified its certificate.
         stream.read_u8().await
     };
-    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaking).await;
-    match result.expect("an answer in time") {
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
+    match result.expect("a response in time") {
         Ok(_) => Ok(()),
         Err(error) => {
             let inner = error.get_ref().and_then(|inner| inner.downcast_ref());

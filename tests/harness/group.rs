@@ -73,7 +73,7 @@ impl Group {
             }
             group.nodes.push(node);
         }
-        group.wait_whole().await;
+        group.wait_converged().await;
         self
     }
 
@@ -154,7 +154,7 @@ impl Group {
 
     /// Waits until all members are reachable and have reached the commit index first observed.
     /// Returns the leader.
-    pub async fn wait_whole(&self) -> usize {
+    pub async fn wait_converged(&self) -> usize {
         let begin = Instant::now();
         let mut goal = None;
         loop {
@@ -179,11 +179,11 @@ impl Group {
 }
 
 async fn status(node: &Swarmd) -> Option<StatusResponse> {
-    let ask = async {
+    let call = async {
         let channel = swarm_manager::cli::connect::control_socket(&node.socket()).await;
         let mut admin = AdminClient::new(channel.ok()?);
-        let answer = admin.status(StatusRequest {}).await.ok()?;
-        Some(answer.into_inner())
+        let response = admin.status(StatusRequest {}).await.ok()?;
+        Some(response.into_inner())
     };
-    tokio::time::timeout(STATUS_TIMEOUT, ask).await.ok()?
+    tokio::time::timeout(STATUS_TIMEOUT, call).await.ok()?
 }

@@ -235,11 +235,11 @@ impl Caller {
             spec: Some(self.spec(name, seen)),
         };
         let op = Op::Create { value };
-        let answer = self.call(name, op, async |control| {
+        let response = self.call(name, op, async |control| {
             control.create_config(with_timeout(request)).await
         });
-        if let Some(answer) = answer.await {
-            self.remember(name, answer.config);
+        if let Some(response) = response.await {
+            self.remember(name, response.config);
         }
     }
 
@@ -253,11 +253,11 @@ impl Caller {
         };
         let op = Op::Update { seen, value };
         self.known.remove(&name);
-        let answer = self.call(name, op, async |control| {
+        let response = self.call(name, op, async |control| {
             control.update_config(with_timeout(request)).await
         });
-        if let Some(answer) = answer.await {
-            self.remember(name, answer.config);
+        if let Some(response) = response.await {
+            self.remember(name, response.config);
         }
     }
 
@@ -267,10 +267,10 @@ impl Caller {
         };
         self.known.remove(&name);
         let op = Op::Remove { birth };
-        let answer = self.call(name, op, async |control| {
+        let response = self.call(name, op, async |control| {
             control.remove_config(with_timeout(request)).await
         });
-        answer.await;
+        response.await;
     }
 
     /// Reads an object by name. Returns `None` if the read failed.
@@ -287,8 +287,8 @@ impl Caller {
         let begin_ns = self.now_ns();
         let control = self.control.as_mut()?;
         match control.list_configs(with_timeout(request)).await {
-            Ok(answer) => {
-                let mut configs = answer.into_inner().configs;
+            Ok(response) => {
+                let mut configs = response.into_inner().configs;
                 assert!(configs.len() < 2, "one name, two objects: {configs:?}");
                 self.remember(name, configs.pop());
                 let found = self.known.get(&name).cloned().flatten();
@@ -313,10 +313,10 @@ impl Caller {
     ) -> Option<T> {
         let begin_ns = self.now_ns();
         let control = self.control.as_mut()?;
-        let (outcome, answer) = match make(control).await {
-            Ok(answer) => {
+        let (outcome, response) = match make(control).await {
+            Ok(response) => {
                 self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
-                (OpResult::Done, Some(answer.into_inner()))
+                (OpResult::Done, Some(response.into_inner()))
             }
             Err(status) if is_rejection(&status) => (OpResult::Rejected, None),
             Err(_) => {
@@ -325,7 +325,7 @@ impl Caller {
             }
         };
         self.record(name, op, outcome, begin_ns);
-        answer
+        response
     }
 
     fn record(&self, name: u64, op: Op, outcome: OpResult, begin_ns: u64) {

@@ -26,20 +26,20 @@ pub fn group(managers: usize) -> Vec<Swarmd> {
         node.extra.drain(..4);
         nodes.push(node);
     }
-    wait_whole(&nodes);
+    wait_converged(&nodes);
     nodes
 }
 
 /// Prepares a node with a copy of this one's state directory.
-pub fn twin_of(node: &Swarmd) -> Swarmd {
-    let twin = Swarmd::prepare(IDLE);
+pub fn clone_node(node: &Swarmd) -> Swarmd {
+    let copy = Swarmd::prepare(IDLE);
     let copied = Command::new("cp")
         .arg("-a")
         .arg(node.state_dir())
-        .arg(twin.state_dir())
+        .arg(copy.state_dir())
         .status();
     assert!(copied.expect("cp runs").success());
-    twin
+    copy
 }
 
 pub fn status(node: &Swarmd) -> Value {
@@ -59,8 +59,8 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
 }
 
 /// Waits until every node sees exactly these nodes as reachable members.
-pub fn wait_whole(nodes: &[Swarmd]) {
-    wait_for("the group is whole", SOON, || {
+pub fn wait_converged(nodes: &[Swarmd]) {
+    wait_for("the group has converged", SOON, || {
         for node in nodes {
             let status = status(node);
             let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -75,7 +75,7 @@ pub fn wait_whole(nodes: &[Swarmd]) {
         if nodes.iter().any(|node| status(node)["isLeader"] == true) {
             Ok(())
         } else {
-            Err("nobody leads".to_owned())
+            Err("no leader".to_owned())
         }
     });
 }
@@ -99,7 +99,7 @@ pub fn wait_applied(nodes: &[Swarmd]) {
 pub fn wait_acknowledged(nodes: &[Swarmd]) {
     wait_for("everybody has acknowledged everything", SOON, || {
         let leader = nodes.iter().map(status).find(|s| s["isLeader"] == true);
-        let leader = leader.ok_or("nobody leads")?;
+        let leader = leader.ok_or("no leader")?;
         let members = leader["members"].as_array().cloned().unwrap_or_default();
         let has = |member: &Value| member["matchIndex"] == leader["lastIndex"];
         if members.len() == nodes.len() && members.iter().all(has) {
@@ -139,8 +139,8 @@ pub async fn create(node: &Swarmd, name: &str) {
 
 pub async fn config_count(node: &Swarmd) -> usize {
     let mut control = node.control().await;
-    let answer = control.list_configs(ListConfigsRequest::default()).await;
-    answer.map_or(0, |answer| answer.into_inner().configs.len())
+    let response = control.list_configs(ListConfigsRequest::default()).await;
+    response.map_or(0, |response| response.into_inner().configs.len())
 }
 
 /// Reads every file under a directory.

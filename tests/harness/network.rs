@@ -224,7 +224,7 @@ impl Direction {
 /// Finds the member that dialled a connection.
 fn owner(members: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<usize> {
     let inode = inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, from, to)?;
-    let wanted = format!("socket:[{inode}]");
+    let expected = format!("socket:[{inode}]");
     let processes = std::fs::read_dir("/proc").ok()?;
     processes.flatten().find_map(|process| {
         let command = std::fs::read(process.path().join("cmdline")).ok()?;
@@ -232,15 +232,15 @@ fn owner(members: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<usize>
             let state_dir = state_dir.as_os_str().as_encoded_bytes();
             command.split(|byte| *byte == 0).any(|arg| arg == state_dir)
         })?;
-        holds(&process.path(), &wanted).ok()?.then_some(number)
+        holds(&process.path(), &expected).ok()?.then_some(number)
     })
 }
 
-fn holds(process: &Path, wanted: &str) -> io::Result<bool> {
+fn holds(process: &Path, expected: &str) -> io::Result<bool> {
     let descriptors = std::fs::read_dir(process.join("fd"))?.flatten();
     Ok(descriptors
         .filter_map(|descriptor| std::fs::read_link(descriptor.path()).ok())
-        .any(|target| target.as_os_str() == wanted))
+        .any(|target| target.as_os_str() == expected))
 }
 
 /// Finds a socket's inode in the kernel's TCP table.

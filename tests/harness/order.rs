@@ -121,19 +121,19 @@ impl Calls {
                 Op::Create { .. } | Op::Read => {}
             }
         }
-        let (unsure, known): (Vec<Call>, Vec<Call>) = calls
+        let (indeterminate, known): (Vec<Call>, Vec<Call>) = calls
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
         let mut unknown: HashMap<Precondition, Vec<Call>> = HashMap::new();
-        let mut stands = HashSet::new();
-        for call in unsure {
+        let mut seen_states = HashSet::new();
+        for call in indeterminate {
             let Some(needs) = needs(&call) else { continue };
             let counts = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
-                    let somebody_knows = certain.contains(&value) || mentioned.contains(&value);
-                    somebody_knows || stands.insert(needs)
+                    let was_observed = certain.contains(&value) || mentioned.contains(&value);
+                    was_observed || seen_states.insert(needs)
                 }
-                Op::Remove { birth } => !removed.contains(&birth) && stands.insert(needs),
+                Op::Remove { birth } => !removed.contains(&birth) && seen_states.insert(needs),
                 Op::Read => false,
             };
             if counts {
@@ -148,7 +148,7 @@ impl Calls {
     }
 
     /// Returns the writes with unknown outcomes that could apply to this state.
-    fn unsure(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
+    fn indeterminate(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
         let needs = match object {
             None => vec![Precondition::Absent],
             Some(seen) => vec![Precondition::This(seen), Precondition::Birth(seen.birth)],
@@ -223,7 +223,7 @@ impl Order {
     }
 
     /// Extends the order with an unknown write, if it is valid here.
-    fn with_unsure(&self, calls: &Calls, call: &Call) -> Option<Order> {
+    fn with_indeterminate(&self, calls: &Calls, call: &Call) -> Option<Order> {
         let mut next = self.clone();
         next.object = calls.change(call, self.object)?;
         if let Op::Create { value } = call.op {
@@ -255,12 +255,12 @@ pub fn is_linearizable(calls: &[Call]) -> bool {
         let Some((open, horizon)) = order.place_idle(&calls) else {
             return true;
         };
-        let unsure = calls.unsure(order.object);
-        let unsure = unsure.filter(|call| call.begin_ns <= horizon);
-        let unsure = unsure.filter_map(|call| order.with_unsure(&calls, call));
+        let indeterminate = calls.indeterminate(order.object);
+        let indeterminate = indeterminate.filter(|call| call.begin_ns <= horizon);
+        let indeterminate = indeterminate.filter_map(|call| order.with_indeterminate(&calls, call));
         let known = open.iter().filter_map(|at| order.with_known(&calls, *at));
         // The stack is LIFO, so known calls are tried first.
-        let next = unsure.chain(known);
+        let next = indeterminate.chain(known);
         waiting.extend(next.filter(|next| tried.insert(next.clone())));
     }
     false

@@ -191,10 +191,11 @@ impl Swarmd {
 
     /// Returns the log since the last start. It is complete only if the process has exited.
     pub fn drain(&mut self) -> &[String] {
-        let timeout = match self.is_running() {
-            true => Duration::ZERO,
+        let timeout = if self.is_running() {
+            Duration::ZERO
+        } else {
             // Read until the pipe closes.
-            false => SOON,
+            SOON
         };
         if let Some(log) = &self.log {
             let lines = std::iter::from_fn(|| log.recv_timeout(timeout).ok());

@@ -145,9 +145,10 @@ async fn main() -> ExitCode {
         Err(error) => {
             let text = one_line(&error);
             eprintln!("Error: {text}");
-            match text.starts_with(NO_LEADER) {
-                true => ExitCode::from(NO_LEADER_CODE),
-                false => ExitCode::FAILURE,
+            if text.starts_with(NO_LEADER) {
+                ExitCode::from(NO_LEADER_CODE)
+            } else {
+                ExitCode::FAILURE
             }
         }
     }

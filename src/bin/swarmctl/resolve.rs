@@ -150,12 +150,13 @@ fn no_such(
     near.sort_by(|(a, name_a), (b, name_b)| (b, name_a).cmp(&(a, name_b)));
     let near = near.into_iter().take(SUGGESTIONS_MAX);
     let near: Vec<String> = near.map(|(_, shown)| shown).collect();
-    match near.is_empty() {
-        true => not_found(kind, reference),
-        false => anyhow::anyhow!(
+    if near.is_empty() {
+        not_found(kind, reference)
+    } else {
+        anyhow::anyhow!(
             "{kind} {reference} not found; did you mean {}?",
             near.join(" or ")
-        ),
+        )
     }
 }
 

@@ -65,9 +65,10 @@ impl Row for TaskRow {
             self.id.clone(),
             self.name.clone(),
             self.desired_state.clone(),
-            match self.stale_since.is_empty() {
-                true => self.state.clone(),
-                false => format!("{} (stale)", self.state),
+            if self.stale_since.is_empty() {
+                self.state.clone()
+            } else {
+                format!("{} (stale)", self.state)
             },
             self.age.clone(),
             self.node.clone(),

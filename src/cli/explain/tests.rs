@@ -10,7 +10,7 @@ use crate::api::types::{
 };
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::orchestrator::task::{IdSource, TaskMaker};
+use crate::services::orchestrator::task::{IdSource, TaskFactory};
 use crate::services::scheduler::{Scheduler, Scheduling};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
@@ -50,7 +50,7 @@ fn service(id: &str, replicas: u64, mebibytes: i64) -> Service {
 
 /// A task of a service, 12 seconds old.
 fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
-    let maker = TaskMaker {
+    let factory = TaskFactory {
         cluster: None,
         ids: IdSource::default(),
         now: Timestamp {
@@ -58,7 +58,7 @@ fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
             nanos: 0,
         },
     };
-    let mut task = maker.make(service, slot, node_id);
+    let mut task = factory.make(service, slot, node_id);
     task.id = format!("{}{slot}", service.id);
     task.status.get_or_insert_default().state = state as i32;
     task
@@ -86,11 +86,11 @@ impl Fixture {
         });
         created.await.unwrap();
         let scheduler = Scheduler::default();
-        let mut scheduling = Scheduling::sharing(scheduler.knowledge());
+        let mut scheduling = Scheduling::sharing(scheduler.shared_view());
         let loaded = store.view(|view| scheduling.load(view, Now::system()));
         loaded.unwrap();
         Fixture {
-            explainer: Explainer::new(store.store(), scheduler.knowledge()),
+            explainer: Explainer::new(store.store(), scheduler.shared_view()),
             store,
             _scheduling: scheduling,
         }

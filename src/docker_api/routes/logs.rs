@@ -85,8 +85,8 @@ fn subscribe(
 
 fn options(call: &Call) -> Result<LogSubscriptionOptions> {
     let streams = [("stdout", LogStream::Stdout), ("stderr", LogStream::Stderr)];
-    let wanted = streams.into_iter().filter(|(name, _)| call.flag(name));
-    let streams: Vec<i32> = wanted.map(|(_, stream)| stream.into()).collect();
+    let requested = streams.into_iter().filter(|(name, _)| call.flag(name));
+    let streams: Vec<i32> = requested.map(|(_, stream)| stream.into()).collect();
     if streams.is_empty() {
         return Err(Error::invalid(
             "must specify at least one of 'stdout' or 'stderr'",

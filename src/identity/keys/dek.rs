@@ -91,9 +91,9 @@ impl DekHeaders {
         headers: &[(String, String)],
         kek: Option<&[u8]>,
     ) -> Result<DekHeaders, DekError> {
-        let find = |wanted: &'static str| {
-            let found = headers.iter().find(|(name, _)| name == wanted);
-            found.map(|(_, value)| open_header(wanted, value, kek))
+        let find = |header: &'static str| {
+            let found = headers.iter().find(|(name, _)| name == header);
+            found.map(|(_, value)| open_header(header, value, kek))
         };
         let read = DekHeaders {
             current: find(CURRENT).transpose()?,

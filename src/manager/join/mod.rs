@@ -276,7 +276,7 @@ async fn request_join(
         status: Box::new(status),
     };
     // SwarmKit's join response has no field for the epoch, so it is fetched separately.
-    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::ask(channel.clone()))
+    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::fetch_capabilities(channel.clone()))
         .await
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
         .map_err(refused)?;

@@ -40,20 +40,20 @@ const UNREACHABLE: &str =
 /// A probe of the manager at an address.
 pub trait DialBack: Send + Sync + 'static {
     /// Returns the capabilities of a healthy manager, or `None` for a Docker Engine.
-    fn ask(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>>;
+    fn probe(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>>;
 }
 
 /// A [`DialBack`] that authenticates with this manager's certificate.
 pub struct SecureDialBack(pub Arc<SecurityConfig>);
 
 impl DialBack for SecureDialBack {
-    fn ask(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>> {
+    fn probe(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>> {
         Box::pin(async move {
             let probe = async {
                 let channel = connect_manager(&self.0, &addr).await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
                 if handshake::serves(channel.clone()).await? {
-                    handshake::ask(channel).await
+                    handshake::fetch_capabilities(channel).await
                 } else {
                     Err(Status::unknown(handshake::NOT_SERVING))
                 }
@@ -222,14 +222,14 @@ impl MembershipService {
 
     /// Returns the members with this node ID; normally at most one.
     fn known(&self, node_id: &str) -> Vec<RaftMember> {
-        let book = self.member.configuration();
-        let known = book.members().filter(|member| member.node_id == node_id);
+        let members = self.member.configuration();
+        let known = members.members().filter(|member| member.node_id == node_id);
         known.cloned().collect()
     }
 
     /// Dials a joiner back, validates it and returns its capabilities.
     async fn probe_joiner(&self, node_id: &str, addr: &str) -> Result<Capabilities, Status> {
-        let found = self.dial_back.ask(addr.to_owned()).await;
+        let found = self.dial_back.probe(addr.to_owned()).await;
         let found = match found {
             Ok(Some(found)) if found.node_id != node_id => Err(Status::unavailable(format!(
                 "node {} answers there",
@@ -275,7 +275,7 @@ impl MembershipService {
         old: &RaftMember,
         joiner: &Capabilities,
     ) -> Result<(), Status> {
-        let probe = self.dial_back.ask(old.addr.clone());
+        let probe = self.dial_back.probe(old.addr.clone());
         match tokio::time::timeout(DUPLICATE_PROBE_TIMEOUT, probe).await {
             Ok(Ok(Some(other)))
                 if other.node_id == old.node_id && other.instance != joiner.instance =>

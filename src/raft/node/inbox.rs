@@ -90,7 +90,7 @@ pub struct Progress {
     /// The total cost of the applied entries.
     pub applied_bytes: u64,
     /// The number of terms that the state machine has begun.
-    pub terms_begun: u64,
+    pub terms_started: u64,
     /// The applied index at the last sync.
     pub synced: u64,
     /// The write error, while the disk is full.

@@ -44,7 +44,7 @@ pub(super) struct LeaderState {
     /// The last term in which this member was elected, and the index of that term's first entry.
     elected: (u64, u64),
     /// The number of [`Effect::Begin`] returned so far.
-    terms_begun: u64,
+    terms_started: u64,
     /// The last term with a known leader.
     last_led_term: u64,
 }
@@ -54,7 +54,7 @@ impl LeaderState {
         LeaderState {
             phase: Phase::Follower,
             elected: (0, 0),
-            terms_begun: 0,
+            terms_started: 0,
             last_led_term: term,
         }
     }
@@ -105,7 +105,7 @@ impl LeaderState {
         match self.phase {
             Phase::Elected { term, through } if index >= through => {
                 self.phase = Phase::Beginning { term };
-                self.terms_begun += 1;
+                self.terms_started += 1;
                 Some(Effect::Begin { term })
             }
             _ => None,
@@ -113,9 +113,9 @@ impl LeaderState {
     }
 
     /// Records how many terms the state machine has begun.
-    pub fn began(&mut self, terms_begun: u64) -> Option<Effect> {
+    pub fn began(&mut self, terms_started: u64) -> Option<Effect> {
         match self.phase {
-            Phase::Beginning { term } if terms_begun == self.terms_begun => {
+            Phase::Beginning { term } if terms_started == self.terms_started => {
                 self.phase = Phase::Announced { term };
                 Some(Effect::Announce { term })
             }

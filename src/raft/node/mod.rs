@@ -317,7 +317,7 @@ impl<L: LogStore> Node<L> {
             self.reads.applied(progress.applied);
         }
         self.observe_store_space(progress)?;
-        if let Some(effect) = self.leader_state.began(progress.terms_begun) {
+        if let Some(effect) = self.leader_state.began(progress.terms_started) {
             self.take_effect(effect, ProposeError::LostLeadership)?;
         }
         self.compact(progress, now)

@@ -77,8 +77,9 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
             .collect();
         for member in members {
             let known = floor.load(Ordering::SeqCst);
-            let asking = async { tokio::time::timeout(20 * TICK, member.confirm_leader()).await };
-            if let Ok(Ok(index)) = block_on(asking) {
+            let read_index =
+                async { tokio::time::timeout(20 * TICK, member.confirm_leader()).await };
+            if let Ok(Ok(index)) = block_on(read_index) {
                 assert!(index >= known, "a stale read: {index} < {known}");
                 confirmed += 1;
             }
@@ -89,7 +90,7 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
 }
 
 /// Injects one fault and heals it.
-fn disturb(lab: &mut Lab, rng: &mut StdRng) {
+fn inject_fault(lab: &mut Lab, rng: &mut StdRng) {
     let ids: Vec<u64> = lab.subjects.keys().copied().collect();
     let leader = lab.net.leader().map(|(member, _, _)| member.raft_id());
     let any = ids[rng.random_range(0..ids.len())];
@@ -152,8 +153,8 @@ fn disturb(lab: &mut Lab, rng: &mut StdRng) {
         }
         _ => {
             if let Some(subject) = lab.subjects.get(&victim) {
-                let handing = subject.member.transfer_leadership();
-                let _ = block_on(async { tokio::time::timeout(50 * TICK, handing).await });
+                let transfer = subject.member.transfer_leadership();
+                let _ = block_on(async { tokio::time::timeout(50 * TICK, transfer).await });
             }
         }
     }
@@ -161,13 +162,13 @@ fn disturb(lab: &mut Lab, rng: &mut StdRng) {
     std::thread::sleep(rng.random_range(5..30) * TICK);
 }
 
-fn endure(count: u64, full: u32, seed: u64) {
+fn run_chaos(count: u64, full: u32, seed: u64) {
     let mut lab = Lab::of(count, seed);
     let mut rng = StdRng::seed_from_u64(seed);
     lab.write("first");
     let load = Load::start(&lab.net);
     for _ in 0..rounds(full) {
-        disturb(&mut lab, &mut rng);
+        inject_fault(&mut lab, &mut rng);
     }
     let (acknowledged, confirmed) = load.end();
     assert!(!acknowledged.is_empty() && confirmed > 0);
@@ -182,10 +183,10 @@ fn endure(count: u64, full: u32, seed: u64) {
 // Crashes lose neither acknowledged writes nor votes.
 #[test]
 fn three_members_under_random_faults() {
-    endure(3, 160, 1);
+    run_chaos(3, 160, 1);
 }
 
 #[test]
 fn five_members_under_random_faults() {
-    endure(5, 120, 2);
+    run_chaos(5, 120, 2);
 }

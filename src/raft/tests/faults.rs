@@ -205,10 +205,10 @@ fn applier_panic_is_fatal() {
         .0
         .with(|recording| recording.poison = Some(b"poison".to_vec()));
     subject.propose(term, b"poison").unwrap();
-    let why = subject
+    let reason = subject
         .deaths
         .wait("a death", |deaths| deaths.first().cloned());
-    assert!(why.contains("poisoned entry"), "{why}");
+    assert!(reason.contains("poisoned entry"), "{reason}");
 }
 
 #[test]
@@ -238,10 +238,10 @@ fn failed_log_write_is_fatal_and_unacknowledged() {
     let broken = DiskError::Broken("the log file is damaged".into());
     subject.log.0.with(|log| log.fails = Some(broken));
     subject.propose(term, b"lost").unwrap();
-    let why = subject
+    let reason = subject
         .deaths
         .wait("a death", |deaths| deaths.first().cloned());
-    assert!(why.contains("the log file is damaged"), "{why}");
+    assert!(reason.contains("the log file is damaged"), "{reason}");
     let ended = block_on(subject.member.ended());
     assert!(ended.is_err());
     let calls = subject.machine.calls();
@@ -260,12 +260,12 @@ fn unreadable_unapplied_entry_is_fatal() {
         .0
         .with(|log| log.unreadable = Some("checksum mismatch in file 3".into()));
     let subject = TestMember::start(subject.log.clone(), RecordingMachine::default());
-    let why = subject
+    let reason = subject
         .deaths
         .wait("a death", |deaths| deaths.first().cloned());
     assert!(
-        why.contains("reading entries 1 to 3: checksum mismatch in file 3"),
-        "{why}"
+        reason.contains("reading entries 1 to 3: checksum mismatch in file 3"),
+        "{reason}"
     );
 }
 

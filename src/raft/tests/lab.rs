@@ -75,21 +75,21 @@ fn carry(
     sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
     members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
 ) {
-    let mut flying: BinaryHeap<Flight> = BinaryHeap::new();
+    let mut in_flight: BinaryHeap<Flight> = BinaryHeap::new();
     let mut number = 0;
     loop {
         let far = Instant::now() + Duration::from_secs(1);
-        let due = flying.peek().map_or(far, |Reverse(first)| first.0);
+        let due = in_flight.peek().map_or(far, |Reverse(first)| first.0);
         match sent.recv_deadline(due) {
             Ok((due, to, bytes)) => {
                 number += 1;
-                flying.push(Reverse((due, number, to, bytes)));
+                in_flight.push(Reverse((due, number, to, bytes)));
             }
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {}
             Err(crossbeam_channel::RecvTimeoutError::Disconnected) => return,
         }
-        while flying.peek().is_some_and(|f| f.0.0 <= Instant::now()) {
-            let Some(Reverse((_, _, to, bytes))) = flying.pop() else {
+        while in_flight.peek().is_some_and(|f| f.0.0 <= Instant::now()) {
+            let Some(Reverse((_, _, to, bytes))) = in_flight.pop() else {
                 break;
             };
             let receiver = members.lock().get(&to).map(|(member, _)| member.clone());
@@ -122,7 +122,7 @@ impl Outbox for Port {
         }
     }
 
-    fn follow(&mut self, _book: &Members) {}
+    fn follow(&mut self, _members: &Members) {}
 
     fn is_active(&self, raft_id: u64) -> Option<bool> {
         let up = self.0.members.lock().contains_key(&raft_id);
@@ -196,11 +196,15 @@ impl Lab {
         self.start(id, log, machine);
     }
 
-    /// Waits for a leader that `wanted` accepts.
-    pub fn leader(&self, wanted: impl Fn(u64) -> bool) -> (Handle, u64, RecordingMachine) {
+    /// Waits for a leader that `predicate` accepts.
+    pub fn leader(&self, predicate: impl Fn(u64) -> bool) -> (Handle, u64, RecordingMachine) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(found) = self.net.leader().filter(|found| wanted(found.0.raft_id())) {
+            if let Some(found) = self
+                .net
+                .leader()
+                .filter(|found| predicate(found.0.raft_id()))
+            {
                 return found;
             }
             assert!(Instant::now() < deadline, "no leader");

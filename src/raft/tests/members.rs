@@ -11,10 +11,10 @@ fn ids(member: &Handle) -> Vec<u64> {
 }
 
 /// Waits until all members have these voters.
-fn wait_members(lab: &Lab, wanted: &[u64]) {
+fn wait_members(lab: &Lab, expected: &[u64]) {
     let deadline = std::time::Instant::now() + TIMEOUT;
-    while !lab.subjects.values().all(|s| ids(&s.member) == wanted) {
-        assert!(std::time::Instant::now() < deadline, "not {wanted:?}");
+    while !lab.subjects.values().all(|s| ids(&s.member) == expected) {
+        assert!(std::time::Instant::now() < deadline, "not {expected:?}");
         std::thread::sleep(TICK);
     }
 }
@@ -226,8 +226,8 @@ fn new_learner_has_promised_nothing() {
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
-    let patient = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = TestMember::start_with(1, log, machine, Box::new(NoPeers), patient);
+    let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
+    let subject = TestMember::start_with(1, log, machine, Box::new(NoPeers), slow_elections);
     let term = subject.leads();
     subject.write(term, b"first");
     block_on(subject.member.change(ChangeKind::AddLearner, record(2))).unwrap();

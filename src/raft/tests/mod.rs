@@ -89,7 +89,8 @@ impl TestMember {
         config.tick = TICK;
         config.reserve_bytes = 0;
         config.wedged_after = Duration::from_secs(1);
-        config.on_death = Arc::new(move |why| hook.with(|deaths| deaths.push(why.to_owned())));
+        config.on_death =
+            Arc::new(move |reason| hook.with(|deaths| deaths.push(reason.to_owned())));
         adjust(&mut config);
         let applied = machine.0.with(|recording| Applied {
             index: recording.applied,
@@ -118,12 +119,12 @@ impl TestMember {
         self.until(|leadership| leadership.term())
     }
 
-    /// Waits for a leadership that `wanted` accepts.
-    fn until<R>(&self, wanted: impl Fn(Leadership) -> Option<R>) -> R {
+    /// Waits for a leadership that `predicate` accepts.
+    fn until<R>(&self, predicate: impl Fn(Leadership) -> Option<R>) -> R {
         let mut leadership = self.member.leadership();
         block_on(async {
-            let found = leadership.wait_for(|now| wanted(*now).is_some()).await;
-            wanted(*found.unwrap()).unwrap()
+            let found = leadership.wait_for(|now| predicate(*now).is_some()).await;
+            predicate(*found.unwrap()).unwrap()
         })
     }
 
@@ -159,6 +160,6 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
         .enable_time()
         .build()
         .unwrap();
-    let patient = async { tokio::time::timeout(TIMEOUT, future).await };
-    runtime.block_on(patient).expect("timed out")
+    let bounded = async { tokio::time::timeout(TIMEOUT, future).await };
+    runtime.block_on(bounded).expect("timed out")
 }

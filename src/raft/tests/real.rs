@@ -104,7 +104,7 @@ async fn objects_survive_an_orderly_restart() {
     assert_eq!(before.members[0].addr, "10.0.0.1:2377");
     manager.stop().await;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let manager = Manager::start(dir.path());
     let after = manager.member.status();
     assert_eq!(
@@ -114,7 +114,10 @@ async fn objects_survive_an_orderly_restart() {
     assert_eq!(manager.leads().await, 3);
     assert!(manager.has("kept"));
     manager.create("new").await.unwrap();
-    println!("from start to first accepted write: {:?}", began.elapsed());
+    println!(
+        "from start to first accepted write: {:?}",
+        started.elapsed()
+    );
     let membership = manager.store.membership();
     assert_eq!(membership.members.len(), 1);
     assert_eq!(membership.conf_state.voters, [manager.member.raft_id()]);
@@ -146,12 +149,12 @@ async fn many_writers_share_the_disk() {
     // Alternate, and take the best round of each, because the machine is shared.
     let (mut alone, mut together) = (Duration::MAX, Duration::MAX);
     for round in 0..rounds {
-        let began = Instant::now();
+        let started = Instant::now();
         for number in 0..count {
             manager.create(&format!("a{round}-{number}")).await.unwrap();
         }
-        alone = alone.min(began.elapsed());
-        let began = Instant::now();
+        alone = alone.min(started.elapsed());
+        let started = Instant::now();
         let names = (0..count * 10).map(|number| format!("b{round}-{number}"));
         let results: Vec<_> = futures::stream::iter(names)
             .map(|name| {
@@ -161,7 +164,7 @@ async fn many_writers_share_the_disk() {
             .buffer_unordered(64)
             .collect()
             .await;
-        together = together.min(began.elapsed());
+        together = together.min(started.elapsed());
         assert!(results.iter().all(Result::is_ok));
     }
     let created = u64::from(rounds * count) * 11;
@@ -220,7 +223,7 @@ async fn the_state_directory_stays_small() {
         let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
         created.await.unwrap();
     }
-    let began = Instant::now();
+    let started = Instant::now();
     for number in 0..scaled(UPDATES) {
         let mut changed = object(number % OBJECTS);
         let updated = batch.update::<_, StoreError>(|tx| {
@@ -231,7 +234,7 @@ async fn the_state_directory_stays_small() {
         updated.await.unwrap();
     }
     batch.commit().await.unwrap();
-    let took = began.elapsed();
+    let took = started.elapsed();
     manager.stop().await;
     let live = u64::from(OBJECTS) * object(0).encoded_len() as u64;
     let (taken, allowed) = (bytes_on_disk(dir.path()), 3 * live + part(ALLOWANCE_BYTES));

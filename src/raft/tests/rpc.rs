@@ -24,7 +24,7 @@ use crate::raft::transport::server::{
 struct Reachable;
 
 impl DialBack for Reachable {
-    fn ask(
+    fn probe(
         &self,
         addr: String,
     ) -> futures::future::BoxFuture<'_, Result<Option<Capabilities>, tonic::Status>> {
@@ -269,8 +269,8 @@ async fn unreachable_candidate_gets_no_vote() {
     let subject = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
     let served = serve_member(subject).await;
     // The members of the first entries are known once these are applied.
-    let knows = |found: &mut Recording| (found.applied >= 3).then_some(());
-    served.subject.machine.0.wait("its members", knows);
+    let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
+    served.subject.machine.0.wait("its members", has_applied);
     let vote = |from| Message {
         index: Some(1000),
         log_term: Some(99),
@@ -281,14 +281,14 @@ async fn unreachable_candidate_gets_no_vote() {
     served.process(Some(vote(3))).await.unwrap();
     served.process_by("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
-    let answers = |sent: &mut Vec<Message>| {
-        let answers = sent.iter().filter(|message| message.r#type == kind);
-        let answers: Vec<_> = answers.map(|m| (m.to(), m.reject())).collect();
-        (!answers.is_empty()).then_some(answers)
+    let responses = |sent: &mut Vec<Message>| {
+        let responses = sent.iter().filter(|message| message.r#type == kind);
+        let responses: Vec<_> = responses.map(|m| (m.to(), m.reject())).collect();
+        (!responses.is_empty()).then_some(responses)
     };
-    assert_eq!(outbox.0.wait("a vote", answers), [(3, false)]);
+    assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
     served.subject.member.stop().await.unwrap();
-    assert_eq!(outbox.0.wait("a vote", answers), [(3, false)]);
+    assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
 }
 
 #[test]
@@ -300,8 +300,8 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
         RecordingMachine::default(),
     );
     // It campaigns only on `MsgTimeoutNow`.
-    let patient = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), patient);
+    let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
+    let subject = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), slow_elections);
     let deadline = std::time::Instant::now() + TIMEOUT;
     while subject.member.status().applied < 3 {
         assert!(std::time::Instant::now() < deadline, "nothing is applied");
@@ -327,9 +327,9 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
             (!sent.is_empty()).then_some(sent)
         }
     };
-    let asked = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
-    assert_eq!(asked.len(), 2);
-    for (voter, term) in asked {
+    let vote_request = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
+    assert_eq!(vote_request.len(), 2);
+    for (voter, term) in vote_request {
         step(of_term(term, MessageType::MsgVoteResp, voter));
     }
     for last in [999, 1000] {
@@ -384,8 +384,8 @@ async fn streams_are_assembled_or_rejected() {
     assert_eq!(appends.message(), "Raft message chunk is not of type 7");
     let empty = served.stream(Vec::new()).await.unwrap_err();
     assert_eq!(empty.code(), Code::InvalidArgument);
-    let hollow = served.stream(vec![None]).await.unwrap_err();
-    assert_eq!(hollow.code(), Code::InvalidArgument);
+    let no_message = served.stream(vec![None]).await.unwrap_err();
+    assert_eq!(no_message.code(), Code::InvalidArgument);
     served.subject.member.stop().await.unwrap();
 }
 

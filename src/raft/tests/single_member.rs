@@ -199,11 +199,11 @@ fn restarted_member_campaigns_immediately() {
     let subject = TestMember::first();
     let term = subject.leads();
     let index = subject.write(term, b"kept");
-    let began = Instant::now();
+    let started = Instant::now();
     let subject = subject.restart();
     let next = subject.leads();
     // A sole voter does not wait for an election timeout.
-    assert!(began.elapsed() < TIMEOUT / 2);
+    assert!(started.elapsed() < TIMEOUT / 2);
     assert_eq!(next, term + 1);
     assert_eq!(subject.write(next, b"new"), index + 2);
     let requests = subject.machine.calls();
@@ -352,8 +352,8 @@ struct Addressed(Arc<Watched<usize>>);
 impl Outbox for Addressed {
     fn send(&mut self, _messages: Vec<raftpb::Message>) {}
 
-    fn follow(&mut self, book: &Members) {
-        self.0.with(|size| *size = book.len());
+    fn follow(&mut self, members: &Members) {
+        self.0.with(|size| *size = members.len());
     }
 }
 

@@ -254,7 +254,7 @@ pub fn own(node_id: &str, raft_id: u64, last_index: u64, tick: Duration) -> Capa
 }
 
 /// Fetches a manager's capabilities. Returns `None` for a Docker Engine, which lacks the RPC.
-pub async fn ask(channel: Channel) -> Result<Option<Capabilities>, Status> {
+pub async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabilities>, Status> {
     match PeerClient::new(channel)
         .capabilities(CapabilitiesRequest {})
         .await

@@ -209,10 +209,10 @@ impl Outbox for Transport {
         }
     }
 
-    fn follow(&mut self, book: &Members) {
-        self.shared.directory.prune(book);
+    fn follow(&mut self, members: &Members) {
+        self.shared.directory.prune(members);
         let before = std::mem::take(&mut self.listed);
-        for member in book.members() {
+        for member in members.members() {
             self.listed.insert(member.raft_id, member.addr.clone());
             if before.get(&member.raft_id) != Some(&member.addr) {
                 self.connect(member.raft_id, &member.addr);
@@ -220,15 +220,15 @@ impl Outbox for Transport {
         }
         // A removed leader stops at once. Retiring its links lets the final commit index reach the
         // others.
-        let is_removed = book.is_removed(self.own);
-        if book.member(self.own).is_none() && !is_removed {
+        let is_removed = members.is_removed(self.own);
+        if members.member(self.own).is_none() && !is_removed {
             return;
         }
         let gone: Vec<u64> = self
             .peers
             .keys()
             .copied()
-            .filter(|id| is_removed || book.member(*id).is_none())
+            .filter(|id| is_removed || members.member(*id).is_none())
             .collect();
         for id in gone {
             if let Some(peer) = self.peers.remove(&id) {
@@ -255,7 +255,7 @@ pub trait Outbox: Send + 'static {
     fn send(&mut self, messages: Vec<raftpb::Message>);
 
     /// Applies a new configuration.
-    fn follow(&mut self, _book: &Members) {}
+    fn follow(&mut self, _members: &Members) {}
 
     /// Returns whether a peer is reachable, if known.
     fn is_active(&self, _raft_id: u64) -> Option<bool> {

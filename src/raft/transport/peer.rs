@@ -231,7 +231,7 @@ impl Worker {
     async fn serve(&mut self, connected: &Connected) -> Disconnect {
         self.responded = false;
         let (shared, raft_id) = (self.link.shared.clone(), self.link.raft_id);
-        let ended = match within(handshake::ask(connected.channel.clone())).await {
+        let ended = match within(handshake::fetch_capabilities(connected.channel.clone())).await {
             // A joiner of version 0.1 reports raft ID 0.
             Ok(Some(found)) if found.raft_id != 0 && found.raft_id != raft_id => {
                 Err(Status::unavailable("address is used by another member"))

@@ -217,7 +217,7 @@ impl RaftRpc {
         tokio::spawn(async move {
             let _permit = permit;
             let from = format!("{:x}", message.from);
-            match tokio::time::timeout(timeout, dial_back.ask(addr)).await {
+            match tokio::time::timeout(timeout, dial_back.probe(addr)).await {
                 Ok(Ok(_)) => member.step(message),
                 Ok(Err(error)) => {
                     let error = error.message();

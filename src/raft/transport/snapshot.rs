@@ -279,7 +279,7 @@ mod tests {
     use crate::api::roles::Role;
     use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::identity::testutil::TestCluster;
-    use crate::raft::transport::testutil::Fellow;
+    use crate::raft::transport::testutil::FakePeer;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::Tx;
     use crate::storage::testutil::TestStore;
@@ -392,9 +392,9 @@ mod tests {
         let cluster = TestCluster::new();
         let node = |id: &str| cluster.node(id, Role::Manager).security;
         let (messages, mut received) = mpsc::unbounded_channel();
-        let old = Fellow {
+        let old = FakePeer {
             messages,
-            knows: String::new(),
+            resolved_addr: String::new(),
         };
         let stop = CancellationToken::new();
         let (addr, serving) = old.serve(node("two"), &stop).await;

@@ -1,4 +1,4 @@
-//! Another member, for tests: it notes what it gets and knows no streams.
+//! A fake peer that records the messages it receives and has no streaming RPCs.
 
 use std::sync::Arc;
 
@@ -21,14 +21,14 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::{self, ServeError, bind_remote};
 
-pub struct Fellow {
+pub struct FakePeer {
     pub messages: mpsc::UnboundedSender<raftpb::Message>,
-    /// Where it says that any other member is.
-    pub knows: String,
+    /// The address returned for every `ResolveAddress` request.
+    pub resolved_addr: String,
 }
 
-impl Fellow {
-    /// Serves it until `stop`; returns its address.
+impl FakePeer {
+    /// Serves until `stop` is cancelled. Returns the address and the server task.
     pub async fn serve(
         self,
         security: Arc<SecurityConfig>,
@@ -52,7 +52,7 @@ impl Fellow {
 }
 
 #[tonic::async_trait]
-impl Raft for Fellow {
+impl Raft for FakePeer {
     async fn process_raft_message(
         &self,
         request: Request<ProcessRaftMessageRequest>,
@@ -73,7 +73,7 @@ impl Raft for Fellow {
         &self,
         _request: Request<ResolveAddressRequest>,
     ) -> Result<Response<ResolveAddressResponse>, Status> {
-        let addr = self.knows.clone();
+        let addr = self.resolved_addr.clone();
         Ok(Response::new(ResolveAddressResponse { addr }))
     }
 }

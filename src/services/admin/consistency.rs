@@ -394,13 +394,13 @@ mod tests {
     struct Replica {
         store: TestStore,
         own: StateHashes,
-        taker: StateHasher,
+        hasher: StateHasher,
     }
 
     impl Replica {
         fn new(store: TestStore) -> Replica {
-            let (own, taker) = StateHashes::start(&store);
-            Replica { store, own, taker }
+            let (own, hasher) = StateHashes::start(&store);
+            Replica { store, own, hasher }
         }
     }
 
@@ -461,7 +461,7 @@ mod tests {
 
         async fn stop(self: Arc<Group>) {
             for replica in Arc::into_inner(self).unwrap().replicas {
-                replica.taker.stop().await;
+                replica.hasher.stop().await;
             }
         }
     }

@@ -27,8 +27,8 @@ impl Progress {
     pub fn of(cluster: &Cluster, nodes: &[Node]) -> Option<Progress> {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
-        let wanted = Issuer::desired(root);
-        let left = nodes.iter().filter(|node| Issuer::of(node) != wanted);
+        let target = Issuer::desired(root);
+        let left = nodes.iter().filter(|node| Issuer::of(node) != target);
         Some(Progress {
             nodes: nodes.len(),
             pending: left.map(PendingNode::new).collect(),

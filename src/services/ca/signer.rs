@@ -111,14 +111,15 @@ impl Signer {
         )?;
         let desired = desired_root(&config.root);
         let urls = external_urls(&config.external, &config.root.ca_cert, desired);
-        let external = match urls.is_empty() {
-            true => None,
+        let external = if urls.is_empty() {
+            None
+        } else {
             // During a rotation, the CA's server certificate may still be from the old root.
-            false => Some(external_ca(
+            Some(external_ca(
                 &[desired, &config.root.ca_cert],
                 urls,
                 security,
-            )?),
+            )?)
         };
         Ok(Signer { root, external })
     }
@@ -151,9 +152,12 @@ impl Signer {
         let issued = external
             .sign(&request.csr, names)
             .await
-            .map_err(|failure| match failure.kind.is_retryable() {
-                true => SignError::Transient(failure.to_string()),
-                false => SignError::Rejected(failure.to_string()),
+            .map_err(|failure| {
+                if failure.kind.is_retryable() {
+                    SignError::Transient(failure.to_string())
+                } else {
+                    SignError::Rejected(failure.to_string())
+                }
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
         // The certificate's validity may start after `now`.

@@ -51,7 +51,7 @@ impl ControlService {
             tx.each::<Task>(by, |task| {
                 if outcome.is_ok() && filter.matches(task) {
                     outcome =
-                        is_wanted(tx, &filters, &mut services, task).and_then(
+                        is_desired(tx, &filters, &mut services, task).and_then(
                             |wanted| match wanted {
                                 true => found.push((**task).clone()),
                                 false => Ok(()),
@@ -184,7 +184,7 @@ impl<'a> TaskFilter<'a> {
 }
 
 /// Whether a task passes the one filter that needs other objects.
-fn is_wanted(
+fn is_desired(
     tx: &ReadTx,
     filters: &list_tasks_request::Filters,
     services: &mut HashMap<String, Option<Arc<Service>>>,

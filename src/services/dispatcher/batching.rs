@@ -110,14 +110,14 @@ mod tests {
         let pacer = Pacer::new(WAIT_MAX);
         let start = Instant::now();
         let mut streams: Vec<Batching> = (0..1000).map(|_| Batching::new(100)).collect();
-        let mut dues = Vec::new();
+        let mut deadlines = Vec::new();
         for stream in &mut streams {
             stream.count(&pacer);
-            dues.extend(stream.due.map(|due| due - start));
+            deadlines.extend(stream.due.map(|due| due - start));
         }
-        assert_eq!(dues[0], MIN_DELAY);
-        assert_eq!(dues[10], MIN_DELAY + 10 * SLOT_INTERVAL);
-        assert_eq!(dues.last(), Some(&WAIT_MAX));
+        assert_eq!(deadlines[0], MIN_DELAY);
+        assert_eq!(deadlines[10], MIN_DELAY + 10 * SLOT_INTERVAL);
+        assert_eq!(deadlines.last(), Some(&WAIT_MAX));
         tokio::time::sleep(2 * WAIT_MAX).await;
         assert_eq!(pacer.slot(Instant::now()), Instant::now() + MIN_DELAY);
     }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use super::bootstrap::default_cluster;
 use super::control::{self, ControlError, ControlResult, fetch, required};
 use super::leader::reconcile::Now;
-use super::orchestrator::task::{IdSource, TaskMaker};
+use super::orchestrator::task::{IdSource, TaskFactory};
 use super::orchestrator::updater::records;
 use super::scheduler::SchedulerView;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
@@ -55,8 +55,8 @@ struct ExplainContext<'a> {
 
 impl ExplainContext<'_> {
     /// Returns a task factory with the cluster's current defaults.
-    fn maker(&self) -> ControlResult<TaskMaker> {
-        Ok(TaskMaker {
+    fn factory(&self) -> ControlResult<TaskFactory> {
+        Ok(TaskFactory {
             cluster: default_cluster(self.view)?,
             ids: IdSource::default(),
             now: self.now,

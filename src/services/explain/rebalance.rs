@@ -16,7 +16,7 @@ use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::services::control::{ControlError, ControlResult};
 use crate::services::leader::reconcile::each_in_batches;
 use crate::services::orchestrator::rebalance;
-use crate::services::orchestrator::task::{self, RUNNING, TaskMaker};
+use crate::services::orchestrator::task::{self, RUNNING, TaskFactory};
 use crate::services::orchestrator::updater::is_busy;
 use crate::services::scheduler::rebalance::{Movable, Move};
 use crate::storage::{By, Store};
@@ -30,7 +30,7 @@ const NOTES_MAX: usize = 20;
 /// The moves to start now.
 pub(super) struct ReadyMoves {
     steps: Vec<Step>,
-    maker: TaskMaker,
+    factory: TaskFactory,
 }
 
 struct Step {
@@ -128,15 +128,15 @@ pub(super) fn plan(
         }
         response.moves.push(to_proto(context, &task, &planned)?);
     }
-    let maker = context.maker()?;
-    Ok((response, ReadyMoves { steps, maker }))
+    let factory = context.factory()?;
+    Ok((response, ReadyMoves { steps, factory }))
 }
 
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
-    let maker = ready.maker;
+    let factory = ready.factory;
     let done = each_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
-        rebalance::begin(tx, &step.task_id, step.stop_first, &maker)
+        rebalance::begin(tx, &step.task_id, step.stop_first, &factory)
     })
     .await?;
     let started = done

@@ -56,9 +56,10 @@ pub(super) fn run(
     {
         // A global service needs no second task on a node.
         let is_global = !task.node_id.is_empty();
-        let except: HashSet<Arc<str>> = match is_global {
-            true => per_node.keys().cloned().collect(),
-            false => HashSet::new(),
+        let except: HashSet<Arc<str>> = if is_global {
+            per_node.keys().cloned().collect()
+        } else {
+            HashSet::new()
         };
         let survey = trial.survey(&service.id, &Requirements::of(task), &except);
         let spec = task.spec.clone().unwrap_or_default();
@@ -94,9 +95,9 @@ fn tasks(
     service: &Service,
     places: &[(u64, String)],
 ) -> ControlResult<Vec<Task>> {
-    let maker = context.maker()?;
+    let factory = context.factory()?;
     let tasks = places.iter().map(|(slot, node_id)| {
-        let mut task = maker.make(service, *slot, node_id);
+        let mut task = factory.make(service, *slot, node_id);
         task.status.get_or_insert_default().state = PENDING;
         if let Some(endpoint) = &mut task.endpoint
             && let Some(spec) = &endpoint.spec

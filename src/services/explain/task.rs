@@ -274,9 +274,10 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
     };
     let name = text::name(node);
     let status = node.status.clone().unwrap_or_default();
-    let state = match task::is_down(node) {
-        true => "down",
-        false => "unreachable",
+    let state = if task::is_down(node) {
+        "down"
+    } else {
+        "unreachable"
     };
     let message = match status.message.as_str() {
         "" => String::new(),

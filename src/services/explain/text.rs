@@ -8,7 +8,7 @@ use crate::api::admin::{Refusal, RejectedNode, Shortage as ShortageInfo};
 use crate::api::naming;
 use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
-use crate::services::scheduler::survey::{Example, Refusals};
+use crate::services::scheduler::survey::{Example, RejectionGroup};
 
 /// Maximum number of reasons per task, which may have any number of constraints.
 const REASONS_MAX: usize = 20;
@@ -77,7 +77,7 @@ fn needed(shortage: &Shortage) -> String {
     }
 }
 
-fn needs(refusals: &Refusals) -> String {
+fn needs(refusals: &RejectionGroup) -> String {
     let closest = refusals.examples.first();
     let shortages = closest.map_or(&[][..], |closest| &closest.shortages);
     let needs: Vec<String> = shortages.iter().map(needed).collect();
@@ -97,10 +97,10 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
 }
 
 /// Describes rejected nodes, in a phrase that follows their count.
-pub fn reason(refusals: &Refusals, spec: &TaskSpec) -> String {
+pub fn reason(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
     match &refusals.reason {
         Reason::Down => "down".to_owned(),
-        Reason::Unheard => "unreachable".to_owned(),
+        Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
         Reason::Paused => "paused".to_owned(),
         Reason::Executor(true) => "without an executor for processes".to_owned(),
@@ -117,12 +117,12 @@ pub fn reason(refusals: &Refusals, spec: &TaskSpec) -> String {
 }
 
 /// Suggests how to make the rejected nodes suitable.
-fn advice(refusals: &Refusals, spec: &TaskSpec) -> String {
+fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
     let named = refusals.examples.iter().take(NAMED_MAX);
     let named: Vec<String> = named.map(|example| name(&example.node)).collect();
     let first = named.first().map_or("NODE", String::as_str);
     match &refusals.reason {
-        Reason::Down | Reason::Unheard => format!("restart {}", named.join(", ")),
+        Reason::Down | Reason::Unreachable => format!("restart {}", named.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::Executor(true) => {
             "let a swarmd node join (--executor process), or take a container image".to_owned()
@@ -174,14 +174,15 @@ fn labels(node: Option<&Node>, key: &str, value: &str) -> String {
 
 fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/@%+=".contains(c);
-    match text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 
 /// Summarizes all reasons, such as `3 with less than 2 GiB of memory free, 1 drained`.
-pub fn reasons(all: &[Refusals], spec: &TaskSpec) -> String {
+pub fn reasons(all: &[RejectionGroup], spec: &TaskSpec) -> String {
     let reasons = all.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons
         .map(|refusals| format!("{} {}", refusals.nodes, reason(refusals, spec)))
@@ -194,13 +195,13 @@ pub fn reasons(all: &[Refusals], spec: &TaskSpec) -> String {
 }
 
 /// Returns one suggestion per reason.
-pub fn help(all: &[Refusals], spec: &TaskSpec) -> Vec<String> {
+pub fn help(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
     let reasons = all.iter().take(REASONS_MAX);
     reasons.map(|refusals| advice(refusals, spec)).collect()
 }
 
 /// Converts the reasons to their API form.
-pub fn refusals(all: &[Refusals], spec: &TaskSpec) -> Vec<Refusal> {
+pub fn refusals(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<Refusal> {
     let reasons = all.iter().take(REASONS_MAX);
     reasons
         .map(|refusals| Refusal {

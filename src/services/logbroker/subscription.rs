@@ -134,7 +134,7 @@ impl Subscription {
         self.read_at.lock().elapsed()
     }
 
-    /// Queues a batch once the buffer has room. Ends the subscription if the client has stalled.
+    /// Queues a batch once the buffer has space. Ends the subscription if the client has stalled.
     pub async fn publish(&self, messages: Vec<LogMessage>) {
         let batch = SubscribeLogsMessage { messages };
         let bytes = size_of::<Item>()

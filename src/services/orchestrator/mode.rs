@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
 use super::start::{DelayedStart, Due};
-use super::task::{self, TaskMaker};
+use super::task::{self, TaskFactory};
 use super::updater::{UpdatePass, UpdateResults};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
@@ -96,7 +96,7 @@ pub struct Pass<F> {
     pub updates: UpdatePass,
     /// Results of update steps, and surveys of reconciled services.
     pub updated: UpdateResults,
-    pub maker: TaskMaker,
+    pub factory: TaskFactory,
 }
 
 /// The result of a pass.

@@ -13,7 +13,7 @@ use super::rebalance;
 use super::restart::RestartContext;
 use super::start::{self, DelayedStart, Until};
 use super::stop::StopReason;
-use super::task::{self, REMOVE, TaskMaker};
+use super::task::{self, REMOVE, TaskFactory};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
@@ -30,7 +30,7 @@ pub async fn run<F: ServiceMode>(
     remove_ownerless_tasks(&store, &mut pass).await?;
     let mut waiting = start_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
-    pass.updated = updates.run(&store, &pass.maker).await?;
+    pass.updated = updates.run(&store, &pass.factory).await?;
 
     let nodes = std::mem::take(&mut pass.pending.nodes);
     if !nodes.is_empty() {
@@ -87,7 +87,7 @@ async fn start_tasks<F>(
     pass: &mut Pass<F>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
-    let now = pass.maker.now;
+    let now = pass.factory.now;
     let ids: Vec<&String> = pass.starts.iter().map(|due| &due.task_id).collect();
     let blocked = update_items(&mut batch, "start a task", &ids, |tx, id| {
         start::try_start(tx, id, now)
@@ -135,7 +135,7 @@ async fn repair_tasks<F: ServiceMode>(
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut context = RestartContext {
         history: &mut pass.history,
-        maker: &pass.maker,
+        factory: &pass.factory,
     };
     let mut batch = store.batch();
     let ids: Vec<&String> = pass.pending.tasks.iter().collect();
@@ -200,7 +200,7 @@ pub fn create_in_slot(
     tx: &mut Tx,
     planned: &Service,
     slot: u64,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
 ) -> Result<(), StoreError> {
     let service = tx.get::<Service>(&planned.id)?;
     let same_iteration = |service: &Service| task::iteration(service) == task::iteration(planned);
@@ -214,8 +214,8 @@ pub fn create_in_slot(
     let is_there =
         |task: &Task| task::is_runnable(task) && !task::is_stale_iteration(task, &service);
     if !in_slot.iter().any(|task| is_there(task)) {
-        let task = maker.make(&service, slot, "");
-        start::create(tx, &service, task, &in_slot, maker.now)?;
+        let task = factory.make(&service, slot, "");
+        start::create(tx, &service, task, &in_slot, factory.now)?;
     }
     Ok(())
 }

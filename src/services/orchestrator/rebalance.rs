@@ -6,7 +6,7 @@
 
 use super::slots::{MOVED_TASK_LABEL, predecessor};
 use super::stop::StopReason;
-use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskMaker};
+use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskFactory};
 use super::updater::{is_busy, is_dirty};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};
@@ -19,7 +19,7 @@ pub fn begin(
     tx: &mut Tx,
     task_id: &str,
     stop_first: bool,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
 ) -> Result<bool, StoreError> {
     let Some(old) = tx.get::<Task>(task_id)? else {
         return Ok(false);
@@ -43,7 +43,7 @@ pub fn begin(
     {
         return Ok(false);
     }
-    let mut new = maker.make(&service, old.slot, "");
+    let mut new = factory.make(&service, old.slot, "");
     let labels = [
         (MOVED_TASK_LABEL, &old.id),
         (MOVED_NODE_LABEL, &old.node_id),

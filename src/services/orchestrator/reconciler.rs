@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::history::RestartHistory;
 use super::mode::{Pass, PassResult, Pending, ServiceMode};
 use super::start::{DelayedStart, DelayedStarts};
-use super::task::{self, ASSIGNED, IdSource, READY, TaskMaker};
+use super::task::{self, ASSIGNED, IdSource, READY, TaskFactory};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, repair};
 use crate::api::types::{Cluster, Node, Service, Task};
@@ -184,7 +184,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
             mode: std::mem::take(&mut self.mode),
             updates: self.updates.plan(now),
             updated: UpdateResults::default(),
-            maker: TaskMaker {
+            factory: TaskFactory {
                 cluster: self.cluster.clone(),
                 ids: self.ids,
                 now: now.wall,

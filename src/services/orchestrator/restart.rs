@@ -6,7 +6,7 @@ use tracing::warn;
 
 use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
-use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskMaker};
+use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::is_dirty;
 use crate::api::time;
 use crate::api::types::service_spec::Mode;
@@ -22,7 +22,7 @@ const BACKOFF_BASE: Duration = Duration::from_millis(500);
 /// The inputs of a restart that are not in the store.
 pub struct RestartContext<'a> {
     pub history: &'a mut RestartHistory,
-    pub maker: &'a TaskMaker,
+    pub factory: &'a TaskFactory,
 }
 
 /// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
@@ -57,7 +57,7 @@ pub fn restart(
     if !unaccepted && !history.should_restart(task, &key, task::is_job(service)) {
         return Ok(None);
     }
-    let Some(mut replacement) = replacement(task, service, context.maker) else {
+    let Some(mut replacement) = replacement(task, service, context.factory) else {
         return Ok(None);
     };
     let backoff = next_backoff(task, service);
@@ -75,13 +75,15 @@ pub fn restart(
     };
     if has_exited(task) {
         let key = SlotKey::of(&replacement, service);
-        context.history.record(&replacement, key, context.maker.now);
+        context
+            .history
+            .record(&replacement, key, context.factory.now);
     }
     Ok(Some(DelayedStart::after(&replacement.id, delay)))
 }
 
 /// Builds a task from the current spec for the same slot or node.
-fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task> {
+fn replacement(task: &Task, service: &Service, factory: &TaskFactory) -> Option<Task> {
     let (slot, node_id) = match task::mode(service) {
         Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)) => (task.slot, ""),
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => (0, task.node_id.as_str()),
@@ -94,7 +96,7 @@ fn replacement(task: &Task, service: &Service, maker: &TaskMaker) -> Option<Task
             return None;
         }
     };
-    let mut new = maker.make(service, slot, node_id);
+    let mut new = factory.make(service, slot, node_id);
     new.desired_state = READY;
     Some(new)
 }

@@ -309,14 +309,14 @@ impl Default for IdSource {
 
 /// A factory for tasks.
 #[derive(Debug, Clone)]
-pub struct TaskMaker {
+pub struct TaskFactory {
     /// Source of defaults.
     pub cluster: Option<Arc<Cluster>>,
     pub ids: IdSource,
     pub now: Timestamp,
 }
 
-impl TaskMaker {
+impl TaskFactory {
     /// Builds a task from the current spec, for `slot` or, if not empty, `node_id`. Its desired
     /// state is RUNNING, or COMPLETE for a job.
     pub fn make(&self, service: &Service, slot: u64, node_id: &str) -> Task {
@@ -510,12 +510,12 @@ mod tests {
         annotations
             .labels
             .insert("key".to_owned(), "value".to_owned());
-        let maker = TaskMaker {
+        let factory = TaskFactory {
             cluster: Some(Arc::new(cluster)),
             ids: IdSource::default(),
             now: NOW,
         };
-        let task = maker.make(&service, 3, "");
+        let task = factory.make(&service, 3, "");
         let spec = service.spec.clone().unwrap_or_default();
         assert!(crate::api::ids::is_valid_id(&task.id));
         assert_eq!((observed(&task), task.desired_state), (NEW, RUNNING));
@@ -543,10 +543,10 @@ mod tests {
             .task
             .get_or_insert_default();
         task_spec.log_driver = driver("own");
-        assert_eq!(maker.make(&service, 1, "").log_driver, driver("own"));
-        let bare = TaskMaker {
+        assert_eq!(factory.make(&service, 1, "").log_driver, driver("own"));
+        let bare = TaskFactory {
             cluster: None,
-            ..maker
+            ..factory
         };
         let task = bare.make(&Service::default(), 0, "node");
         assert_eq!(task.endpoint, Some(Endpoint::default()));

@@ -20,7 +20,7 @@ const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned
 #[derive(Debug, Clone)]
 pub struct Decision {
     pub task_id: Arc<str>,
-    pub verdict: CommitOutcome,
+    pub outcome: CommitOutcome,
 }
 
 impl AsRef<str> for Decision {
@@ -84,7 +84,7 @@ pub async fn write(
 
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, StoreError> {
     let id = &decision.task_id;
-    let edited = match &decision.verdict {
+    let edited = match &decision.outcome {
         CommitOutcome::Assign(placement) => {
             if !is_still_valid(tx, placement)? {
                 return rejected(tx, id);

@@ -68,7 +68,7 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Returns a view of the scheduler's model.
-    pub fn knowledge(&self) -> SchedulerView {
+    pub fn shared_view(&self) -> SchedulerView {
         self.view.clone()
     }
 }
@@ -96,7 +96,7 @@ impl LeaderService for Scheduler {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let scheduling = Scheduling::sharing(self.knowledge());
+        let scheduling = Scheduling::sharing(self.shared_view());
         scheduling.state.lock().debounce = Debounce::eager();
         drive(term, ready, scheduling).boxed()
     }

@@ -68,7 +68,7 @@ impl State {
             self.forget(&task_id);
             decisions.push(Decision {
                 task_id,
-                verdict: CommitOutcome::ShutDown,
+                outcome: CommitOutcome::ShutDown,
             });
         }
     }
@@ -99,7 +99,7 @@ impl State {
             let reason = FilterCounts::from(filter).to_string();
             return Some(Decision {
                 task_id,
-                verdict: CommitOutcome::Explain { node_id, reason },
+                outcome: CommitOutcome::Explain { node_id, reason },
             });
         }
         let hold = requirements.usage(Arc::clone(&waiting.service), waiting.desired_state);
@@ -111,7 +111,7 @@ impl State {
         self.decide(&task_id, index, hold, &placement.generic);
         Some(Decision {
             task_id,
-            verdict: CommitOutcome::Confirm(placement),
+            outcome: CommitOutcome::Confirm(placement),
         })
     }
 
@@ -152,7 +152,7 @@ impl State {
                 .into_iter()
                 .map(|(task_id, reason)| Decision {
                     task_id,
-                    verdict: CommitOutcome::Explain {
+                    outcome: CommitOutcome::Explain {
                         node_id: String::new(),
                         reason,
                     },
@@ -188,7 +188,7 @@ impl State {
             candidates.placed(&self.nodes, index);
             decisions.push(Decision {
                 task_id,
-                verdict: CommitOutcome::Assign(placement),
+                outcome: CommitOutcome::Assign(placement),
             });
         }
     }

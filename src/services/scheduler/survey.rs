@@ -29,12 +29,12 @@ pub struct Survey {
     /// Number of nodes that pass all filters.
     pub suitable: u32,
     /// The rejections, most frequent first.
-    pub refusals: Vec<Refusals>,
+    pub refusals: Vec<RejectionGroup>,
 }
 
 /// The nodes rejected for one reason.
 #[derive(Debug)]
-pub struct Refusals {
+pub struct RejectionGroup {
     pub filter: Filter,
     pub reason: Reason,
     pub nodes: u32,
@@ -98,7 +98,7 @@ impl Trial {
         let (decisions, _) = self.0.pass(now);
         let placed = decisions
             .into_iter()
-            .filter_map(|decision| match decision.verdict {
+            .filter_map(|decision| match decision.outcome {
                 CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
                     Some((decision.task_id, placement.node_id))
                 }
@@ -140,7 +140,7 @@ fn survey(
     skip: impl Fn(&str) -> bool,
 ) -> Survey {
     let mut survey = Survey::default();
-    let mut groups: BTreeMap<Reason, Refusals> = BTreeMap::new();
+    let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
     for (_, _, index) in nodes.ranking() {
         let info = nodes.info(*index).filter(|info| !skip(&info.id));
         let Some((info, rejected)) =
@@ -157,12 +157,14 @@ fn survey(
             continue;
         };
         let (reason, shortages) = requirements.rejection_reason(filter, node, info);
-        let group = groups.entry(reason.clone()).or_insert_with(|| Refusals {
-            filter,
-            reason,
-            nodes: 0,
-            examples: Vec::new(),
-        });
+        let group = groups
+            .entry(reason.clone())
+            .or_insert_with(|| RejectionGroup {
+                filter,
+                reason,
+                nodes: 0,
+                examples: Vec::new(),
+            });
         group.nodes += 1;
         group.add_example(Example {
             node: Arc::clone(node),
@@ -175,7 +177,7 @@ fn survey(
     survey
 }
 
-impl Refusals {
+impl RejectionGroup {
     /// Adds an example, keeping only the closest ones.
     fn add_example(&mut self, example: Example) {
         let is_closer = |other: &Example| other.distance() <= example.distance();

@@ -99,11 +99,11 @@ fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
         .expect("assignments");
     let changes = set.take_message().changes.into_iter();
     let items = changes.filter_map(|change| change.assignment?.item);
-    let wanted = items.filter_map(|item| match item {
+    let desired = items.filter_map(|item| match item {
         Item::Task(task) if task::is_runnable(&task) => Some(task.id),
         _ => None,
     });
-    wanted.collect()
+    desired.collect()
 }
 
 /// The node's tasks are replaced during each outage and are not reassigned when it returns.
@@ -115,8 +115,11 @@ fn flapping_node_runs_no_duplicates() {
         set_state(&mut world, "n1", NodeState::Down);
         world.advance(60 * SECOND);
         assert_eq!(running_on(&world, "n1"), had.len(), "nobody stops them");
-        let told = assigned_tasks(&world, "n1");
-        assert!(told.is_disjoint(&had), "round {round}: {told:?} of {had:?}");
+        let reported = assigned_tasks(&world, "n1");
+        assert!(
+            reported.is_disjoint(&had),
+            "round {round}: {reported:?} of {had:?}"
+        );
         set_state(&mut world, "n1", NodeState::Ready);
         world.advance(SECOND);
         let running = [running_on(&world, "n1"), running_on(&world, "n2")];
@@ -163,21 +166,30 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let request = ListUpdatesRequest {
         service_id: "web".to_owned(),
     };
-    let told = world.runtime.block_on(explainer.updates(request));
-    let told = told.unwrap_or_else(|error| panic!("{error}")).updates;
-    let outcomes: Vec<&str> = told.iter().map(|update| update.outcome.as_str()).collect();
+    let reported = world.runtime.block_on(explainer.updates(request));
+    let reported = reported.unwrap_or_else(|error| panic!("{error}")).updates;
+    let outcomes: Vec<&str> = reported
+        .iter()
+        .map(|update| update.outcome.as_str())
+        .collect();
     assert_eq!(outcomes, ["rolled back", "rollback completed"]);
     assert_eq!(
-        (told[0].from_image.as_str(), told[0].to_image.as_str()),
+        (
+            reported[0].from_image.as_str(),
+            reported[0].to_image.as_str()
+        ),
         ("image", "v2")
     );
     assert_eq!(
-        (told[1].from_image.as_str(), told[1].to_image.as_str()),
+        (
+            reported[1].from_image.as_str(),
+            reported[1].to_image.as_str()
+        ),
         ("v2", "image")
     );
-    assert_eq!(told[0].error, "exit code 3: no configuration");
+    assert_eq!(reported[0].error, "exit code 3: no configuration");
     assert_eq!(
-        (told[0].task.as_str(), told[0].node.as_str()),
+        (reported[0].task.as_str(), reported[0].node.as_str()),
         ("web.1", "n1")
     );
 }
@@ -236,22 +248,22 @@ fn crash_loop_backs_off() {
         ..RestartPolicy::default()
     });
     let mut world = start_world(&["n1"], service);
-    let wanted = |world: &World, state: i32| {
+    let desired = |world: &World, state: i32| {
         let mut tasks = world.tasks().into_iter();
         tasks.find(|task| task.desired_state == state)
     };
     for (ran_s, waits_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
         world.advance(ran_s * SECOND);
-        let failing = wanted(&world, RUNNING).expect("a task that runs");
+        let failing = desired(&world, RUNNING).expect("a task that runs");
         world.report(&failing.id, FAILED, "");
         world.settle();
-        let next = wanted(&world, READY).expect("its successor");
+        let next = desired(&world, READY).expect("its successor");
         let labels = &next.annotations.as_ref().expect("labels").labels;
         assert_eq!(labels[DELAY_LABEL], format!("{waits_s}s"));
         world.stop();
         world.start(&ALL_SERVICES);
         world.advance(waits_s * SECOND - SECOND / 2);
-        assert!(wanted(&world, RUNNING).is_none(), "before {waits_s} s");
+        assert!(desired(&world, RUNNING).is_none(), "before {waits_s} s");
         world.advance(SECOND);
     }
 }
@@ -587,10 +599,10 @@ fn replacement_waits_for_slow_stopping_task() {
 }
 
 /// Counts running tasks with this image, or with the default image for `None`.
-fn running_with(world: &World, wanted: Option<&str>) -> usize {
+fn running_with(world: &World, desired: Option<&str>) -> usize {
     let tasks = world.tasks();
     let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
     running
-        .filter(|task| crate::services::testutil::image(task) == wanted)
+        .filter(|task| crate::services::testutil::image(task) == desired)
         .count()
 }

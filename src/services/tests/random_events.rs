@@ -214,14 +214,14 @@ fn check_end(world: &mut World) {
         let live = tasks
             .iter()
             .filter(|task| task.service_id == id && task::observed(task) == RUNNING);
-        let wanted = world.get::<Service>(id).map_or(0, |service| match id {
+        let desired = world.get::<Service>(id).map_or(0, |service| match id {
             "agent" => NODES.len() as u64,
             "import" => 0,
             _ => task::replicas(&service),
         });
         let live = live.filter(|task| task::is_runnable(task)).count();
         if id != "import" {
-            assert_eq!(live as u64, wanted, "{id}");
+            assert_eq!(live as u64, desired, "{id}");
         }
     }
     world.trace();

@@ -48,8 +48,8 @@ fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> Reba
         parallelism_max,
         dry_run,
     };
-    let answer = world.runtime.block_on(explainer.rebalance(request));
-    answer.unwrap_or_else(|error| panic!("{error}"))
+    let response = world.runtime.block_on(explainer.rebalance(request));
+    response.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Requests a rebalance before each step until done, changing leaders at the given steps. Returns
@@ -61,8 +61,8 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
             world.stop();
             world.start(&ALL_SERVICES);
         }
-        let answer = request_rebalance(world, 2, false);
-        assert!(answer.in_progress <= 2, "{answer:?}");
+        let response = request_rebalance(world, 2, false);
+        assert!(response.in_progress <= 2, "{response:?}");
         let busy = world.turn();
         let running = per_node(world).iter().sum();
         (fewest, most) = (fewest.min(running), most.max(running));
@@ -73,7 +73,9 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
             Some(due) if due < world.passed + Duration::from_secs(100) => {
                 world.passed = world.passed.max(due);
             }
-            _ if answer.moves.is_empty() && answer.in_progress == 0 => return (fewest, most, turn),
+            _ if response.moves.is_empty() && response.in_progress == 0 => {
+                return (fewest, most, turn);
+            }
             _ => {}
         }
     }

@@ -33,7 +33,7 @@ use crate::api::types::{
 use crate::api::{generic, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{revise, roll_back};
-use crate::services::orchestrator::task::{IdSource, TaskMaker};
+use crate::services::orchestrator::task::{IdSource, TaskFactory};
 use crate::services::testutil::objects::{
     describe_node, describe_service, node, service, span, state,
 };
@@ -203,15 +203,15 @@ impl World {
         let owner = self
             .get::<Service>(service_id)
             .unwrap_or_else(|| service(service_id));
-        let maker = TaskMaker {
+        let factory = TaskFactory {
             cluster: None,
             ids: IdSource(next_id),
             now: since,
         };
         // A non-numeric slot is the node ID of a global task.
         let mut task = match slot.parse() {
-            Ok(slot) => maker.make(&owner, slot, node_id),
-            Err(_) => maker.make(&owner, 0, slot),
+            Ok(slot) => factory.make(&owner, slot, node_id),
+            Err(_) => factory.make(&owner, 0, slot),
         };
         task.spec_version = version
             .map(|index| Version { index })

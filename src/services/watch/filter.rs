@@ -111,7 +111,7 @@ fn holds(condition: &By, object: &AnyObject) -> bool {
     match (condition, object) {
         (By::Id(id), _) => object.id() == id,
         (By::IdPrefix(prefix), _) => object.id().starts_with(prefix),
-        (By::Name(wanted), _) => object.name().is_some_and(|name| name == *wanted),
+        (By::Name(requested), _) => object.name().is_some_and(|name| name == *requested),
         (By::NamePrefix(prefix), _) => object.name().is_some_and(|name| name.starts_with(prefix)),
         (By::Custom(by), _) => indices.any(|entry| entry.key == by.index && entry.val == by.value),
         (By::CustomPrefix(by), _) => {

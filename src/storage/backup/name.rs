@@ -52,10 +52,10 @@ impl BackupName {
             None => (rest, false),
         };
         let (node_id, stamp) = rest.split_once('-')?;
-        let begun = PrimitiveDateTime::parse(stamp, STAMP).ok()?.assume_utc();
+        let started = PrimitiveDateTime::parse(stamp, STAMP).ok()?.assume_utc();
         is_node_id(node_id).then(|| BackupName {
             node_id: node_id.to_owned(),
-            started_at: begun,
+            started_at: started,
             partial,
         })
     }

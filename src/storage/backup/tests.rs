@@ -341,9 +341,9 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
         passphrase: None,
         live_state_dir: None,
     };
-    for wanted in [Step::Writing, Step::Verifying] {
+    for expected in [Step::Writing, Step::Verifying] {
         let mut stop = |progress: Progress| {
-            if progress.step == wanted {
+            if progress.step == expected {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

@@ -49,18 +49,18 @@ impl ReadOnlyEngines {
             .tempdir()
             .map_err(|error| StateDirError::copy(&std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options, &scratch);
-        let (log, verdict) = match without_log(dir) {
+        let (log, startup) = match without_log(dir) {
             Some(what) => check_without_log(what, &db),
             None => {
                 let mut log = open_log(dir, ring, options, &scratch);
-                let verdict = check_startup(dir, &db, &mut log, options);
-                (log, verdict)
+                let startup = check_startup(dir, &db, &mut log, options);
+                (log, startup)
             }
         };
         Ok(ReadOnlyEngines {
             db,
             log,
-            status: verdict,
+            status: startup,
             _scratch: scratch,
         })
     }
@@ -128,11 +128,11 @@ fn check_without_log(
     Result<RaftLog<Overlay>, OpenError>,
     Result<Applied, OpenError>,
 ) {
-    let verdict = match db {
+    let startup = match db {
         Ok(db) => db.applied().map_err(OpenError::Db),
         Err(error) => Err(OpenError::Part(error.to_string())),
     };
-    (Err(OpenError::Part(no_log.into())), verdict)
+    (Err(OpenError::Part(no_log.into())), startup)
 }
 
 /// Runs the startup checks and applies any resulting log reset in memory.

@@ -173,7 +173,7 @@ fn tags(data: &[u8]) -> HashSet<String> {
 }
 
 /// Randomly holds or releases proposals, or changes the leader.
-async fn disturb(store: &TestStore, random: &mut StdRng, term: &mut u64) {
+async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
     for _ in 0..random.random_range(0..30) {
         tokio::task::yield_now().await;
     }
@@ -214,7 +214,7 @@ async fn round(seed: u64, transactions: u64) {
         .collect();
     let mut term = 1;
     while !writers.iter().all(|writer| writer.is_finished()) {
-        disturb(&store, &mut random, &mut term).await;
+        inject_fault(&store, &mut random, &mut term).await;
     }
     store.release();
     let mut outcomes = Outcomes::new();

@@ -1,4 +1,4 @@
-//! Subscriptions to committed changes.
+//! Change events and their delivery to subscribers.
 //!
 //! Each entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
 //! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets

@@ -90,7 +90,7 @@ impl Side {
     async fn call<Q: Request>(&self, request: Q) -> Result<String, Status> {
         let response = tokio::time::timeout(CALL_TIMEOUT, request.send(self.channel.clone()))
             .await
-            .expect("an answer in time")?;
+            .expect("a response in time")?;
         Ok(self.known(|known| Q::summarize(response, known)))
     }
 
@@ -134,7 +134,7 @@ macro_rules! requests {
     )+};
 }
 
-fn nothing<T>(_answer: T, _known: &mut Known) -> String {
+fn nothing<T>(_response: T, _known: &mut Known) -> String {
     String::new()
 }
 
@@ -259,7 +259,9 @@ impl Row {
         loop {
             let result = (self.run)(side.clone()).await;
             match (&result, self.settled) {
-                (Ok(summary), Some(wanted)) if summary != wanted && Instant::now() < deadline => {
+                (Ok(summary), Some(expected))
+                    if summary != expected && Instant::now() < deadline =>
+                {
                     tokio::time::sleep(SETTLE_PAUSE).await;
                 }
                 (Err(status), _)

@@ -81,8 +81,8 @@ async fn compare(row: &Row, engine: &Side, ours: &Side) -> Option<String> {
         return Some(format!("{}: differs:{both}", row.name));
     }
     let text = row.text?;
-    let both_say = texts.iter().all(|message| message.contains(text));
-    (!both_say).then(|| format!("{}: not both say {text:?}:{both}", row.name))
+    let both_match = texts.iter().all(|message| message.contains(text));
+    (!both_match).then(|| format!("{}: not both say {text:?}:{both}", row.name))
 }
 
 #[tokio::test]

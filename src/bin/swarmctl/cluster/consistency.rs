@@ -18,13 +18,13 @@ pub fn text(report: &ConsistencyReport) -> String {
             )
         }
         verdict => {
-            let held = report
-                .members
-                .iter()
-                .map(|member| match member.error.is_empty() {
-                    true => format!("{} {}", member.node_id, member.fingerprint),
-                    false => format!("{} ({})", member.node_id, member.error),
-                });
+            let held = report.members.iter().map(|member| {
+                if member.error.is_empty() {
+                    format!("{} {}", member.node_id, member.fingerprint)
+                } else {
+                    format!("{} ({})", member.node_id, member.error)
+                }
+            });
             let held = held.collect::<Vec<_>>().join(", ");
             format!("DIVERGED at index {index}, {verdict}: {held}")
         }

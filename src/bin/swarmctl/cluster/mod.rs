@@ -373,15 +373,16 @@ fn voters(status: &StatusResponse) -> impl Iterator<Item = &MemberStatus> {
 
 fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
     // Only the leader tracks replication progress.
-    let (matched, lag) = match status.is_leader {
-        true => (
+    let (matched, lag) = if status.is_leader {
+        (
             member.match_index.to_string(),
             status
                 .last_index
                 .saturating_sub(member.match_index)
                 .to_string(),
-        ),
-        false => ("-".to_string(), "-".to_string()),
+        )
+    } else {
+        ("-".to_string(), "-".to_string())
     };
     vec![
         format!("{:x}", member.raft_id),
@@ -411,7 +412,7 @@ fn quorum_text(status: &StatusResponse) -> String {
     )
 }
 
-/// What to do on the bad day: who is missing, and the way out.
+/// Describes a lost quorum: the missing members and the recovery steps.
 fn no_leader_text(status: &StatusResponse) -> String {
     if !status.warnings.is_empty() {
         return "\nThere is no leader; tasks keep running. Resolve the warnings above first. If a \
@@ -659,9 +660,9 @@ mod tests {
         // Members that have not responded are ignored.
         status.members[2].version.clear();
         status.members[2].raft_tick_ms = 0;
-        let unheard = status_text(&status);
-        assert!(unheard.contains("unknown"), "{unheard}");
-        assert!(!unheard.contains("Upgrade"), "{unheard}");
+        let no_contact = status_text(&status);
+        assert!(no_contact.contains("unknown"), "{no_contact}");
+        assert!(!no_contact.contains("Upgrade"), "{no_contact}");
         status.members[1].version = "0.1.0".into();
         status.members[1].raft_tick_ms = 1000;
         status.feature_level = 1;
@@ -675,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_says_who_is_missing_and_what_helps() {
+    fn lost_quorum_lists_missing_members_and_remedies() {
         let text = status_text(&status(&[true, false, false], None));
         for part in [
             "1 of 3 reachable, 2 needed",

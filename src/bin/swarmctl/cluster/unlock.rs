@@ -109,14 +109,15 @@ pub async fn show(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
             "The managers are not locked: they start without an unlock key.\n",
         )?);
     };
-    let text = Zeroizing::new(match quiet {
-        true => format!("{}\n", text.as_str()),
-        false => format!(
+    let text = Zeroizing::new(if quiet {
+        format!("{}\n", text.as_str())
+    } else {
+        format!(
             "Unlock key: {}\n\nStore it outside the cluster. A restarted manager needs it, \
              through `swarmctl unlock`\nor --unlock-key-file. A manager that is down now \
              still needs the previous key.\n",
             text.as_str()
-        ),
+        )
     });
     Ok(print_text(&text)?)
 }
@@ -129,9 +130,10 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
         print_json(&message_json("swarmmanager.v1.RootKeyState", &state)?)?;
         return Ok(());
     }
-    let change = match state.changed {
-        true => "was re-encrypted",
-        false => "is unchanged",
+    let change = if state.changed {
+        "was re-encrypted"
+    } else {
+        "is unchanged"
     };
     let by = &state.node_id;
     let text = format!(

@@ -114,9 +114,10 @@ fn describe(task: &Task, nodes: &HashMap<String, Node>) -> String {
         " has been {state} for {} s",
         since.unwrap_or_default().as_secs()
     ));
-    let detail = match status.err.is_empty() {
-        true => status.message.clone(),
-        false => status.err.clone(),
+    let detail = if status.err.is_empty() {
+        status.message.clone()
+    } else {
+        status.err.clone()
     };
     if !detail.is_empty() {
         text.push_str(&format!(": {detail}"));

@@ -142,9 +142,10 @@ async fn until_complete(
                 "" => "no task reports a reason",
                 text => text,
             };
-            let when = match given_up {
-                true => "and no task is going to run".to_string(),
-                false => format!("after {} s", limit.as_secs()),
+            let when = if given_up {
+                "and no task is going to run".to_string()
+            } else {
+                format!("after {} s", limit.as_secs())
             };
             bail!(
                 "{} of {all} tasks are complete {when}: {reason}",

@@ -79,8 +79,8 @@ fn count_job(
         }
         status.running_tasks += u64::from(task.state == running);
         status.completed_tasks += u64::from(task.state == complete);
-        let is_wanted = task.desired_state == complete && task.state != complete;
-        unfinished += u64::from(task.desired_state == running || is_wanted);
+        let is_desired = task.desired_state == complete && task.state != complete;
+        unfinished += u64::from(task.desired_state == running || is_desired);
     }
     status.desired_tasks = match mode {
         Some(Mode::ReplicatedJob(mode)) => mode.max_concurrent,

@@ -124,15 +124,15 @@ async fn malformed_reports_are_rejected() {
     let world = World::leading(Settings::default(), NODES).await;
     world.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = world.register("n1").await;
-    let mut strange = update("t1", TaskState::Running);
-    strange.status.as_mut().unwrap().state = 513;
+    let mut invalid = update("t1", TaskState::Running);
+    invalid.status.as_mut().unwrap().state = 513;
     let mut huge = update("t1", TaskState::Running);
     let container = ContainerStatus {
         container_id: "x".repeat(settings::STATUS_BYTES_MAX),
         ..Default::default()
     };
     huge.status.as_mut().unwrap().runtime_status = Some(RuntimeStatus::Container(container));
-    for bad in [strange, huge] {
+    for bad in [invalid, huge] {
         let updates = vec![update("t1", TaskState::Running), bad];
         let status = world.report("n1", &session_id, updates).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
@@ -147,10 +147,13 @@ async fn long_error_is_truncated() {
     let world = World::leading(Settings::default(), NODES).await;
     world.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = world.register("n1").await;
-    let mut wordy = update("t1", TaskState::Rejected);
+    let mut verbose = update("t1", TaskState::Rejected);
     let reason = format!("x{}", "é".repeat(settings::STATUS_BYTES_MAX));
-    wordy.status.as_mut().unwrap().err = reason.clone();
-    world.report("n1", &session_id, vec![wordy]).await.unwrap();
+    verbose.status.as_mut().unwrap().err = reason.clone();
+    world
+        .report("n1", &session_id, vec![verbose])
+        .await
+        .unwrap();
     wait_for_flush().await;
     let status = world.get::<Task>("t1").status.clone().unwrap();
     assert_eq!(status.state(), TaskState::Rejected);

@@ -85,7 +85,7 @@ impl ServiceMode for PerNode {
         let scope = By::ServiceId(service.id.clone());
         let free = plan.free.into_iter();
         let missing = free.map(|node_id| (Arc::clone(&service), node_id));
-        create_missing(store, &pass.maker, scope, missing.collect()).await?;
+        create_missing(store, &pass.factory, scope, missing.collect()).await?;
         each_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());

@@ -10,7 +10,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::update_item;
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::start;
-use crate::services::orchestrator::task::{self, TaskMaker};
+use crate::services::orchestrator::task::{self, TaskFactory};
 use crate::storage::{By, Store, StoreError, Tx};
 
 /// Limits per transaction, which keep a raft entry below its maximum of 1.5 MiB.
@@ -21,7 +21,7 @@ const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// must select all existing tasks of these pairs.
 pub async fn create_missing(
     store: &Store,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
     scope: By,
     missing: Vec<(Arc<Service>, String)>,
 ) -> Result<(), StoreError> {
@@ -46,7 +46,7 @@ pub async fn create_missing(
             chunk.push((service.id.clone(), node_id));
         }
         update_item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
-            create_chunk(tx, maker, scope.clone(), &chunk)
+            create_chunk(tx, factory, scope.clone(), &chunk)
         })
         .await?;
     }
@@ -55,7 +55,7 @@ pub async fn create_missing(
 
 fn create_chunk(
     tx: &mut Tx,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
     scope: By,
     missing: &[(String, String)],
 ) -> Result<(), StoreError> {
@@ -80,8 +80,8 @@ fn create_chunk(
             && task::is_global(&service)
             && NodeRequirements::of(&service).can_create_on(&node)
         {
-            let task = maker.make(&service, 0, node_id);
-            start::create(tx, &service, task, &slot, maker.now)?;
+            let task = factory.make(&service, 0, node_id);
+            start::create(tx, &service, task, &slot, factory.now)?;
         }
     }
     Ok(())

@@ -64,7 +64,7 @@ pub async fn nodes(
             }
         }
         let scope = By::NodeId(node_id);
-        create_missing(store, &pass.maker, scope, missing).await?;
+        create_missing(store, &pass.factory, scope, missing).await?;
     }
     Ok(())
 }

@@ -203,7 +203,7 @@ async fn fill(
         &mut batch,
         "create a task of a job",
         &vacant,
-        |tx, vacant| create_in_slot(tx, service, vacant.slot, &pass.maker),
+        |tx, vacant| create_in_slot(tx, service, vacant.slot, &pass.factory),
     );
     let created = created.await?;
     let any = created.iter().any(Option::is_some);

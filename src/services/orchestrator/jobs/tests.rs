@@ -117,26 +117,26 @@ fn slot_state_is_derived_from_tasks() {
         job_iteration: Some(Version { index: 1 }),
         ..JobStatus::default()
     });
-    let look = |tasks: &[Arc<Task>]| slot_of(tasks, &service, &mut RestartHistory::default());
-    assert_eq!(look(&[]), None);
+    let classify = |tasks: &[Arc<Task>]| slot_of(tasks, &service, &mut RestartHistory::default());
+    assert_eq!(classify(&[]), None);
     let failed = || task("a", SHUTDOWN, FAILED, Any);
-    assert_eq!(look(&[failed()]), None);
+    assert_eq!(classify(&[failed()]), None);
     assert_eq!(
-        look(&[task("a", SHUTDOWN, REJECTED, Never)]),
+        classify(&[task("a", SHUTDOWN, REJECTED, Never)]),
         Some(Slot::Failed)
     );
     assert_eq!(
-        look(&[failed(), task("b", READY, NEW, Any)]),
+        classify(&[failed(), task("b", READY, NEW, Any)]),
         Some(Slot::Active)
     );
     assert_eq!(
-        look(&[task("b", COMPLETE, COMPLETE, Any), failed()]),
+        classify(&[task("b", COMPLETE, COMPLETE, Any), failed()]),
         Some(Slot::Complete)
     );
     // A task that was told to stop has not failed by itself.
-    assert_eq!(look(&[task("a", SHUTDOWN, RUNNING, Never)]), None);
-    assert_eq!(look(&[task("a", SHUTDOWN, SHUTDOWN, Never)]), None);
+    assert_eq!(classify(&[task("a", SHUTDOWN, RUNNING, Never)]), None);
+    assert_eq!(classify(&[task("a", SHUTDOWN, SHUTDOWN, Never)]), None);
     let mut old = Task::clone(&task("a", COMPLETE, COMPLETE, Any));
     old.job_iteration = Some(Version { index: 0 });
-    assert_eq!(look(&[Arc::new(old)]), None);
+    assert_eq!(classify(&[Arc::new(old)]), None);
 }

@@ -102,7 +102,7 @@ async fn fill(
             .is_err()
     });
     let created = update_items(batch, "create a task", &vacant, |tx, vacant| {
-        create_in_slot(tx, service, vacant.slot, &pass.maker)
+        create_in_slot(tx, service, vacant.slot, &pass.factory)
     })
     .await?;
     clear_unused_slots(batch, &slots).await?;

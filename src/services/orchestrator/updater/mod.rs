@@ -31,7 +31,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::task::{self, RUNNING, TaskMaker};
+use super::task::{self, RUNNING, TaskFactory};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, each_in_batches, read};
@@ -301,9 +301,13 @@ impl Outcome {
 impl UpdatePass {
     /// Executes the steps. Runs before restarts and scaling, so that these see the result of a
     /// rollback.
-    pub async fn run(self, store: &Store, maker: &TaskMaker) -> Result<UpdateResults, StoreError> {
+    pub async fn run(
+        self,
+        store: &Store,
+        factory: &TaskFactory,
+    ) -> Result<UpdateResults, StoreError> {
         let outcomes = each_in_batches(store, self.items, "update a service", |tx, item| {
-            perform(tx, item, maker)
+            perform(tx, item, factory)
         })
         .await?;
         Ok(UpdateResults {
@@ -328,7 +332,7 @@ impl UpdateResults {
     }
 }
 
-fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, StoreError> {
+fn perform(tx: &mut Tx, item: &Item, factory: &TaskFactory) -> Result<Outcome, StoreError> {
     let target = &item.target;
     let service = tx.get::<Service>(&target.service.id)?;
     let Some(service) = service.filter(|service| service.spec == target.service.spec) else {
@@ -336,7 +340,7 @@ fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, Store
     };
     match &item.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
-            let progress = slot::advance(tx, &service, slot, target.start_first, maker)?;
+            let progress = slot::advance(tx, &service, slot, target.start_first, factory)?;
             Ok(Outcome::Slot(progress))
         }
         Step::Followed(slot) => {
@@ -346,7 +350,7 @@ fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, Store
         Step::Status(change) => {
             let before = service;
             let mut service = Service::clone(&before);
-            if change.apply(&mut service, maker.now) {
+            if change.apply(&mut service, factory.now) {
                 let failed_task = match change.failed_task() {
                     Some(task_id) => tx.get::<Task>(task_id)?,
                     None => None,
@@ -355,7 +359,7 @@ fn perform(tx: &mut Tx, item: &Item, maker: &TaskMaker) -> Result<Outcome, Store
                     log_failure(&service, failed_task.as_deref());
                 }
                 if *change != StatusChange::Begin {
-                    records::note(tx, &before, &service, failed_task.as_deref(), maker.now)?;
+                    records::note(tx, &before, &service, failed_task.as_deref(), factory.now)?;
                 }
                 tx.update(service)?;
             }

@@ -11,7 +11,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
-    self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskMaker,
+    self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory,
 };
 use crate::storage::{ReadTx, StoreError, Tx};
 
@@ -37,7 +37,7 @@ pub fn advance(
     service: &Service,
     key: &SlotKey,
     start_first: bool,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
     let live: Vec<Arc<Task>> = tasks
@@ -51,7 +51,7 @@ pub fn advance(
         let last = last.max_by_key(|task| task::sequence(task));
         return match last {
             Some(last) if is_outdated(tx, service, last)? => {
-                replace(tx, service, key, &[], false, maker)
+                replace(tx, service, key, &[], false, factory)
             }
             _ => Ok(Progress::Done),
         };
@@ -59,7 +59,7 @@ pub fn advance(
     match up_to_date(tx, service, &live)? {
         Some(task) if task::is_terminal(task) => Ok(ended(task, &live)),
         Some(task) => keep(tx, service, task, &live, start_first),
-        None => replace(tx, service, key, &live, start_first, maker),
+        None => replace(tx, service, key, &live, start_first, factory),
     }
 }
 
@@ -160,7 +160,7 @@ fn replace(
     key: &SlotKey,
     live: &[Arc<Task>],
     start_first: bool,
-    maker: &TaskMaker,
+    factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     if !key.node_id.is_empty() {
         let node = tx.get::<Node>(&key.node_id)?;
@@ -168,7 +168,7 @@ fn replace(
             return Ok(Progress::Done);
         }
     }
-    let mut new = maker.make(service, key.slot, &key.node_id);
+    let mut new = factory.make(service, key.slot, &key.node_id);
     new.desired_state = READY;
     let new = tx.create(new)?;
     shut_down(tx, service, live, start_first)?;

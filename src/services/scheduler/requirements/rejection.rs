@@ -31,7 +31,7 @@ pub struct Shortage {
 pub enum Reason {
     Down,
     /// Neither ready nor known to be down.
-    Unheard,
+    Unreachable,
     Drained,
     Paused,
     /// The node has the wrong executor. True if the task needs the process executor.
@@ -127,7 +127,7 @@ fn unready_reason(node: &Node) -> Reason {
         return Reason::Down;
     }
     if state != Some(node_status::State::Ready as i32) {
-        return Reason::Unheard;
+        return Reason::Unreachable;
     }
     let availability = node.spec.as_ref().map(|spec| spec.availability);
     if availability == Some(Availability::Drain as i32) {

@@ -100,7 +100,7 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
     let mut reasons = BTreeMap::new();
     for decision in decisions {
         let task_id = decision.task_id.to_string();
-        match &decision.verdict {
+        match &decision.outcome {
             CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
                 placed.push((task_id, placement.node_id.to_string()));
             }

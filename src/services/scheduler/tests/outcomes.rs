@@ -209,7 +209,7 @@ fn withdrawn_task_of_old_version_is_shut_down() {
     };
     assert!(state.observe_service(&newer, false));
     let (decisions, _) = state.pass(now);
-    assert!(matches!(decisions[0].verdict, CommitOutcome::ShutDown));
+    assert!(matches!(decisions[0].outcome, CommitOutcome::ShutDown));
 }
 
 /// Places and fails `count` tasks in a row, and returns the numbers of their nodes.
@@ -383,7 +383,7 @@ fn named_resources_are_assigned_once() {
         vec![holder, requesting("t", 1), requesting("u", 1)],
     );
     let (decisions, _) = state.pass(now);
-    let CommitOutcome::Assign(placement) = &decisions[0].verdict else {
+    let CommitOutcome::Assign(placement) = &decisions[0].outcome else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "a")]);
@@ -391,7 +391,7 @@ fn named_resources_are_assigned_once() {
     assert_eq!(summarize(&decisions).1["u"], text);
     state.forget("holder");
     let (decisions, _) = state.pass(now);
-    let CommitOutcome::Assign(placement) = &decisions[0].verdict else {
+    let CommitOutcome::Assign(placement) = &decisions[0].outcome else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "b")]);

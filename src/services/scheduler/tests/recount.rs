@@ -198,7 +198,7 @@ impl World {
     /// Applies a decision, or rejects it under the same conditions as the real transaction.
     fn commit(&mut self, decision: &Decision, state: &mut State, now: Instant) {
         let id = decision.task_id.to_string();
-        let (placement, from) = match &decision.verdict {
+        let (placement, from) = match &decision.outcome {
             CommitOutcome::Assign(placement) => (placement, ""),
             CommitOutcome::Confirm(placement) => (placement, &*placement.node_id),
             _ => return,
@@ -304,7 +304,7 @@ proptest! {
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // A new scheduler must find nothing left to place.
         let left = fresh.pass(now).0;
-        let placed = left.iter().filter(|decision| !matches!(decision.verdict, CommitOutcome::Explain { .. }));
+        let placed = left.iter().filter(|decision| !matches!(decision.outcome, CommitOutcome::Explain { .. }));
         prop_assert_eq!(placed.count(), 0);
     }
 }

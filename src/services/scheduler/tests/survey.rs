@@ -16,10 +16,10 @@ use crate::services::testutil::objects;
 /// Returns a scheduler with the given state, and its view.
 fn scheduler_with(mut state: State) -> (Scheduling, SchedulerView) {
     state.loaded = true;
-    let knowledge = SchedulerView::default();
-    let scheduling = Scheduling::sharing(knowledge.clone());
+    let shared_view = SchedulerView::default();
+    let scheduling = Scheduling::sharing(shared_view.clone());
     *scheduling.state.lock() = state;
-    (scheduling, knowledge)
+    (scheduling, shared_view)
 }
 
 /// Returns nodes with 1 to 8 CPUs. The even ones run a task that reserves one.
@@ -37,10 +37,10 @@ fn cluster() -> State {
 
 #[test]
 fn survey_evaluates_each_node_once_and_reports_shortages() {
-    let (scheduling, knowledge) = scheduler_with(cluster());
-    let wanted = task("new", "web", 4, &[]);
-    let requirements = Requirements::of(&wanted);
-    let survey = knowledge
+    let (scheduling, shared_view) = scheduler_with(cluster());
+    let pending = task("new", "web", 4, &[]);
+    let requirements = Requirements::of(&pending);
+    let survey = shared_view
         .survey("web", &requirements, None)
         .expect("loaded");
     assert_eq!(scheduling.state.lock().nodes.evaluations(), 8);
@@ -60,7 +60,7 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
     assert_eq!(free, [("n3", 3), ("n4", 3), ("n1", 1), ("n2", 1)]);
     assert_eq!((&drained.reason, drained.nodes), (&Reason::Drained, 1));
 
-    let own = knowledge
+    let own = shared_view
         .survey("web", &requirements, Some("n1"))
         .expect("loaded");
     assert_eq!((own.nodes, own.suitable), (1, 0));
@@ -73,20 +73,20 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
 
 #[test]
 fn trial_matches_scheduler_without_side_effects() {
-    let (_scheduling, knowledge) = scheduler_with(cluster());
-    let before = knowledge.counts();
+    let (_scheduling, shared_view) = scheduler_with(cluster());
+    let before = shared_view.counts();
     let service = objects::service("web");
     let tasks: Vec<_> = (0..30)
         .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
         .collect();
-    let mut trial = knowledge.trial(&service).expect("loaded");
+    let mut trial = shared_view.trial(&service).expect("loaded");
     let now = Instant::now();
     let tried: Vec<(String, String)> = trial
         .place(&tasks, now)
         .into_iter()
         .map(|(task, node)| (task.to_string(), node.to_string()))
         .collect();
-    assert_eq!(knowledge.counts(), before);
+    assert_eq!(shared_view.counts(), before);
     let left = trial.survey("web", &Requirements::of(&tasks[0]), &HashSet::new());
     assert_eq!((left.nodes, left.suitable), (8, 0));
 

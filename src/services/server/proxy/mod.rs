@@ -109,10 +109,11 @@ impl Proxy {
         deposed: CancellationToken,
         permits: CallPermits,
     ) -> Outcome {
-        let stop = match method.server_stream {
-            true => self.streams.clone(),
+        let stop = if method.server_stream {
+            self.streams.clone()
+        } else {
             // A unary response is about to complete anyway.
-            false => CancellationToken::new(),
+            CancellationToken::new()
         };
         Outcome::Response(
             response.map(|body| Body::new(Relayed::new(body, deposed, stop, permits))),

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::{Annotations, ContainerSpec, Version};
-    use crate::services::orchestrator::task::{IdSource, SHUTDOWN, TaskMaker};
+    use crate::services::orchestrator::task::{IdSource, SHUTDOWN, TaskFactory};
     use crate::services::testutil::objects;
 
     const PREPARING: i32 = crate::api::types::TaskState::Preparing as i32;
@@ -94,12 +94,12 @@ mod tests {
     /// A service, a running task of it, and the node of that task.
     fn running() -> (Service, Task, Node) {
         let service = objects::service("web");
-        let maker = TaskMaker {
+        let factory = TaskFactory {
             cluster: None,
             ids: IdSource::default(),
             now: prost_types::Timestamp::default(),
         };
-        let mut task = maker.make(&service, 1, "node1");
+        let mut task = factory.make(&service, 1, "node1");
         task.status.get_or_insert_default().state = RUNNING;
         (service, task, objects::node("node1"))
     }

@@ -209,10 +209,12 @@ async fn every_method_and_every_caller() {
             let request = table.request(method.path, manager, Some(origin));
             let code = status_code(follower.clone(), request).await;
             let is_manager = matches!(origin, Names(_, MANAGER, _));
-            let expected = match method.leader_remote {
-                true => Code::ResourceExhausted,
-                false if is_manager => Ok,
-                false => No,
+            let expected = if method.leader_remote {
+                Code::ResourceExhausted
+            } else if is_manager {
+                Ok
+            } else {
+                No
             };
             assert_eq!(code, expected, "forwarded twice: {}", method.path);
         }
