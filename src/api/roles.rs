@@ -104,10 +104,10 @@ mod tests {
         let count = |of: fn(&MethodAuth) -> bool| all().iter().filter(|method| of(method)).count();
         // CA 2, NodeCA 2, Dispatcher 6, ResourceAllocator 2, LogBroker 2; plus RaftMembership 2 on
         // the remote port, or Control and Logs on the control socket. Extensions: RootKey 1,
-        // Orchestration 5, JoinTokens 3, Nodes 3.
-        assert_eq!(count(|method| method.leader_remote), 16 + 12);
+        // Orchestration 5, JoinTokens 3, Nodes 4.
+        assert_eq!(count(|method| method.leader_remote), 16 + 13);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.leader_local), 14 + control + 1 + 12);
+        assert_eq!(count(|method| method.leader_local), 14 + control + 1 + 13);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",
