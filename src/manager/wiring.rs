@@ -30,7 +30,7 @@ use crate::services::bootstrap::default_cluster;
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
-    self, ControlOptions, ControlService, MembershipView, OrphanSweep, ReadFrom, UnfinishedJoins,
+    self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
 };
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
@@ -163,7 +163,7 @@ impl Parts {
             Arc::new(self.allocator.clone()),
             Arc::new(self.scheduler.clone()),
             Arc::new(OrphanSweep),
-            Arc::new(UnfinishedJoins(Arc::new(RaftMembers(self.member.clone())))),
+            Arc::new(NodeGc(Arc::new(RaftMembers(self.member.clone())))),
             Arc::new(ConstraintEnforcer::default()),
             Arc::new(TaskReaper::default()),
             Arc::new(ReplicatedOrchestrator::default()),
@@ -267,8 +267,8 @@ impl MembershipView for RaftMembers {
         })
     }
 
-    fn insist_on_removal(&self, raft_id: u64, insist: bool) {
-        self.0.set_force_removal(raft_id, insist);
+    fn set_force_removal(&self, raft_id: u64, force: bool) {
+        self.0.set_force_removal(raft_id, force);
     }
 }
 

@@ -59,7 +59,7 @@ pub trait MembershipView: Send + Sync + 'static {
     fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
 
     /// Sets whether a member may be removed even if no quorum would remain.
-    fn insist_on_removal(&self, raft_id: u64, insist: bool);
+    fn set_force_removal(&self, raft_id: u64, force: bool);
 }
 
 /// Checks that a quorum would remain after removing the member.
@@ -77,7 +77,7 @@ pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Me
 }
 
 /// Fills in a node's manager status if it is a member.
-pub(super) fn show(members: &[Member], node: &mut Node) {
+pub(super) fn fill_manager_status(members: &[Member], node: &mut Node) {
     if let Some(member) = of_node(members, &node.id) {
         // Tools count reachable managers to assess the quorum, so a learner must not be one.
         let reachability = if member.learner {
@@ -118,12 +118,12 @@ mod tests {
             id: "node2".into(),
             ..Default::default()
         };
-        show(&members(&[true, false]), &mut node);
+        fill_manager_status(&members(&[true, false]), &mut node);
         let status = node.manager_status.clone().unwrap();
         assert_eq!((status.raft_id, status.leader), (2, false));
         assert_eq!(status.reachability, Reachability::Unreachable as i32);
         node.id = "other".into();
-        show(&[], &mut node);
+        fill_manager_status(&[], &mut node);
         assert_eq!(node.manager_status, Some(status));
     }
 }

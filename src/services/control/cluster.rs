@@ -1,8 +1,7 @@
-//! The cluster object: reading it without its secrets, changing it, rotating join tokens.
+//! Cluster RPCs, including rotation of the join tokens, the unlock key and the root CA.
 //!
-//! What an update means for the root CA is decided before the transaction, because an authority outside of the
-//! cluster may have to be reached for it; the version in the request makes sure that the cluster is still the one
-//! that was looked at.
+//! A root CA change is computed before the transaction, because it may need to contact an external
+//! CA. The version in the request guarantees that the cluster has not changed in between.
 
 use std::sync::Arc;
 
@@ -28,11 +27,11 @@ use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
 use crate::storage::{By, StoreObject as _, Tx};
 
-/// Name of the one cluster object.
+/// Name of the only cluster object.
 pub(super) const DEFAULT_NAME: &str = "default";
 
-/// Nodes that a refusal names.
-const NAMED_MAX: usize = 10;
+/// Maximum number of nodes to name in an error.
+const LISTED_NODES_MAX: usize = 10;
 
 impl ControlService {
     pub(super) async fn get_cluster(
@@ -79,8 +78,8 @@ impl ControlService {
         &self,
         request: Request<UpdateClusterRequest>,
     ) -> ControlResult<Response<UpdateClusterResponse>> {
-        let aborts = request.metadata().contains_key(METADATA_ABORT_ROTATION);
-        let insists = request.metadata().contains_key(METADATA_FORCE);
+        let abort = request.metadata().contains_key(METADATA_ABORT_ROTATION);
+        let force = request.metadata().contains_key(METADATA_FORCE);
         let request = request.into_inner();
         required(&request.cluster_id)?;
         let version = present(request.cluster_version)?;
@@ -90,23 +89,24 @@ impl ControlService {
         let (store, security) = (self.store.clone(), self.security.clone());
         let cluster = self
             .write(async move {
-                // Read where writes are decided, which may be ahead of what is applied.
-                let look = |tx: &mut Tx| fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id);
-                let seen = store.update(look).await?;
-                load_root_ca(&seen)?;
-                let new_root = match seen.version() == version.index && !aborts {
-                    true => change::plan_root_change(&seen, &ca_config(&spec), &security).await?,
-                    false => None,
+                // Read in a write transaction, which also sees proposed but unapplied changes.
+                let fetch = |tx: &mut Tx| fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id);
+                let current = store.update(fetch).await?;
+                load_root_ca(&current)?;
+                let new_root = if current.version() == version.index && !abort {
+                    change::plan_root_change(&current, &ca_config(&spec), &security).await?
+                } else {
+                    None
                 };
-                let begins = begins_rotation(&seen, new_root.as_ref()) && !insists;
+                let needs_engine_check = starts_rotation(&current, new_root.as_ref()) && !force;
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
-                    if begins {
+                    if needs_engine_check {
                         check_engines(tx)?;
                     }
                     let mut cluster = fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id)?;
                     set_version(&mut cluster, version);
                     replace_root(&mut cluster, new_root);
-                    if aborts {
+                    if abort {
                         abort_rotation(&mut cluster, ca_config(&spec).force_rotate);
                     }
                     let root_ca = load_root_ca(&cluster)?;
@@ -130,8 +130,8 @@ fn ca_config(spec: &ClusterSpec) -> CaConfig {
     spec.ca_config.clone().unwrap_or_default()
 }
 
-/// The spec as it is stored: a root that came with it has become the cluster's own, and its key is not to be
-/// kept a second time.
+/// Strips the signing certificate and key from a spec. They are stored in `Cluster.root_ca`, and
+/// the key must not be stored twice.
 fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
     if let Some(ca_config) = &mut spec.ca_config {
         ca_config.signing_ca_cert.clear();
@@ -140,14 +140,14 @@ fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
     spec
 }
 
-/// Whether the cluster goes over to a root that it was not on the way to.
-fn begins_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
+/// Returns whether `new_root` starts a rotation that is not already in progress.
+fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
     let next = |root: &RootCa| Some(root.root_rotation.as_ref()?.ca_cert.clone());
-    let wanted = new_root.and_then(next);
-    wanted.is_some() && wanted != cluster.root_ca.as_ref().and_then(next)
+    let target = new_root.and_then(next);
+    target.is_some() && target != cluster.root_ca.as_ref().and_then(next)
 }
 
-/// Refuses a rotation that some nodes could not follow.
+/// Rejects a root rotation if some Engines are too old to support it.
 fn check_engines(tx: &Tx) -> ControlResult<()> {
     let nodes = tx.find::<Node>(By::All)?;
     let old: Vec<&Arc<Node>> = nodes
@@ -162,19 +162,19 @@ fn check_engines(tx: &Tx) -> ControlResult<()> {
         let engine = description.engine.unwrap_or_default().engine_version;
         format!("{} ({}, engine {engine})", description.hostname, node.id)
     };
-    let mut names: Vec<String> = old.iter().take(NAMED_MAX).map(name).collect();
-    if old.len() > NAMED_MAX {
-        names.push(format!("{} more", old.len() - NAMED_MAX));
+    let mut names: Vec<String> = old.iter().take(LISTED_NODES_MAX).map(name).collect();
+    if old.len() > LISTED_NODES_MAX {
+        names.push(format!("{} more", old.len() - LISTED_NODES_MAX));
     }
     Err(ControlError::precondition(format!(
-        "the engines of {} nodes are too old to go over to another root CA and would be cut off: {}; upgrade or \
-         remove them, or go on without them with `swarmctl ca rotate --force`",
+        "cannot rotate the root CA: {} nodes run an Engine that is too old and would be \
+         disconnected: {}; upgrade or remove them, or use `swarmctl ca rotate --force`",
         old.len(),
         names.join(", ")
     )))
 }
 
-/// Puts another root object in place; join tokens stay.
+/// Replaces the root CA but keeps the join tokens.
 fn replace_root(cluster: &mut Cluster, new_root: Option<RootCa>) {
     let Some(new_root) = new_root else {
         return;
@@ -187,8 +187,8 @@ fn replace_root(cluster: &mut Cluster, new_root: Option<RootCa>) {
     };
 }
 
-/// The present root stays. Nodes that have gone over to the next one are still trusted: the present root vouches
-/// for it in their certificates.
+/// Cancels a root rotation. Nodes with a certificate from the new root remain trusted, because
+/// their chain includes the cross-signed certificate.
 fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
     let stored = cluster.root_ca.get_or_insert_default();
     stored.root_rotation = None;
@@ -202,7 +202,7 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<LoadedRootCa> {
         .map_or(&[][..], |root_ca| &root_ca.ca_cert);
     LoadedRootCa::from_roots(stored, time::system()).map_err(|error| {
         ControlError::Internal(format!(
-            "the cluster's root certificate cannot be loaded: {error}"
+            "cannot load the cluster's root certificate: {error}"
         ))
     })
 }
@@ -231,9 +231,9 @@ fn rotate_tokens(
     Ok(())
 }
 
-/// A copy of a cluster with nothing secret in it except the join tokens, and with the defaults that are
-/// in force for networks. The signing certificate is left out too, so that a spec that is read, changed
-/// and sent back does not touch the CA.
+/// Returns a copy with the network defaults filled in and no secrets other than the join tokens.
+/// The signing certificate is omitted too, so that a read-modify-write of the spec leaves the CA
+/// unchanged.
 fn redacted(cluster: &Cluster) -> Cluster {
     let spec = cluster.spec.clone().map(without_signing_ca);
     let root_ca = cluster.root_ca.clone().map(|mut root_ca| {

@@ -1,4 +1,4 @@
-//! Configs: like secrets, but what they hold is no secret and is given out.
+//! Config RPCs. Unlike secrets, configs are returned with their data.
 
 use std::sync::Arc;
 
@@ -6,13 +6,13 @@ use tonic::Response;
 
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
-use super::secret::refuse_in_use;
+use super::secret::reject_in_use;
 use super::{ControlService, fetch, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
-/// Largest content of a config plus one, in bytes.
+/// Exclusive upper bound on the size of a config's data.
 const CONFIG_BYTES_LIMIT: usize = 1000 * 1024;
 
 impl ControlService {
@@ -114,16 +114,14 @@ impl ControlService {
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
         required(&request.config_id)?;
-        let store = self.store.clone();
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.config_id.as_str();
             let config = fetch_mut::<Config>(tx, "config", id)?;
             let services = super::service::users(tx, By::ReferencedConfig, id)?;
-            refuse_in_use("config", name_of(config.spec.as_ref()), &services)?;
+            reject_in_use("config", name_of(config.spec.as_ref()), &services)?;
             Ok(tx.delete::<Config>(id)?)
         };
-        self.write(async move { store.update(remove).await })
-            .await?;
+        self.update(remove).await?;
         Ok(Response::new(RemoveConfigResponse {}))
     }
 }
@@ -148,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn specs() {
+    fn data_size_limits() {
         for (bytes, valid) in [(0, false), (1, true), (1_023_999, true), (1_024_000, false)] {
             let spec = ConfigSpec {
                 annotations: Some(Annotations {

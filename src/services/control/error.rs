@@ -1,8 +1,7 @@
-//! What a Control call answers when it cannot do what was asked, and the gRPC status of each answer.
+//! Control API errors and their gRPC status codes.
 //!
-//! This is the only place of this room where a code is chosen. Codes and the texts that clients match
-//! are those of spec 05; errors of the store travel with their own text and code Unknown, because
-//! clients match the whole rendering of `update out of sequence`.
+//! Clients match on SwarmKit's codes and texts. In particular, store errors keep their text and the
+//! code Unknown, because clients compare the full rendering of `update out of sequence`.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -13,15 +12,15 @@ use crate::services::ca::change::ChangeError;
 use crate::services::members::METADATA_RETRY_SAFE;
 use crate::storage::{ProposeError, StoreError};
 
-/// Response metadata beside `update out of sequence`: the version that the caller sent.
+/// Metadata of an `update out of sequence` error: the version in the request.
 pub const METADATA_VERSION_GIVEN: &str = "swarm-version-given";
-/// Response metadata beside `update out of sequence`: the version that is stored.
+/// Metadata of an `update out of sequence` error: the stored version.
 pub const METADATA_VERSION_STORED: &str = "swarm-version-stored";
 
-/// Why a call was refused.
+/// A failed Control request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ControlError {
-    /// An ID, a version or a spec is missing in the request.
+    /// The request lacks an ID, a version or a spec.
     #[error("invalid argument")]
     Incomplete,
     #[error("{0}")]
@@ -44,7 +43,7 @@ pub enum ControlError {
     Store(#[from] StoreError),
 }
 
-/// What every handler returns before it becomes a status.
+/// The result of a Control handler.
 pub type ControlResult<T> = Result<T, ControlError>;
 
 impl ControlError {
@@ -63,13 +62,14 @@ impl ControlError {
         }
     }
 
-    /// A part of the interface that is not built yet; `what` names it.
-    pub fn not_available(what: &str) -> ControlError {
-        ControlError::Unimplemented(format!("{what}: not available yet"))
+    /// Returns the error for an unimplemented feature.
+    pub fn not_available(feature: &str) -> ControlError {
+        ControlError::Unimplemented(format!("{feature}: not available yet"))
     }
 
-    /// Whether what is stored was the reason, so that another state could have led to another answer.
-    pub(super) fn rests_on_state(&self) -> bool {
+    /// Returns whether the error may depend on the stored state, so that a stale manager could be
+    /// wrong about it.
+    pub(super) fn depends_on_state(&self) -> bool {
         match self {
             ControlError::Internal(_) | ControlError::Unimplemented(_) => false,
             ControlError::Store(error) => !matches!(
@@ -80,7 +80,7 @@ impl ControlError {
         }
     }
 
-    /// The gRPC code of this error.
+    /// Returns the gRPC status code.
     pub fn code(&self) -> Code {
         match self {
             ControlError::Incomplete | ControlError::InvalidArgument(_) => Code::InvalidArgument,
@@ -96,8 +96,8 @@ impl ControlError {
     }
 }
 
-/// Rules of the store and lost proposals have always been Unknown to clients. What the peer's store
-/// does not have (a full queue, a full or broken disk) says what kind of trouble it is.
+/// Maps store errors to Unknown, as SwarmKit does. Errors that SwarmKit does not have (a full
+/// queue, a full or failed disk) get specific codes.
 fn store_code(error: &StoreError) -> Code {
     match error {
         StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
@@ -126,9 +126,10 @@ impl From<AllocError> for ControlError {
 
 impl From<ChangeError> for ControlError {
     fn from(error: ChangeError) -> Self {
-        match error.is_invalid_request() {
-            true => ControlError::InvalidArgument(error.to_string()),
-            false => ControlError::Internal(error.to_string()),
+        if error.is_invalid_request() {
+            ControlError::InvalidArgument(error.to_string())
+        } else {
+            ControlError::Internal(error.to_string())
         }
     }
 }
@@ -159,7 +160,7 @@ impl From<ControlError> for Status {
 mod tests {
     use super::*;
 
-    /// All codes and the texts that others match.
+    /// Pins the codes and texts that clients match on.
     #[test]
     fn codes_and_texts() {
         let text = || "reason".to_owned();
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_conflict_names_both_versions() {
+    fn version_conflict_reports_both_versions() {
         let conflict = StoreError::SequenceConflict {
             given: 3,
             stored: 6,

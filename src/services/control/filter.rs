@@ -1,19 +1,20 @@
-//! Filters of the List calls.
+//! Filters of the List RPCs.
 //!
-//! Within one filter the values are alternatives. Different filters of nodes, tasks, services,
-//! networks, clusters and volumes must all hold; the first one that is set chooses the index, which
-//! also decides the order of the result. Names, name prefixes and ID prefixes of secrets, configs and
-//! resources are one union instead, and ignore case.
+//! The values of one filter are ORed. For nodes, tasks, services, networks, clusters and volumes,
+//! different filters are ANDed; the first non-empty one selects the index and thus the result
+//! order. For secrets, configs and resources, the name, name prefix and ID prefix filters are ORed,
+//! and names are case-insensitive.
 
 use std::collections::{BTreeMap, HashSet};
 
 use super::error::{ControlError, ControlResult};
 use crate::storage::By;
 
-/// Most values in one filter; each costs a look-up, and a prefix also a comparison per object.
+/// Maximum number of values per filter. Each costs an index lookup, and each prefix also costs a
+/// comparison per object.
 pub(super) const FILTER_VALUES_MAX: usize = 10_000;
 
-/// The values of one filter. An empty filter lets everything through.
+/// The values of one filter. An empty filter matches everything.
 pub(super) struct Values<'a> {
     values: &'a [String],
     set: HashSet<&'a str>,
@@ -32,17 +33,17 @@ impl<'a> Values<'a> {
         self.values.is_empty()
     }
 
-    /// Whether a value is among these.
-    pub fn contain(&self, value: &str) -> bool {
+    /// Returns whether `value` equals one of the values.
+    pub fn matches(&self, value: &str) -> bool {
         self.is_empty() || self.set.contains(value)
     }
 
-    /// Whether a value begins with one of these.
-    pub fn begin(&self, value: &str) -> bool {
+    /// Returns whether `value` starts with one of the values.
+    pub fn matches_prefix(&self, value: &str) -> bool {
         self.is_empty() || self.values.iter().any(|prefix| value.starts_with(prefix))
     }
 
-    /// A selector for objects that match any of the values.
+    /// Returns a selector for objects that match any of the values.
     pub fn by(&self, selector: impl Fn(String) -> By) -> Option<By> {
         any_of(self.values.iter().cloned().map(selector))
     }
@@ -57,7 +58,7 @@ fn check_count(count: usize) -> ControlResult<()> {
     Ok(())
 }
 
-/// The alternatives as one selector; `None` if there are none.
+/// Combines selectors with OR. Returns `None` if there are none.
 pub(super) fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
     let mut alternatives: Vec<By> = alternatives.collect();
     match alternatives.len() {
@@ -67,28 +68,28 @@ pub(super) fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
     }
 }
 
-/// The filter that chooses the index: the first one that is set.
+/// Returns the first selector that is set, or one for all objects.
 pub(super) fn first_of<const N: usize>(selectors: [Option<By>; N]) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
-/// Enum values of a filter, which arrive as plain numbers. Unknown numbers match nothing.
-pub(super) fn enum_matches(wanted: &[i32], value: i32) -> bool {
-    wanted.is_empty() || wanted.contains(&value)
+/// Matches an enum filter. Unknown numbers match nothing.
+pub(super) fn enum_matches(filter: &[i32], value: i32) -> bool {
+    filter.is_empty() || filter.contains(&value)
 }
 
-/// Every wanted label must exist, with the wanted value unless that is empty.
+/// Returns whether every label in the filter is present. An empty filter value matches any value.
 pub(super) fn labels_match(
-    wanted: &BTreeMap<String, String>,
+    filter: &BTreeMap<String, String>,
     actual: Option<&BTreeMap<String, String>>,
 ) -> bool {
-    wanted.iter().all(|(key, value)| {
+    filter.iter().all(|(key, value)| {
         let found = actual.and_then(|labels| labels.get(key));
         found.is_some_and(|found| value.is_empty() || found == value)
     })
 }
 
-/// The three name filters that nearly all kinds have.
+/// The name, name prefix and ID prefix filters.
 pub(super) struct NameFilters<'a> {
     pub names: Values<'a>,
     pub name_prefixes: Values<'a>,
@@ -108,12 +109,14 @@ impl<'a> NameFilters<'a> {
         })
     }
 
-    /// Whether all three hold. Case matters here, although it does not in the index.
+    /// Returns whether all three filters match. Unlike the index, this is case-sensitive.
     pub fn all_match(&self, id: &str, name: &str) -> bool {
-        self.names.contain(name) && self.name_prefixes.begin(name) && self.id_prefixes.begin(id)
+        self.names.matches(name)
+            && self.name_prefixes.matches_prefix(name)
+            && self.id_prefixes.matches_prefix(id)
     }
 
-    /// Selectors in the order in which they choose the index.
+    /// Returns the selectors in order of precedence.
     pub fn selectors(&self) -> [Option<By>; 3] {
         [
             self.names.by(By::Name),
@@ -122,7 +125,7 @@ impl<'a> NameFilters<'a> {
         ]
     }
 
-    /// The union of the three, or all objects if none is set; the index ignores the case of names.
+    /// Returns a selector for the union of the filters, or for all objects if none is set.
     pub fn union(&self) -> By {
         any_of(self.selectors().into_iter().flatten()).unwrap_or(By::All)
     }

@@ -1,5 +1,4 @@
-//! Join tokens beside the two of the cluster: drawing, listing and revoking them. What they are and how they
-//! are used is told in [`tokens`].
+//! RPCs for join tokens other than the cluster's two default ones. See [`tokens`].
 
 use std::sync::Arc;
 
@@ -17,15 +16,15 @@ use crate::services::ca::tokens::{self, State};
 use crate::services::records;
 use crate::storage::{By, Tx};
 
-/// Longest life of a token.
+/// Maximum lifetime of a token.
 const LIFETIME_SECONDS_MAX: u64 = 365 * 86_400;
-/// How long a token that has ended is still listed.
-const KEPT_SECONDS: i64 = 7 * 86_400;
-/// Tokens of a cluster, ended ones too.
+/// Time for which an unusable token remains listed.
+const RETENTION_SECONDS: i64 = 7 * 86_400;
+/// Maximum number of tokens per cluster, including unusable ones.
 const TOKENS_MAX: usize = 1000;
-/// Old tokens that go when a new one is made: few enough for one transaction.
-const REMOVED_MAX: usize = 50;
-/// Labels that a token may give its nodes, and their bytes together.
+/// Maximum number of old tokens to delete when a token is created, to bound the transaction.
+const PURGED_MAX: usize = 50;
+/// Maximum number and total size of the labels that a token applies to nodes.
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 4096;
 
@@ -35,17 +34,16 @@ impl JoinTokens for ControlService {
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
-        let wish = request.into_inner();
-        check(&wish)?;
-        let (store, now) = (self.store.clone(), self.security.clock().unix_secs());
+        let request = request.into_inner();
+        validate(&request)?;
+        let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
-        let create = move |tx: &mut Tx| create(tx, &cluster_id, wish, now);
-        let answer = self.write(async move { store.update(create).await }).await;
-        let answer = answer?;
-        if let Some(token) = &answer.token {
-            tracing::info!(token = token.id, role = token.role, "a join token was made");
+        let create = move |tx: &mut Tx| create(tx, &cluster_id, request, now);
+        let response = self.update(create).await?;
+        if let Some(token) = &response.token {
+            tracing::info!(token = token.id, role = token.role, "created join token");
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn list_join_tokens(
@@ -59,7 +57,8 @@ impl JoinTokens for ControlService {
             let root = tokens::root_of(&cluster);
             let all = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
             let stored = all.iter().filter_map(|resource| tokens::read(resource));
-            let mut tokens: Vec<JoinToken> = stored.map(|one| shown(&one, root, now)).collect();
+            let mut tokens: Vec<JoinToken> =
+                stored.map(|token| describe(&token, root, now)).collect();
             tokens.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
             Ok(ListJoinTokensResponse { tokens })
         });
@@ -75,13 +74,11 @@ impl JoinTokens for ControlService {
             Ok(token) => id_of(&token.secret_digest()),
             Err(_) => given,
         };
-        let (store, now) = (self.store.clone(), self.security.clock().unix_secs());
+        let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
         let revoke = move |tx: &mut Tx| revoke(tx, &cluster_id, &id, now);
-        let token = self
-            .write(async move { store.update(revoke).await })
-            .await?;
-        tracing::info!(token = token.id, "a join token was revoked");
+        let token = self.update(revoke).await?;
+        tracing::info!(token = token.id, "revoked join token");
         Ok(Response::new(RevokeJoinTokenResponse {
             token: Some(token),
         }))
@@ -89,33 +86,34 @@ impl JoinTokens for ControlService {
 }
 
 impl ControlService {
-    /// The gRPC service for join tokens.
+    /// Returns the `JoinTokens` gRPC service.
     pub fn join_tokens_server(&self) -> JoinTokensServer<ControlService> {
         JoinTokensServer::new(self.clone())
     }
 }
 
-fn check(wish: &CreateJoinTokenRequest) -> ControlResult<()> {
-    if !matches!(wish.role.as_str(), "worker" | "manager") {
+fn validate(request: &CreateJoinTokenRequest) -> ControlResult<()> {
+    if !matches!(request.role.as_str(), "worker" | "manager") {
         return Err(ControlError::invalid(format!(
             "role: {:?} is neither worker nor manager",
-            wish.role
+            request.role
         )));
     }
-    if !(1..=LIFETIME_SECONDS_MAX).contains(&wish.lifetime_seconds) {
+    if !(1..=LIFETIME_SECONDS_MAX).contains(&request.lifetime_seconds) {
         return Err(ControlError::invalid(
-            "lifetime: a join token lives between one second and 365 days",
+            "lifetime: must be between one second and 365 days",
         ));
     }
-    let labels = wish.labels.iter();
+    let labels = request.labels.iter();
     let bytes: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
-    if wish.labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX {
+    if request.labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX {
         return Err(ControlError::invalid(format!(
-            "labels: at most {LABELS_MAX} with {LABEL_BYTES_MAX} bytes together can be given"
+            "labels: at most {LABELS_MAX} labels and {LABEL_BYTES_MAX} bytes in total are \
+             allowed"
         )));
     }
-    if wish.labels.contains_key("") {
-        return Err(ControlError::invalid("labels: one has no name"));
+    if request.labels.contains_key("") {
+        return Err(ControlError::invalid("labels: key must not be empty"));
     }
     Ok(())
 }
@@ -123,71 +121,72 @@ fn check(wish: &CreateJoinTokenRequest) -> ControlResult<()> {
 fn create(
     tx: &mut Tx,
     cluster_id: &str,
-    wish: CreateJoinTokenRequest,
+    request: CreateJoinTokenRequest,
     now: i64,
 ) -> ControlResult<CreateJoinTokenResponse> {
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
-    let failed = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
+    let internal = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
     let trusted = load_root_ca(&cluster)?;
     let text =
-        TokenText::generate(trusted.digest(), cluster.fips).map_err(|error| failed(&error))?;
+        TokenText::generate(trusted.digest(), cluster.fips).map_err(|error| internal(&error))?;
     let secret = text.secret_digest();
-    let lifetime = i64::try_from(wish.lifetime_seconds).map_err(|error| failed(&error))?;
+    let lifetime = i64::try_from(request.lifetime_seconds).map_err(|error| internal(&error))?;
     let stored = StoredJoinToken {
         token: Some(JoinToken {
             id: id_of(&secret),
-            role: wish.role,
+            role: request.role,
             created_unix_seconds: now,
             expires_unix_seconds: now.saturating_add(lifetime),
-            uses_max: wish.uses_max,
-            labels: wish.labels,
+            uses_max: request.uses_max,
+            labels: request.labels,
             ..Default::default()
         }),
         secret_sha256: secret.to_vec(),
         root: tokens::root_of(&cluster).to_owned(),
     };
-    make_room(tx, &stored.root, now)?;
+    purge_unusable(tx, &stored.root, now)?;
     records::ensure_kind::<StoredJoinToken>(tx)?;
     tx.create(tokens::resource(&stored))?;
     Ok(CreateJoinTokenResponse {
-        token: Some(shown(&stored, &stored.root, now)),
+        token: Some(describe(&stored, &stored.root, now)),
         text: text.as_str().to_owned(),
     })
 }
 
-/// Removes tokens that ended long ago, and younger ones if there are too many.
-fn make_room(tx: &mut Tx, root: &str, now: i64) -> ControlResult<()> {
+/// Deletes unusable tokens that are past their retention, and newer ones if the limit is reached.
+fn purge_unusable(tx: &mut Tx, root: &str, now: i64) -> ControlResult<()> {
     let all = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
-    let mut ended: Vec<(i64, &Arc<Resource>)> = Vec::new();
+    let mut unusable: Vec<(i64, &Arc<Resource>)> = Vec::new();
     for resource in &all {
         match tokens::read(resource) {
             Some(stored) if State::of(&stored, root, now) != State::Usable => {
-                ended.push((ended_at(&stored), resource));
+                unusable.push((unusable_since(&stored), resource));
             }
             Some(_) => {}
-            // Whatever it is, it lets nobody in.
-            None => ended.push((0, resource)),
+            // An unreadable record cannot admit a node.
+            None => unusable.push((0, resource)),
         }
     }
-    ended.sort_by_key(|(at, _)| *at);
-    let mut left = all.len();
-    for (at, resource) in ended.into_iter().take(REMOVED_MAX) {
-        if left < TOKENS_MAX && now.saturating_sub(at) < KEPT_SECONDS {
+    unusable.sort_by_key(|(at, _)| *at);
+    let mut remaining = all.len();
+    for (at, resource) in unusable.into_iter().take(PURGED_MAX) {
+        if remaining < TOKENS_MAX && now.saturating_sub(at) < RETENTION_SECONDS {
             break;
         }
         tx.delete::<Resource>(&resource.id)?;
-        left -= 1;
+        remaining -= 1;
     }
-    if left >= TOKENS_MAX {
+    if remaining >= TOKENS_MAX {
         return Err(ControlError::ResourceExhausted(format!(
-            "there are {left} join tokens that can be used; revoke some (swarmctl token revoke)"
+            "cannot create join token: {remaining} usable tokens exist; revoke some (swarmctl \
+             token revoke)"
         )));
     }
     Ok(())
 }
 
-/// When a token that is no longer usable ended, at the latest.
-fn ended_at(stored: &StoredJoinToken) -> i64 {
+/// Returns the latest time at which a token may have become unusable.
+fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);
     match (token.revoked_unix_seconds, last_use) {
@@ -209,11 +208,11 @@ fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<Jo
         resource.payload = tokens::payload(&stored);
         tx.update(resource)?;
     }
-    Ok(shown(&stored, tokens::root_of(&cluster), now))
+    Ok(describe(&stored, tokens::root_of(&cluster), now))
 }
 
-/// A token as people see it.
-fn shown(stored: &StoredJoinToken, root: &str, now: i64) -> JoinToken {
+/// Returns the token's public fields with its current state.
+fn describe(stored: &StoredJoinToken, root: &str, now: i64) -> JoinToken {
     let state = State::of(stored, root, now).name().to_owned();
     let token = stored.token.clone().unwrap_or_default();
     JoinToken { state, ..token }

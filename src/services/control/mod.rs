@@ -1,15 +1,15 @@
-//! The Control API: what people and tools ask of a cluster.
+//! The Control API, through which clients read and change cluster objects.
 //!
-//! One file per kind of object. Each call goes through the same layers: pure checks of the request;
-//! one transaction or one view, in which existence, uniqueness and state rules are checked; shaping of
-//! the response (secrets are taken out, what the raft group knows is put in). Bad input changes
-//! nothing and gets an error that names the field; the codes are chosen in [`error`].
+//! Each kind of object has its own module. A handler validates the request, runs one transaction or
+//! view that checks existence, uniqueness and state, and then builds the response, redacting
+//! secrets and adding raft status. Invalid input changes nothing; [`error`] maps errors to status
+//! codes.
 //!
-//! Reads answered by the leader are current, those of a follower may be old; the response metadata
-//! [`METADATA_APPLIED_INDEX`] and [`METADATA_READ`] say which. Writes succeed on the leader only.
-//! A write that has begun runs to its end even if the caller goes away.
+//! Reads are linearizable on the leader and may be stale on a follower, as reported in
+//! [`METADATA_READ`] and [`METADATA_APPLIED_INDEX`]. Writes succeed only on the leader, and run to
+//! completion even if the client disconnects.
 //!
-//! This room never decides who may call: the authorization layer has done that before.
+//! Requests are authorized before they reach this module.
 
 mod attachment;
 mod cluster;
@@ -44,21 +44,21 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use super::members::{METADATA_READ, Member, MembershipView, ReadFrom, check_removal};
 pub use error::{ControlError, ControlResult};
-pub use node::gc::{DOWN_NODE_RETENTION_LABEL, UnfinishedJoins};
+pub use node::gc::{DOWN_NODE_RETENTION_LABEL, NodeGc};
 pub use node::orphans::OrphanSweep;
 pub use service::MAX_REPLICAS_LABEL;
 
-/// Response metadata of reads: index of the log entry that the answer shows.
+/// Response metadata of reads: the log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
-/// Request metadata, with any value: what would be refused for the caller's good is done all the same. Of `UpdateNode`: a
-/// demotion that leaves too few managers; of `UpdateCluster`: a rotation of the root CA that some nodes cannot follow.
+/// Request metadata, with any value, that skips a safety check: the quorum check of a demotion in
+/// `UpdateNode`, or the Engine version check of a root rotation in `UpdateCluster`.
 pub const METADATA_FORCE: &str = "swarm-force";
 
-/// Request metadata of `UpdateCluster`, with any value: a rotation of the root CA that is under way is given up.
-/// The interface has no words for it that do not need the key of the present root, which no caller has.
+/// Request metadata of `UpdateCluster`, with any value, that cancels a root rotation. SwarmKit's
+/// API can express this only with the current root key, which clients do not have.
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
-/// Whether a service of this spec could be created, as far as the spec alone tells.
+/// Validates a service spec without consulting the store.
 pub fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
     validate::service::check(spec)
 }
@@ -66,15 +66,14 @@ pub fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
 /// Limits of the Control API.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlOptions {
-    /// Largest response of a List call, encoded. Larger ones are refused with a hint to filter: a
-    /// response is built in memory as a whole.
+    /// Maximum encoded size of a List response, which is built in memory.
     pub list_bytes_max: usize,
-    /// List calls that run at the same time; others wait for their turn.
+    /// Maximum number of concurrent List requests. Further requests wait.
     pub lists_max: usize,
 }
 
 impl Default for ControlOptions {
-    /// 256 MiB are some 200,000 tasks of usual size.
+    /// Allows lists of about 200,000 typical tasks.
     fn default() -> Self {
         ControlOptions {
             list_bytes_max: 256 * 1_048_576,
@@ -87,7 +86,7 @@ impl Default for ControlOptions {
 #[derive(Clone)]
 pub struct ControlService {
     store: Store,
-    /// Shown to certificate authorities outside of the cluster.
+    /// This manager's credentials, which also authenticate it to external CAs.
     security: Arc<SecurityConfig>,
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
@@ -119,28 +118,28 @@ impl ControlService {
         ControlService { allocator, ..self }
     }
 
-    /// The gRPC service. Responses may be as large as they are; requests have tonic's limit, 4 MiB.
+    /// Returns the gRPC service. Requests have tonic's 4 MiB limit; responses have none.
     pub fn into_server(self) -> ControlServer<ControlService> {
         ControlServer::new(self).max_encoding_message_size(usize::MAX)
     }
 
-    /// Answers from one view. For a few look-ups; a list belongs into [`ControlService::list`].
+    /// Serves a point read. Use [`ControlService::list`] for scans.
     async fn read<R>(
         &self,
         f: impl FnOnce(&ReadTx) -> ControlResult<R>,
     ) -> ControlResult<Response<R>> {
         let from = self.members.read_authority().await?;
-        let (applied, answer) = self.store.view(|tx| (tx.applied(), f(tx)));
-        Ok(stamped(answer?, applied, from))
+        let (applied, result) = self.store.view(|tx| (tx.applied(), f(tx)));
+        Ok(with_read_metadata(result?, applied, from))
     }
 
-    /// Answers from one view on a thread that may block, with a bound on how many do so at a time.
+    /// Serves a read on the blocking pool, with bounded concurrency.
     async fn list<R: Send + 'static>(
         &self,
         f: impl FnOnce(&ReadTx) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<Response<R>> {
-        let stopping = |_| ControlError::Internal("the list was interrupted".into());
-        // First the quorum, then the turn: a slow network is not to hold up lists that need no memory yet.
+        let interrupted = |_| ControlError::Internal("the list was interrupted".into());
+        // Confirm leadership first, so that no permit is held while waiting for the network.
         let from = self.members.read_authority().await?;
         let permit = self.lists.clone().acquire_owned().await;
         let permit =
@@ -150,14 +149,15 @@ impl ControlService {
             let _permit = permit;
             store.view(|tx| (tx.applied(), f(tx)))
         });
-        let (applied, answer) = task.await.map_err(stopping)?;
-        Ok(stamped(answer?, applied, from))
+        let (applied, result) = task.await.map_err(interrupted)?;
+        Ok(with_read_metadata(result?, applied, from))
     }
 
-    /// Runs a write to its end, even if the caller stops waiting for it.
+    /// Runs a write to completion, even if the caller is cancelled.
     ///
-    /// A refusal tells what is stored, as a read does: it is given only by a manager that still led when
-    /// it was decided. Another one says that nothing was done, so that the leader is asked.
+    /// An error that depends on the stored state is a read, so it is returned only after leadership
+    /// is confirmed. Otherwise the error becomes `NotLeader`, and the request can be retried on the
+    /// leader.
     async fn write<R: Send + 'static>(
         &self,
         write: impl Future<Output = ControlResult<R>> + Send + 'static,
@@ -166,13 +166,11 @@ impl ControlService {
         let interrupted =
             |_| ControlError::Internal("the write was interrupted; its outcome is unknown".into());
         match task.await.map_err(interrupted)? {
-            Err(refusal) if refusal.rests_on_state() => {
-                match self.members.read_authority().await? {
-                    ReadFrom::Leader => Err(refusal),
-                    ReadFrom::Local => Err(ProposeError::NotLeader.into()),
-                }
-            }
-            answer => answer,
+            Err(error) if error.depends_on_state() => match self.members.read_authority().await? {
+                ReadFrom::Leader => Err(error),
+                ReadFrom::Local => Err(ProposeError::NotLeader.into()),
+            },
+            result => result,
         }
     }
 
@@ -185,7 +183,7 @@ impl ControlService {
         self.write(async move { store.update(f).await }).await
     }
 
-    /// A collector for the objects of one List response.
+    /// Returns a collector for one List response.
     fn collector<T>(&self) -> Collector<T> {
         Collector {
             objects: Vec::new(),
@@ -195,15 +193,15 @@ impl ControlService {
     }
 }
 
-fn stamped<R>(answer: R, applied: u64, from: ReadFrom) -> Response<R> {
-    let mut response = Response::new(answer);
+fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R> {
+    let mut response = Response::new(message);
     let metadata = response.metadata_mut();
     metadata.insert(METADATA_APPLIED_INDEX, applied.into());
     metadata.insert(METADATA_READ, MetadataValue::from_static(from.as_str()));
     response
 }
 
-/// Collects the objects of a List response and stops when it gets too large.
+/// The objects of a List response, with a size limit.
 struct Collector<T> {
     objects: Vec<T>,
     bytes: usize,
@@ -215,7 +213,7 @@ impl<T: prost::Message> Collector<T> {
         self.bytes += object.encoded_len();
         if self.bytes > self.bytes_max {
             return Err(ControlError::ResourceExhausted(format!(
-                "the list is larger than {} bytes; use a filter to ask for fewer objects",
+                "the list is larger than {} bytes; use a filter to request fewer objects",
                 self.bytes_max
             )));
         }
@@ -224,7 +222,7 @@ impl<T: prost::Message> Collector<T> {
     }
 }
 
-/// A request field that must not be empty.
+/// Rejects an empty request field.
 pub(in crate::services) fn required(id: &str) -> ControlResult<&str> {
     if id.is_empty() {
         return Err(ControlError::Incomplete);
@@ -232,12 +230,12 @@ pub(in crate::services) fn required(id: &str) -> ControlResult<&str> {
     Ok(id)
 }
 
-/// A request part that must be present.
+/// Rejects a missing request field.
 fn present<T>(part: Option<T>) -> ControlResult<T> {
     part.ok_or(ControlError::Incomplete)
 }
 
-/// The object with this ID, or an error that names it.
+/// Returns a copy of an object, or `NotFound`.
 pub(in crate::services) fn fetch<T: StoreObject>(
     tx: &ReadTx,
     kind: &'static str,
@@ -248,19 +246,19 @@ pub(in crate::services) fn fetch<T: StoreObject>(
     Ok(Arc::unwrap_or_clone(object))
 }
 
-/// The object with this ID for a write, or an error that names it.
+/// Returns a copy of an object from a write transaction, or `NotFound`.
 fn fetch_mut<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
     let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
     Ok(Arc::unwrap_or_clone(object))
 }
 
-/// Puts the version that the caller last saw into an object, for the store to compare.
+/// Sets the version that the store compares with the stored one on update.
 fn set_version<T: StoreObject>(object: &mut T, version: Version) {
     object.meta_mut().get_or_insert_default().version = Some(version);
 }
 
-/// Checks that a number is one of the enum's values; `field` names it in the message.
+/// Converts a number to an enum value, or returns an error that names `field`.
 fn known_enum<E: TryFrom<i32>>(field: &str, number: i32) -> ControlResult<E> {
     E::try_from(number)
         .map_err(|_| ControlError::InvalidArgument(format!("{field}: unknown value {number}")))

@@ -1,16 +1,16 @@
-//! The gRPC face of the Control API: every method of the interface and the function that answers it.
+//! Dispatch of the `Control` gRPC methods to their handlers.
 
 use tonic::{Request, Response, Status};
 
 use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
-/// Implements the service: each method calls the function of the same name, those of the second list with the
-/// whole request, metadata included.
+/// Implements each method by calling the handler of the same name. Handlers after `@with_metadata`
+/// receive the request with its metadata.
 macro_rules! control_service {
     (
         $($method:ident($request:ty) -> $response:ty;)+
-        @whole $($whole:ident($whole_request:ty) -> $whole_response:ty;)+
+        @with_metadata $($raw:ident($raw_request:ty) -> $raw_response:ty;)+
     ) => {
         #[tonic::async_trait]
         impl control_server::Control for ControlService {
@@ -18,28 +18,28 @@ macro_rules! control_service {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                let answer: ControlResult<Response<$response>> =
+                let result: ControlResult<Response<$response>> =
                     ControlService::$method(self, request.into_inner()).await;
-                answer.map_err(Status::from)
+                result.map_err(Status::from)
             })+
-            $(async fn $whole(
+            $(async fn $raw(
                 &self,
-                request: Request<$whole_request>,
-            ) -> Result<Response<$whole_response>, Status> {
-                let answer: ControlResult<Response<$whole_response>> =
-                    ControlService::$whole(self, request).await;
-                answer.map_err(Status::from)
+                request: Request<$raw_request>,
+            ) -> Result<Response<$raw_response>, Status> {
+                let result: ControlResult<Response<$raw_response>> =
+                    ControlService::$raw(self, request).await;
+                result.map_err(Status::from)
             })+
         }
     };
 }
 
-/// Methods whose part of the product is not built: they say so, whatever is asked.
+/// Defines handlers that return UNIMPLEMENTED.
 macro_rules! not_available {
-    ($($method:ident($request:ty) -> $response:ty: $what:literal;)+) => {
+    ($($method:ident($request:ty) -> $response:ty: $feature:literal;)+) => {
         impl ControlService {
             $(async fn $method(&self, _request: $request) -> ControlResult<Response<$response>> {
-                Err(ControlError::not_available($what))
+                Err(ControlError::not_available($feature))
             })+
         }
     };
@@ -84,7 +84,7 @@ control_service! {
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse;
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
-    @whole
+    @with_metadata
     get_node(GetNodeRequest) -> GetNodeResponse;
     list_nodes(ListNodesRequest) -> ListNodesResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;

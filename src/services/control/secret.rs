@@ -1,5 +1,5 @@
-//! Secrets. What a secret holds goes in and is never given out again by this API; tasks get it through
-//! their assignments.
+//! Secret RPCs. This API never returns secret data; only the dispatcher delivers it, to nodes whose
+//! tasks need it.
 
 use std::sync::Arc;
 
@@ -124,24 +124,22 @@ impl ControlService {
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
         required(&request.secret_id)?;
-        let store = self.store.clone();
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.secret_id.as_str();
             let secret = fetch_mut::<Secret>(tx, "secret", id)?;
             let name = name_of(secret.spec.as_ref());
             let services = super::service::users(tx, By::ReferencedSecret, id)?;
-            refuse_in_use("secret", name, &services)?;
-            refuse_used_by_volume(tx, id, name)?;
+            reject_in_use("secret", name, &services)?;
+            reject_used_by_volume(tx, id, name)?;
             Ok(tx.delete::<Secret>(id)?)
         };
-        self.write(async move { store.update(remove).await })
-            .await?;
+        self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
     }
 }
 
-/// Fails if services use a secret or config, and names them.
-pub(super) fn refuse_in_use(
+/// Fails with the names of `services` if there are any.
+pub(super) fn reject_in_use(
     kind: &str,
     name: &str,
     services: &[Arc<Service>],
@@ -162,7 +160,7 @@ pub(super) fn refuse_in_use(
     )))
 }
 
-fn refuse_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
+fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
     for volume in tx.find::<Volume>(By::All)? {
         if let Some(spec) = &volume.spec
             && spec.secrets.iter().any(|secret| secret.secret == id)
@@ -198,7 +196,7 @@ fn name_of(spec: Option<&SecretSpec>) -> &str {
         .map_or("", |annotations| &annotations.name)
 }
 
-/// A copy of a secret without what it holds.
+/// Returns a copy without the data.
 fn redacted(secret: &Secret) -> Secret {
     let spec = secret.spec.as_ref().map(|spec| SecretSpec {
         annotations: spec.annotations.clone(),
@@ -219,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn specs() {
+    fn data_or_driver_is_required() {
         let spec = |bytes: usize, driver: Option<&str>| SecretSpec {
             annotations: Some(Annotations {
                 name: "name".into(),

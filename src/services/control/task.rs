@@ -1,4 +1,4 @@
-//! Tasks: reading and deleting. They are made by orchestrators only.
+//! Task RPCs. Clients can read and delete tasks but not create them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl ControlService {
         self.list(move |tx| {
             let filter = TaskFilter::new(&filters)?;
             let mut services = HashMap::new();
-            // One at a time: most tasks of a large table do not match.
+            // Stream the tasks, since most of a large table may not match.
             let mut outcome = Ok(());
             let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
                 (By::All | By::DesiredState(_), Some(stack)) if !stack.is_empty() => {
@@ -50,13 +50,10 @@ impl ControlService {
             };
             tx.each::<Task>(by, |task| {
                 if outcome.is_ok() && filter.matches(task) {
-                    outcome =
-                        is_desired(tx, &filters, &mut services, task).and_then(
-                            |wanted| match wanted {
-                                true => found.push((**task).clone()),
-                                false => Ok(()),
-                            },
-                        );
+                    outcome = match matches_up_to_date(tx, &filters, &mut services, task) {
+                        Ok(true) => found.push(Task::clone(task)),
+                        result => result.map(drop),
+                    };
                 }
             })?;
             outcome?;
@@ -88,7 +85,7 @@ impl ControlService {
                     target: "audit",
                     task = id,
                     service,
-                    "task of a living service removed by request; the service will replace it"
+                    "removed task of a live service on request"
                 );
             }
             Ok(())
@@ -98,7 +95,7 @@ impl ControlService {
     }
 }
 
-/// The runtime of a task or service as filters name it; `None` if it has none.
+/// Returns the runtime's name as used in filters.
 pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
     Some(match spec?.runtime.as_ref()? {
         task_spec::Runtime::Container(_) => "container".to_owned(),
@@ -166,25 +163,25 @@ impl<'a> TaskFilter<'a> {
 
     fn matches(&self, task: &Task) -> bool {
         let labels = task.service_annotations.as_ref().map(|a| &a.labels);
-        let wants_name = !(self.names.names.is_empty() && self.names.name_prefixes.is_empty());
-        let name = if wants_name {
+        let filters_by_name = !(self.names.names.is_empty() && self.names.name_prefixes.is_empty());
+        let name = if filters_by_name {
             task_name(task)
         } else {
             String::new()
         };
         let runtime_matches = self.runtimes.is_empty()
-            || runtime_name(task.spec.as_ref()).is_some_and(|name| self.runtimes.contain(&name));
+            || runtime_name(task.spec.as_ref()).is_some_and(|name| self.runtimes.matches(&name));
         self.names.all_match(&task.id, &name)
-            && self.services.contain(&task.service_id)
+            && self.services.matches(&task.service_id)
             && runtime_matches
-            && self.nodes.contain(&task.node_id)
+            && self.nodes.matches(&task.node_id)
             && enum_matches(&self.filters.desired_states, task.desired_state)
             && labels_match(&self.filters.labels, labels)
     }
 }
 
-/// Whether a task passes the one filter that needs other objects.
-fn is_desired(
+/// Applies the `up_to_date` filter, the only one that reads other objects.
+fn matches_up_to_date(
     tx: &ReadTx,
     filters: &list_tasks_request::Filters,
     services: &mut HashMap<String, Option<Arc<Service>>>,
@@ -193,14 +190,14 @@ fn is_desired(
     Ok(!filters.up_to_date || is_up_to_date(tx, services, task)?)
 }
 
-/// Whether the task's service exists and would not replace the task. Services are looked up once.
+/// Returns whether the task's service exists and would not replace it. `services` caches lookups.
 fn is_up_to_date(
     tx: &ReadTx,
     services: &mut HashMap<String, Option<Arc<Service>>>,
     task: &Task,
 ) -> ControlResult<bool> {
     let service = match services.get(&task.service_id) {
-        Some(known) => known.clone(),
+        Some(cached) => cached.clone(),
         None => {
             let service = tx.get::<Service>(&task.service_id)?;
             services.insert(task.service_id.clone(), service.clone());

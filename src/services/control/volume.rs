@@ -47,8 +47,8 @@ impl ControlService {
                 let annotations = spec.annotations.unwrap_or_default();
                 let driver = spec.driver.as_ref();
                 let matches = names.all_match(&volume.id, &annotations.name)
-                    && groups.contain(&spec.group)
-                    && driver.is_some_and(|driver| drivers.contain(&driver.name))
+                    && groups.matches(&spec.group)
+                    && driver.is_some_and(|driver| drivers.matches(&driver.name))
                     && labels_match(&filters.labels, Some(&annotations.labels));
                 if !has_filters || matches {
                     found.push(Arc::unwrap_or_clone(volume))?;

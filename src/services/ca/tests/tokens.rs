@@ -26,7 +26,7 @@ impl MembershipView for Leading {
         Box::pin(async { Ok(ReadFrom::Leader) })
     }
 
-    fn insist_on_removal(&self, _raft_id: u64, _insist: bool) {}
+    fn set_force_removal(&self, _raft_id: u64, _force: bool) {}
 }
 
 struct Fixture {
@@ -286,7 +286,7 @@ async fn invalid_token_requests_are_rejected() {
                 labels: label("", String::new()),
                 ..token_request()
             },
-            "one has no name",
+            "key must not be empty",
         ),
         (
             CreateJoinTokenRequest {

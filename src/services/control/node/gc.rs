@@ -1,12 +1,13 @@
-//! Records of nodes whose joining was never finished, and of workers that are gone.
+//! Garbage collection of nodes that never finished joining, and of workers that stay down.
 //!
-//! A node exists from the moment that it is given a certificate. One that is interrupted before it registers asks for
-//! another certificate the next time and becomes another node; what it left would stay in every list for ever. So the
-//! leader removes records of nodes that have not registered within [`REGISTER_WITHIN`], as an operator would: their
-//! certificates are good for nothing afterwards. Members of the raft group stay, whatever their agents do.
+//! A node object is created when its certificate is requested. A node that is interrupted before it
+//! registers gets a new ID on its next attempt and leaves the old object behind. The leader
+//! therefore removes nodes that have not registered within [`REGISTRATION_TIMEOUT`] and revokes their
+//! certificates. Raft members are never removed.
 //!
-//! A machine that leaves and joins again is a new node each time. Where the cluster asks for it ([`DOWN_NODE_RETENTION_LABEL`]), the
-//! records of workers go that have been down for long and have no tasks; otherwise they are left to `node prune`.
+//! A machine that leaves and rejoins also gets a new ID. If the cluster sets
+//! [`DOWN_NODE_RETENTION_LABEL`], workers without tasks are removed after being down for that long.
+//! Otherwise they remain until `swarmctl node prune`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +28,19 @@ use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::{self, MembershipView};
 use crate::storage::{By, Store, Tx};
 
-/// A node registers within seconds; a machine that is being installed may take long for its first start.
-const REGISTER_WITHIN: Duration = Duration::from_secs(3600);
-/// Label of the cluster that says how long a worker without tasks is down until its record is removed, such as `720h`.
-/// Without it that is left to people.
+/// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Cluster label: the time after which a down worker without tasks is removed, such as `720h`. By
+/// default workers are never removed.
 pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
-/// Time between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The leader service.
-pub struct UnfinishedJoins(pub Arc<dyn MembershipView>);
+/// The leader service that removes stale nodes.
+pub struct NodeGc(pub Arc<dyn MembershipView>);
 
-impl LeaderService for UnfinishedJoins {
+impl LeaderService for NodeGc {
     fn name(&self) -> &'static str {
-        "unfinished-joins"
+        "node-gc"
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
@@ -49,9 +49,9 @@ impl LeaderService for UnfinishedJoins {
             ready.loaded();
             let work = async {
                 loop {
-                    tokio::time::sleep(LOOK_EVERY).await;
+                    tokio::time::sleep(SWEEP_INTERVAL).await;
                     if let Err(error) = sweep(&term.store, &*members, time::now()).await {
-                        tracing::warn!(%error, "records of nodes that are gone stay for now");
+                        tracing::warn!(%error, "node garbage collection failed");
                     }
                 }
             };
@@ -61,7 +61,7 @@ impl LeaderService for UnfinishedJoins {
     }
 }
 
-/// Removes what is left of joins that were begun too long before `now`, and of workers that are gone for too long.
+/// Removes nodes whose registration timeout or down retention has expired at `now`.
 pub(crate) async fn sweep(
     store: &Store,
     group: &dyn MembershipView,
@@ -73,19 +73,22 @@ pub(crate) async fn sweep(
     let found = store
         .view(|tx| -> ControlResult<_> { Ok((tx.find::<Node>(By::All)?, default_cluster(tx)?)) });
     let (mut nodes, cluster) = found?;
-    let down_max = cluster.as_deref().and_then(down_max);
-    let is_over = |node: &Node| {
-        is_unfinished(node, now) || down_max.is_some_and(|limit| is_gone(node, limit, now))
+    let down_retention = cluster.as_deref().and_then(down_retention);
+    let is_stale = |node: &Node| {
+        never_registered(node, now)
+            || down_retention.is_some_and(|limit| is_expired_worker(node, limit, now))
     };
-    nodes.retain(|node| is_over(node) && members::of_node(&members, &node.id).is_none());
+    nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
     for node in nodes {
         let removed = store
             .update(|tx: &mut Tx| -> ControlResult<Option<Orphaned>> {
-                let present = tx.get::<Node>(&node.id)?;
-                if !present.is_some_and(|present| is_over(&present)) || has_work(tx, &node.id)? {
+                let current = tx.get::<Node>(&node.id)?;
+                if !current.is_some_and(|current| is_stale(&current))
+                    || has_runnable_tasks(tx, &node.id)?
+                {
                     return Ok(None);
                 }
-                let removal = Removal::by_the_cluster(now);
+                let removal = Removal::automatic(now);
                 remove(tx, &node.id, false, Some(&members), &removal).map(Some)
             })
             .await?;
@@ -93,23 +96,20 @@ pub(crate) async fn sweep(
             orphans::orphan_all(store, &node.id).await?;
         }
         if removed.is_some() {
-            tracing::info!(
-                node_id = node.id,
-                "removed a node that is gone or never registered"
-            );
+            tracing::info!(node_id = node.id, "removed stale node");
         }
     }
     Ok(())
 }
 
-/// How long workers may be down, if the cluster sets a limit.
-fn down_max(cluster: &Cluster) -> Option<Duration> {
+/// Returns the cluster's retention for down workers, if set.
+fn down_retention(cluster: &Cluster) -> Option<Duration> {
     let annotations = cluster.spec.as_ref()?.annotations.as_ref();
     time::duration_label(annotations, DOWN_NODE_RETENTION_LABEL).filter(|limit| !limit.is_zero())
 }
 
-/// Whether this is a worker that has been down for so long: its record was not changed after it was written as down.
-fn is_gone(node: &Node, limit: Duration, now: Timestamp) -> bool {
+/// Returns whether the node is a worker that is down and was last updated at least `limit` ago.
+fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
     let spec = node.spec.as_ref();
     let is_worker = crate::api::pair::role(node) == NodeRole::Worker as i32
         && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker);
@@ -122,14 +122,14 @@ fn is_gone(node: &Node, limit: Duration, now: Timestamp) -> bool {
     is_worker && is_down && down_for.is_some_and(|seconds| seconds >= limit.as_secs())
 }
 
-/// Whether a node has tasks that ought to run.
-fn has_work(tx: &Tx, node_id: &str) -> ControlResult<bool> {
+/// Returns whether the node has tasks that should be running.
+fn has_runnable_tasks(tx: &Tx, node_id: &str) -> ControlResult<bool> {
     let tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-    let mut wanted = tasks.iter().map(|task| task.desired_state);
-    Ok(wanted.any(|state| state <= TaskState::Running as i32))
+    let mut desired = tasks.iter().map(|task| task.desired_state);
+    Ok(desired.any(|state| state <= TaskState::Running as i32))
 }
 
-fn is_unfinished(node: &Node, now: Timestamp) -> bool {
+fn never_registered(node: &Node, now: Timestamp) -> bool {
     let created = node.meta.as_ref().and_then(|meta| meta.created_at);
     let created = created.map_or(now.seconds, |created| created.seconds);
     let is_accepted = node
@@ -138,5 +138,5 @@ fn is_unfinished(node: &Node, now: Timestamp) -> bool {
         .is_some_and(|spec| spec.membership() == Membership::Accepted);
     node.description.is_none()
         && is_accepted
-        && now.seconds - created > REGISTER_WITHIN.as_secs() as i64
+        && now.seconds - created > REGISTRATION_TIMEOUT.as_secs() as i64
 }

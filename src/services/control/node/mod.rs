@@ -1,7 +1,7 @@
-//! Nodes: reading, changing what is desired of one, removing one.
+//! Node RPCs.
 //!
-//! Nodes come into being by joining, never here. Changing the role only states the wish; the role
-//! manager carries it out. A wish that would cost the group its quorum is refused.
+//! Nodes are created by joining, not through this API. An update only sets the desired role, which
+//! the role manager then applies. A demotion that would lose the quorum is rejected.
 
 pub(super) mod gc;
 pub(super) mod orphans;
@@ -27,10 +27,9 @@ use crate::storage::{By, Tx};
 use orphans::Orphaned;
 use removed::Removal;
 
-/// How long a revoked certificate stays listed after it has expired by itself, in seconds: 7 days, to
-/// be safe from clocks that are wrong.
+/// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
 const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
-/// Revocations that are dropped in one transaction.
+/// Maximum number of revocations to purge per transaction.
 const PURGED_MAX: usize = 50;
 
 impl ControlService {
@@ -43,7 +42,7 @@ impl ControlService {
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
             let mut node = fetch::<Node>(tx, "node", id)?;
-            members::show(&members, &mut node);
+            members::fill_manager_status(&members, &mut node);
             if merged {
                 node = pairs::merge(tx, &members, node)?
                     .ok_or_else(|| ControlError::not_found("node", id))?;
@@ -87,7 +86,7 @@ impl ControlService {
                     Some(node)
                 };
                 if let Some(mut node) = node.filter(|node| matches(&names, &filters, node)) {
-                    members::show(&members, &mut node);
+                    members::fill_manager_status(&members, &mut node);
                     found.push(node)?;
                 }
             }
@@ -102,7 +101,7 @@ impl ControlService {
         &self,
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
-        let insist = request.metadata().contains_key(METADATA_FORCE);
+        let force = request.metadata().contains_key(METADATA_FORCE);
         let merged = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -111,13 +110,13 @@ impl ControlService {
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let store = self.store.clone();
-        // Known to the role manager before it sees the wish.
-        let insisted = (insist && desired_role == NodeRole::Worker)
+        // Set the force flag before the role manager can observe the demotion.
+        let forced = (force && desired_role == NodeRole::Worker)
             .then(|| members::of_node(members.as_deref()?, &request.node_id))
             .flatten()
             .map(|member| member.raft_id);
-        if let Some(raft_id) = insisted {
-            self.members.insist_on_removal(raft_id, true);
+        if let Some(raft_id) = forced {
+            self.members.set_force_removal(raft_id, true);
         }
         let written = self
             .write(async move {
@@ -125,7 +124,7 @@ impl ControlService {
                     let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
                     let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
                         if is_desired_manager(node) && desired_role == NodeRole::Worker {
-                            check_demotion(tx, node, members.as_deref(), insist)?;
+                            check_demotion(tx, node, members.as_deref(), force)?;
                         }
                         if !is_desired_manager(node) && desired_role == NodeRole::Manager {
                             check_promotion(node)?;
@@ -153,8 +152,8 @@ impl ControlService {
                 store.update(update).await
             })
             .await;
-        if let (Some(raft_id), Err(_)) = (insisted, &written) {
-            self.members.insist_on_removal(raft_id, false);
+        if let (Some(raft_id), Err(_)) = (forced, &written) {
+            self.members.set_force_removal(raft_id, false);
         }
         let node = Some(Arc::unwrap_or_clone(written?));
         Ok(Response::new(UpdateNodeResponse { node }))
@@ -193,7 +192,7 @@ impl ControlService {
     }
 }
 
-/// The values of a spec that must be known ones; returns the desired role.
+/// Validates the enum fields of a spec and returns the desired role.
 fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
     known_enum::<node_spec::Membership>("membership", spec.membership)?;
     known_enum::<node_spec::Availability>("availability", spec.availability)?;
@@ -206,9 +205,7 @@ fn is_desired_manager(node: &Node) -> bool {
 }
 
 fn no_raft_access() -> ControlError {
-    ControlError::precondition(
-        "the members of the raft group are not known: this manager is not one of them",
-    )
+    ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
 
 /// Rejects the promotion of an Engine, which would stop working while it tries to join raft.
@@ -227,10 +224,10 @@ fn check_demotion(
     tx: &Tx,
     node: &Node,
     members: Option<&[Member]>,
-    insist: bool,
+    force: bool,
 ) -> ControlResult<()> {
     let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
-    // Others may be managers only until their own demotion is carried out.
+    // Managers with a pending demotion do not count.
     let stays = |other: &Arc<Node>| other.id != node.id && is_desired_manager(other);
     if !managers.iter().any(stays) {
         return Err(ControlError::precondition(
@@ -242,7 +239,7 @@ fn check_demotion(
         // The node never joined raft, so the quorum is unaffected.
         return Ok(());
     };
-    if insist {
+    if force {
         return Ok(());
     }
     members::check_removal(members, member.raft_id).map_err(|shortage| {
@@ -271,7 +268,7 @@ pub(super) fn remove(
             )));
         }
     }
-    // Its demotion may still be waiting for others, and nobody listens to a removed node.
+    // A demoted node may still be a raft member, and its peers reject it once it is removed.
     let members = members.unwrap_or_default();
     if let Some(member) = members::of_node(members, id)
         && let Err(shortage) = members::check_removal(members, member.raft_id)
@@ -288,7 +285,8 @@ pub(super) fn remove(
     }
     pairs::dissolve(tx, &mut node)?;
     let mut cluster = default_cluster(tx)?;
-    // First: this node stays listed for as long as there is a record of it, even if its certificate ended long ago.
+    // Purge first, so that this node's revocation and removal record are both kept even if its
+    // certificate expired long ago.
     purge_expired_revocations(tx, &mut cluster)?;
     if !waits_for_first_certificate(&node) {
         let revoked = BlacklistedCertificate {
@@ -320,16 +318,15 @@ pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
     }
 }
 
-/// Whether a node has never had a certificate. There is none to be refused then, and without the end of one its place
-/// in the list would be kept for ever.
+/// Returns whether the node has never had a certificate. Such a node needs no revocation, and one
+/// without an expiry would never be purged.
 fn waits_for_first_certificate(node: &Node) -> bool {
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
-/// Returns the time by which every certificate of a node has expired, given the expiry of its
-/// current one. An unknown certificate is assumed to have been issued just now.
+/// Returns the expiry of the node's certificate, if it has a readable one.
 fn revocation_expiry(
     tx: &Tx,
     cluster: &Cluster,
@@ -351,8 +348,8 @@ fn revocation_expiry(
     })
 }
 
-/// Drops revocations of certificates that have been expired for long, and what is recorded of their nodes; those
-/// without an expiry get one. What is too much for one transaction goes with the next.
+/// Deletes up to [`PURGED_MAX`] revocations that are past their grace period, with their removal
+/// records. Revocations without an expiry are kept.
 pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
     // Version 0.1 left the expiry unset if the certificate was unknown.
     let unknown = revocation_expiry(tx, cluster, None)?;
@@ -361,14 +358,14 @@ pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
     }
     let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
     let revoked = cluster.blacklisted_certificates.iter();
-    let ended = revoked.filter(|(_, revoked)| {
+    let expired = revoked.filter(|(_, revoked)| {
         let expiry = revoked.expiry.as_ref();
         expiry.is_some_and(|expiry| expiry.seconds <= keep_after)
     });
-    let ended: Vec<String> = ended.map(|(id, _)| id.clone()).take(PURGED_MAX).collect();
-    for id in ended {
+    let expired: Vec<String> = expired.map(|(id, _)| id.clone()).take(PURGED_MAX).collect();
+    for id in expired {
         cluster.blacklisted_certificates.remove(&id);
-        removed::forget(tx, &id)?;
+        removed::delete_record(tx, &id)?;
     }
     Ok(())
 }
@@ -378,9 +375,9 @@ fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node:
     let engine = description.and_then(|description| description.engine.as_ref());
     let spec = node.spec.as_ref();
     let node_labels = spec.and_then(|s| s.annotations.as_ref()).map(|a| &a.labels);
-    let wants_name = !(names.names.is_empty() && names.name_prefixes.is_empty());
+    let filters_by_name = !(names.names.is_empty() && names.name_prefixes.is_empty());
     let hostname = description.map_or("", |description| &description.hostname);
-    (description.is_some() || !wants_name)
+    (description.is_some() || !filters_by_name)
         && names.all_match(&node.id, hostname)
         && labels_match(&filters.labels, engine.map(|engine| &engine.labels))
         && labels_match(&filters.node_labels, node_labels)

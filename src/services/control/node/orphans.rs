@@ -1,9 +1,9 @@
-//! Tasks of nodes that have been removed: nobody will report on them any more, so they are declared
-//! orphaned, which lets orchestrators replace them and the reaper delete them.
+//! Orphaning of the tasks of removed nodes. No agent will report on these tasks again; the ORPHANED
+//! state lets the orchestrators replace them and the reaper delete them.
 //!
-//! A few tasks are orphaned in the transaction that removes the node. Very many would not fit into one
-//! log entry; the node is removed first then, and its tasks follow in batches. If the manager dies in
-//! between, [`OrphanSweep`] finishes the work at the start of the next leadership term.
+//! Tasks are orphaned in the transaction that removes the node if they fit into one log entry, and
+//! in batches afterwards if not. If the leader fails in between, [`OrphanSweep`] completes the work
+//! in the next term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,16 +17,16 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
-/// Most tasks, and most bytes of tasks, that are orphaned together with the removal of their node. The
-/// entry also holds the cluster and the node and may have 1.5 MiB.
-const TOGETHER_TASKS_MAX: usize = 200;
-const TOGETHER_BYTES_MAX: usize = 768 * 1024;
+/// Limits on the tasks that are orphaned in the node's removal transaction. That entry also holds
+/// the cluster and the node, and is limited to 1.5 MiB.
+const INLINE_TASKS_MAX: usize = 200;
+const INLINE_BYTES_MAX: usize = 768 * 1024;
 
-/// What became of the tasks of a removed node.
+/// The result of orphaning tasks in the node's removal transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Orphaned {
     All,
-    /// Nothing has been done yet.
+    /// The tasks do not fit into one entry, and none was changed.
     TooMany,
 }
 
@@ -35,7 +35,7 @@ pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> ControlResult<Orphaned> 
     let mut live = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live.retain(|task| is_live(task));
     let bytes: usize = live.iter().map(|task| task.encoded_len()).sum();
-    if live.len() > TOGETHER_TASKS_MAX || bytes > TOGETHER_BYTES_MAX {
+    if live.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
         return Ok(Orphaned::TooMany);
     }
     for task in live {
@@ -44,7 +44,7 @@ pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> ControlResult<Orphaned> 
     Ok(Orphaned::All)
 }
 
-/// Orphans the live tasks of a node that no longer exists, however many there are.
+/// Orphans any number of live tasks of a removed node.
 pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
     let mut batch = store.batch();
@@ -65,23 +65,23 @@ pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlRe
     Ok(batch.commit().await?)
 }
 
-/// The same right after the removal of the node, which nobody can ask for a second time: what is refused for the
-/// moment, for a full disk say, is tried again for as long as this manager leads. Then the next leader sweeps.
+/// Calls [`orphan_in_batches`] and retries transient errors while this manager leads. The client
+/// cannot retry, because the node is already removed.
 pub(super) async fn orphan_all(store: &Store, node_id: &str) -> ControlResult<()> {
     loop {
         match orphan_in_batches(store, node_id).await {
             Err(ControlError::Store(StoreError::Propose(
                 error @ (ProposeError::Busy | ProposeError::Dropped | ProposeError::DiskFull(_)),
             ))) => {
-                tracing::warn!(node_id, %error, "tasks of a removed node are not orphaned yet; trying again");
-                tokio::time::sleep(RETRY_AFTER).await;
+                tracing::warn!(node_id, %error, "orphaning tasks failed; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             result => return result,
         }
     }
 }
 
-/// A task that may still run, as far as anybody knows.
+/// Returns whether the task has not been reported as terminal.
 fn is_live(task: &Task) -> bool {
     task.status.as_ref().map_or(0, |status| status.state) < TaskState::Complete as i32
 }
@@ -98,12 +98,11 @@ fn orphan(task: &Task) -> Task {
     }
 }
 
-/// Orphans, at the start of a term, the live tasks whose node no longer exists. Nothing waits for it,
-/// and what fails (a full disk, say) is tried again.
+/// A leader service that orphans the live tasks of missing nodes at the start of a term. It runs in
+/// the background and retries on failure.
 pub struct OrphanSweep;
 
-/// Pause after an attempt that failed.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// States of live tasks that may have a node.
 const LIVE_STATES: [TaskState; 7] = [
@@ -134,8 +133,8 @@ impl LeaderService for OrphanSweep {
 
 async fn sweep_until_done(store: Store) {
     while let Err(error) = sweep(&store).await {
-        tracing::warn!(%error, "tasks of removed nodes are not orphaned yet; trying again");
-        tokio::time::sleep(RETRY_AFTER).await;
+        tracing::warn!(%error, "orphan sweep failed; retrying");
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -145,13 +144,13 @@ pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
     let stopped =
         |_| ControlError::Internal("the search for orphaned tasks was interrupted".into());
     for node_id in scan.await.map_err(stopped)?? {
-        tracing::info!(node = %node_id, "orphaning the tasks of a node that no longer exists");
+        tracing::info!(node = %node_id, "orphaning tasks of removed node");
         orphan_in_batches(store, &node_id).await?;
     }
     Ok(())
 }
 
-/// Nodes that live tasks are assigned to and that do not exist.
+/// Returns the IDs of missing nodes that live tasks are assigned to.
 fn missing_nodes(tx: &ReadTx) -> ControlResult<BTreeSet<String>> {
     let mut assigned = BTreeSet::new();
     for state in LIVE_STATES {

@@ -90,7 +90,7 @@ pub(super) fn merge(
     }
     if let Some(id) = pair::swarmd_id(&node) {
         let mut swarmd = fetch::<Node>(tx, "node", id)?;
-        members::show(members, &mut swarmd);
+        members::fill_manager_status(members, &mut swarmd);
         node.role = swarmd.role;
         node.spec
             .get_or_insert_default()

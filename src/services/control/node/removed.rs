@@ -1,8 +1,8 @@
-//! Nodes that were removed, and nodes that are to renew their certificates: the service `swarmmanager.v1.Nodes`.
+//! The `swarmmanager.v1.Nodes` service: removed nodes, certificate renewal and Engine pairing.
 //!
-//! The certificate of a removed node is refused until it has ended. The cluster object lists these nodes in a form that
-//! has room for nothing but that end; who removed a node, when, and what is needed to take it back are a record beside it
-//! ([`StoredRemovedNode`]), which comes and goes with the entry in the list.
+//! A removed node's certificate is revoked until it expires. The cluster's revocation list holds
+//! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time and origin of
+//! the removal and the data needed to restore the node.
 
 use prost::Message as _;
 use prost_types::Timestamp;
@@ -31,10 +31,10 @@ use crate::storage::Tx;
 impl Record for StoredRemovedNode {
     const KIND: &'static str = "swarmmanager.removed-node";
     const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredRemovedNode";
-    const DESCRIPTION: &'static str = "nodes that were removed, by whom, and how they were";
+    const DESCRIPTION: &'static str = "audit and restore data of removed nodes";
 }
 
-/// Who removes a node, and when.
+/// The origin (a node ID) and time of a node's removal.
 pub(crate) struct Removal {
     pub by: String,
     pub unix_seconds: i64,
@@ -48,8 +48,8 @@ impl Removal {
         }
     }
 
-    /// Nobody asked for it.
-    pub fn by_the_cluster(now: Timestamp) -> Removal {
+    /// Returns a removal that no client requested.
+    pub fn automatic(now: Timestamp) -> Removal {
         Removal {
             by: String::new(),
             unix_seconds: now.seconds,
@@ -65,26 +65,26 @@ pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
             name: node_name(node),
             removed_unix_seconds: removal.unix_seconds,
             removed_by: removal.by.clone(),
-            // That of the list in the cluster object counts.
+            // Filled in from the revocation list when the record is read.
             certificate_expires_unix_seconds: 0,
         }),
-        node: as_it_was(node).encode_to_vec(),
+        node: restorable_fields(node).encode_to_vec(),
     };
     records::ensure_kind::<StoredRemovedNode>(tx)?;
-    forget(tx, &node.id)?;
+    delete_record(tx, &node.id)?;
     tx.create(records::resource(&node.id, &stored))?;
     Ok(())
 }
 
-/// Drops the record of a removal, if there is one.
-pub(crate) fn forget(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
+/// Deletes a node's removal record, if any.
+pub(crate) fn delete_record(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
     Ok(records::delete::<StoredRemovedNode>(tx, node_id)?)
 }
 
-/// What a node needs to be itself again.
-fn as_it_was(node: &Node) -> Node {
+/// Returns the fields that are needed to restore a node.
+fn restorable_fields(node: &Node) -> Node {
     let certificate = node.certificate.as_ref();
-    // A request that was under way is not taken up again.
+    // A pending certificate request is not resumed.
     let certificate = certificate.filter(|certificate| !certificate.certificate.is_empty());
     let certificate = certificate.map(|issued| Certificate {
         csr: Vec::new(),
@@ -94,7 +94,10 @@ fn as_it_was(node: &Node) -> Node {
         }),
         ..issued.clone()
     });
-    let hostname = node.description.as_ref().map(|seen| seen.hostname.clone());
+    let hostname = node
+        .description
+        .as_ref()
+        .map(|description| description.hostname.clone());
     Node {
         id: node.id.clone(),
         spec: node.spec.clone(),
@@ -115,11 +118,10 @@ impl Nodes for ControlService {
         request: Request<PairEngineRequest>,
     ) -> Result<Response<PairEngineResponse>, Status> {
         let manager_id = Caller::of(&request)?.node_id;
-        let (request, store) = (request.into_inner(), self.store.clone());
+        let request = request.into_inner();
         required(&request.engine_id)?;
         let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
-        self.write(async move { store.update(create).await })
-            .await?;
+        self.update(create).await?;
         Ok(Response::new(PairEngineResponse {}))
     }
 
@@ -131,13 +133,14 @@ impl Nodes for ControlService {
         required(&id)?;
         let store = self.store.clone();
         self.write(async move {
-            let ask = |tx: &mut Tx| -> ControlResult<()> {
-                match request_renewal(tx, &id)? {
-                    true => Ok(()),
-                    false => Err(ControlError::not_found("node", &id)),
+            let renew = |tx: &mut Tx| -> ControlResult<()> {
+                if request_renewal(tx, &id)? {
+                    Ok(())
+                } else {
+                    Err(ControlError::not_found("node", &id))
                 }
             };
-            store.update(ask).await
+            store.update(renew).await
         })
         .await?;
         Ok(Response::new(RenewNodeCertificateResponse {}))
@@ -154,7 +157,7 @@ impl Nodes for ControlService {
             for (id, revoked) in &cluster.blacklisted_certificates {
                 let resource = tx.get::<Resource>(id)?;
                 let stored = resource.and_then(|resource| records::read(&resource));
-                nodes.push(shown(id, revoked, stored));
+                nodes.push(describe(id, revoked, stored));
             }
             nodes.sort_by(|a, b| order(b).cmp(&order(a)));
             Ok(ListRemovedNodesResponse { nodes })
@@ -168,28 +171,23 @@ impl Nodes for ControlService {
     ) -> Result<Response<RestoreNodeResponse>, Status> {
         let id = request.into_inner().node_id;
         required(&id)?;
-        let (store, clock) = (self.store.clone(), self.security.clock().clone());
+        let clock = self.security.clock().clone();
         let restore = move |tx: &mut Tx| restore(tx, &id, &clock);
-        let node = self
-            .write(async move { store.update(restore).await })
-            .await?;
-        tracing::info!(
-            node_id = node.node_id,
-            "a node that was removed is taken back"
-        );
+        let node = self.update(restore).await?;
+        tracing::info!(node_id = node.node_id, "restored removed node");
         Ok(Response::new(RestoreNodeResponse { node: Some(node) }))
     }
 }
 
 impl ControlService {
-    /// The gRPC service for what the swarm API does not offer for nodes.
+    /// Returns the `Nodes` gRPC service.
     pub fn nodes_server(&self) -> NodesServer<ControlService> {
         NodesServer::new(self.clone())
     }
 }
 
-/// A removed node as people see it.
-fn shown(
+/// Combines a revocation with its removal record.
+fn describe(
     id: &str,
     revoked: &BlacklistedCertificate,
     stored: Option<StoredRemovedNode>,
@@ -206,7 +204,7 @@ fn order(node: &RemovedNode) -> (i64, &str) {
     (node.removed_unix_seconds, &node.node_id)
 }
 
-/// Takes a node off the list and stores it anew.
+/// Lifts a node's revocation and recreates the node.
 fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
     let revoked = cluster.blacklisted_certificates.remove(id);
@@ -221,21 +219,21 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         membership: Membership::Accepted as i32,
         ..Default::default()
     });
-    // Whoever wants a manager promotes it.
+    // A former manager must be promoted again.
     spec.desired_role = NodeRole::Worker as i32;
     node.role = NodeRole::Worker as i32;
     node.status = Some(NodeStatus {
         state: State::Down as i32,
-        message: "taken back; it has not been heard of since".to_owned(),
+        message: "restored; waiting for the node to register".to_owned(),
         ..Default::default()
     });
     tx.update(cluster)?;
-    forget(tx, id)?;
+    delete_record(tx, id)?;
     tx.create(node)?;
-    Ok(shown(id, &revoked, stored))
+    Ok(describe(id, &revoked, stored))
 }
 
-/// Fails if the node could not come back with the certificate that it has.
+/// Fails if the node's certificate is no longer valid.
 fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlResult<()> {
     if certificate_not_after(node).is_none() {
         return Ok(());
@@ -245,7 +243,8 @@ fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlRe
     let verified = load_root_ca(cluster)?.verify(pem, clock.now(), false);
     verified.map(drop).map_err(|error| {
         ControlError::FailedPrecondition(format!(
-            "node {} cannot come back with the certificate that it has ({error}); let it join anew with a token",
+            "cannot restore node {}: its certificate is invalid ({error}); join it again \
+             with a token",
             node.id
         ))
     })

@@ -1,4 +1,4 @@
-//! Services: creating, reading, removing. Changing one is in `service_update`.
+//! Service RPCs.
 
 pub(super) mod ports;
 mod status;
@@ -80,15 +80,13 @@ impl ControlService {
         request: RemoveServiceRequest,
     ) -> ControlResult<Response<RemoveServiceResponse>> {
         required(&request.service_id)?;
-        let store = self.store.clone();
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.service_id.as_str();
             fetch_mut::<Service>(tx, "service", id)?;
             records::forget(tx, id)?;
             Ok(tx.delete::<Service>(id)?)
         };
-        self.write(async move { store.update(remove).await })
-            .await?;
+        self.update(remove).await?;
         self.ports.catch_up();
         Ok(Response::new(RemoveServiceResponse {}))
     }
@@ -128,12 +126,12 @@ fn matching(
         let name = annotations.map_or("", |annotations| &annotations.name);
         names.all_match(&service.id, name)
             && labels_match(&filters.labels, annotations.map(|a| &a.labels))
-            && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.contain(&name)))
+            && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
     });
     Ok(services)
 }
 
-/// The job status of a new job.
+/// Returns the status of a new job.
 fn first_iteration() -> JobStatus {
     JobStatus {
         job_iteration: Some(Version::default()),
@@ -141,7 +139,8 @@ fn first_iteration() -> JobStatus {
     }
 }
 
-/// Enters the ports of an endpoint into the index, which may have to read all services for that.
+/// Adds an endpoint's ports to the index. Runs on the blocking pool, because the index may have to
+/// load all services.
 pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,
@@ -175,7 +174,7 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc
     }
 }
 
-/// Tasks may not be attached to the ingress network by hand.
+/// Rejects explicit attachments to the ingress network.
 pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let attachments = spec.task.iter().flat_map(|task| &task.networks);
     for attachment in attachments.chain(&spec.networks) {
@@ -190,7 +189,7 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     Ok(())
 }
 
-/// Ports in ingress mode need the ingress network.
+/// Rejects ingress ports if there is no ingress network.
 pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     if needs_ingress(spec.endpoint.as_ref()) && !has_ingress(tx)? {
         return Err(ControlError::precondition(
@@ -200,7 +199,7 @@ pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     Ok(())
 }
 
-/// All secrets and configs that a spec refers to must exist under the given names.
+/// Checks that all referenced secrets and configs exist under the given names.
 pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let runtime = spec.task.as_ref().and_then(|task| task.runtime.as_ref());
     let Some(task_spec::Runtime::Container(container)) = runtime else {
@@ -216,7 +215,7 @@ pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()>
             missing.push(reference.secret_name.as_str());
         }
     }
-    refuse_missing("secret", &missing)?;
+    reject_missing("secret", &missing)?;
     for reference in &container.configs {
         let config = tx.get::<Config>(&reference.config_id)?;
         let name = config
@@ -226,10 +225,10 @@ pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()>
             missing.push(reference.config_name.as_str());
         }
     }
-    refuse_missing("config", &missing)
+    reject_missing("config", &missing)
 }
 
-fn refuse_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
+fn reject_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
     if missing.is_empty() {
         return Ok(());
     }

@@ -1,14 +1,13 @@
-//! Published ports that would clash.
+//! Detection of conflicts between published ports.
 //!
-//! A port that a service publishes through the ingress network belongs to the whole cluster; one in
-//! host mode belongs to the nodes that run the service, and only the scheduler can tell whether two of
-//! those meet. So ingress clashes with both, and host with ingress only.
+//! An ingress port is bound on every node, so it conflicts with ports of either mode. Two host-mode
+//! ports conflict only on the same node, which the scheduler prevents.
 //!
-//! Looking through all services at every create would make creating many of them quadratic. The index
-//! here knows who *may* have a port; each transaction looks at those few services itself. The index is
-//! therefore allowed to know too much, but never too little: a service that is being written is entered
-//! before its transaction begins, and what others write arrives as events before anyone is told of it.
-//! Two concurrent creates with the same port thus see each other, whichever comes first.
+//! To avoid scanning all services on every write, an index lists the services that *may* use each
+//! port, and the transaction checks only those. The index allows false positives but no false
+//! negatives: a service is added before its transaction starts, and committed changes are published
+//! before they are acknowledged. Of two concurrent writes, the second therefore always sees the
+//! first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use crate::storage::{By, Change, Interest, Store, StoreError, Subscription, Tabl
 /// A published port: protocol, number, and whether it is an ingress port.
 type Key = (i32, u32, bool);
 
-/// Who may have which port. Cheap to clone.
+/// An index from ports to the services that may use them. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PortIndex {
     store: Store,
@@ -32,7 +31,7 @@ pub(crate) struct PortIndex {
 
 #[derive(Default)]
 struct State {
-    /// Filled at the first use, and again after this reader fell behind.
+    /// Loaded on first use, and reloaded after the subscription lags.
     stored: Option<Stored>,
     /// Ports of services that are being written.
     pending: HashMap<Key, Vec<Arc<str>>>,
@@ -44,7 +43,7 @@ struct Stored {
     events: Subscription,
 }
 
-/// The ports that one service is about to publish; they count as its own while this lives.
+/// A guard that keeps the ports of an in-flight service write in the index.
 pub(crate) struct PortClaim {
     index: PortIndex,
     service_id: Arc<str>,
@@ -59,8 +58,7 @@ impl PortIndex {
         }
     }
 
-    /// Enters the ports of a service that is about to be written. Reads the disk when it is called for
-    /// the first time.
+    /// Adds the ports of a service that is about to be written. May read all services from disk.
     pub fn claim(&self, service_id: &str, ports: &[PortConfig]) -> ControlResult<PortClaim> {
         let mut ports = ports.to_vec();
         ports.retain(|port| port.published_port != 0);
@@ -80,7 +78,8 @@ impl PortIndex {
         })
     }
 
-    /// Takes in what has happened, so that events do not pile up. Never waits: somebody may be reading all services.
+    /// Applies queued events, so that they do not accumulate. Does nothing if the index is locked,
+    /// since loading it can take long.
     pub fn catch_up(&self) {
         let Some(mut state) = self.state.try_lock() else {
             return;
@@ -96,7 +95,7 @@ impl PortIndex {
 }
 
 impl State {
-    /// The ports of stored services, up to date.
+    /// Returns the current ports of stored services.
     fn stored(&mut self, store: &Store) -> Result<&Stored, StoreError> {
         if self
             .stored
@@ -121,33 +120,33 @@ impl Stored {
             events,
         };
         for service in services? {
-            stored.enter(&service);
+            stored.insert(&service);
         }
         Ok(stored)
     }
 
     fn catch_up(&mut self) -> Result<(), crate::storage::RecvError> {
         while let Some(batch) = self.events.try_recv()? {
-            batch.changes.iter().for_each(|change| self.take(change));
+            batch.changes.iter().for_each(|change| self.apply(change));
         }
         Ok(())
     }
 
-    fn take(&mut self, change: &Change) {
+    fn apply(&mut self, change: &Change) {
         if let Some(old) = change.old::<Service>() {
-            self.leave(old);
+            self.remove(old);
         }
         let Some(service) = change.get::<Service>() else {
             return;
         };
         if change.action == crate::storage::Action::Remove {
-            self.leave(service);
+            self.remove(service);
         } else {
-            self.enter(service);
+            self.insert(service);
         }
     }
 
-    fn enter(&mut self, service: &Service) {
+    fn insert(&mut self, service: &Service) {
         let mut owner: Option<Arc<str>> = None;
         for key in published(service).map(key) {
             let owner = owner.get_or_insert_with(|| service.id.as_str().into());
@@ -155,7 +154,7 @@ impl Stored {
         }
     }
 
-    fn leave(&mut self, service: &Service) {
+    fn remove(&mut self, service: &Service) {
         for key in published(service).map(key) {
             if let Some(owners) = self.owners.get_mut(&key) {
                 owners.remove(service.id.as_str());
@@ -168,38 +167,38 @@ impl Stored {
 }
 
 impl PortClaim {
-    /// Fails if another service has one of the ports, as far as this transaction can see.
+    /// Fails if another service in this transaction's view uses one of the ports.
     pub fn check(&self, tx: &Tx) -> ControlResult<()> {
-        for rival in self.rivals()? {
-            let Some(rival) = tx.get::<Service>(&rival)? else {
+        for candidate in self.candidates()? {
+            let Some(candidate) = tx.get::<Service>(&candidate)? else {
                 continue;
             };
             for port in &self.ports {
-                if let Some(taken) = published(&rival).find(|other| clash(port, other)) {
-                    return Err(in_use(taken, &rival));
+                if let Some(taken) = published(&candidate).find(|other| conflicts(port, other)) {
+                    return Err(in_use(taken, &candidate));
                 }
             }
         }
         Ok(())
     }
 
-    /// Services that may have one of the ports. Whoever wrote before this transaction is among them: it
-    /// has entered its ports before, and takes them out only when its event has been published.
-    fn rivals(&self) -> Result<BTreeSet<Arc<str>>, StoreError> {
-        let mut rivals = BTreeSet::new();
+    /// Returns the services that may use one of the ports. This covers every earlier write, because
+    /// a claim is dropped only after its event has been published.
+    fn candidates(&self) -> Result<BTreeSet<Arc<str>>, StoreError> {
+        let mut candidates = BTreeSet::new();
         if self.ports.is_empty() {
-            return Ok(rivals);
+            return Ok(candidates);
         }
         let mut state = self.index.state.lock();
-        for key in self.ports.iter().flat_map(rival_keys) {
-            rivals.extend(state.pending.get(&key).into_iter().flatten().cloned());
+        for key in self.ports.iter().flat_map(conflicting_keys) {
+            candidates.extend(state.pending.get(&key).into_iter().flatten().cloned());
         }
         let stored = state.stored(&self.index.store)?;
-        for key in self.ports.iter().flat_map(rival_keys) {
-            rivals.extend(stored.owners.get(&key).into_iter().flatten().cloned());
+        for key in self.ports.iter().flat_map(conflicting_keys) {
+            candidates.extend(stored.owners.get(&key).into_iter().flatten().cloned());
         }
-        rivals.remove(&self.service_id);
-        Ok(rivals)
+        candidates.remove(&self.service_id);
+        Ok(candidates)
     }
 }
 
@@ -212,8 +211,8 @@ impl Drop for PortClaim {
         for port in &self.ports {
             let key = key(port);
             if let Some(owners) = state.pending.get_mut(&key) {
-                if let Some(at) = owners.iter().position(|owner| *owner == self.service_id) {
-                    owners.swap_remove(at);
+                if let Some(index) = owners.iter().position(|owner| *owner == self.service_id) {
+                    owners.swap_remove(index);
                 }
                 if owners.is_empty() {
                     state.pending.remove(&key);
@@ -227,26 +226,26 @@ fn key(port: &PortConfig) -> Key {
     (port.protocol, port.published_port, is_ingress_port(port))
 }
 
-/// Keys of the ports that clash with this one.
-fn rival_keys(port: &PortConfig) -> impl Iterator<Item = Key> + use<> {
+/// Returns the keys of the ports that conflict with `port`.
+fn conflicting_keys(port: &PortConfig) -> impl Iterator<Item = Key> + use<> {
     let (protocol, number, is_ingress) = key(port);
     let host = is_ingress.then_some((protocol, number, false));
     [(protocol, number, true)].into_iter().chain(host)
 }
 
-fn clash(one: &PortConfig, other: &PortConfig) -> bool {
-    rival_keys(one).any(|rival| rival == key(other))
+fn conflicts(port: &PortConfig, other: &PortConfig) -> bool {
+    conflicting_keys(port).any(|candidate| candidate == key(other))
 }
 
-/// The published ports of a service: those of its spec and those allocated to it.
+/// Returns the requested and allocated ports of a service.
 fn published(service: &Service) -> impl Iterator<Item = &PortConfig> {
-    let wanted = service
+    let requested = service
         .spec
         .iter()
         .flat_map(|spec| &spec.endpoint)
         .flat_map(|e| &e.ports);
     let allocated = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    wanted
+    requested
         .chain(allocated)
         .filter(|port| port.published_port != 0)
 }
@@ -277,9 +276,9 @@ mod tests {
     use super::*;
     use crate::storage::testutil::TestStore;
 
-    // The first look at ports reads every service, and calls without ports are made on threads that must not block.
+    // Requests without ports run on async threads, so they must not wait for the index to load.
     #[test]
-    fn a_service_without_ports_waits_for_nobody() {
+    fn claim_without_ports_does_not_block() {
         let store = TestStore::new();
         let index = PortIndex::new(store.store());
         let reading = index.state.lock();

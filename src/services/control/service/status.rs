@@ -1,4 +1,4 @@
-//! How many tasks of a service there should be, run, and are done.
+//! Desired, running and completed task counts per service.
 
 use std::collections::HashMap;
 
@@ -12,21 +12,20 @@ use crate::services::control::error::ControlResult;
 use crate::storage::{By, ReadTx};
 
 impl ControlService {
-    /// One status per requested ID, in the order of the request. Never fails for an ID: a service that
-    /// is gone wants nothing.
+    /// Returns one status per requested ID, in order. An unknown service has zero desired tasks.
     pub(crate) async fn list_service_statuses(
         &self,
         request: ListServiceStatusesRequest,
     ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         self.list(move |tx| {
-            let mut known: HashMap<&str, ServiceStatus> = HashMap::new();
+            let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
-                let status = match known.get(id.as_str()) {
+                let status = match cache.get(id.as_str()) {
                     Some(status) => status.clone(),
                     None => {
                         let status = status_of(tx, id)?;
-                        known.insert(id, status.clone());
+                        cache.insert(id, status.clone());
                         status
                     }
                 };
@@ -38,8 +37,7 @@ impl ControlService {
     }
 }
 
-/// Counts the tasks of a service. Those of a job are looked over without being opened; for others the
-/// store keeps count. Their number hardly matters in either case.
+/// Counts a service's tasks without decoding them, using digests for jobs and counters otherwise.
 fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     let service = tx.get::<Service>(id)?;
     let spec = service.as_ref().and_then(|service| service.spec.as_ref());
@@ -79,8 +77,8 @@ fn count_job(
         }
         status.running_tasks += u64::from(task.state == running);
         status.completed_tasks += u64::from(task.state == complete);
-        let is_desired = task.desired_state == complete && task.state != complete;
-        unfinished += u64::from(task.desired_state == running || is_desired);
+        let is_incomplete = task.desired_state == complete && task.state != complete;
+        unfinished += u64::from(task.desired_state == running || is_incomplete);
     }
     status.desired_tasks = match mode {
         Some(Mode::ReplicatedJob(mode)) => mode.max_concurrent,

@@ -1,6 +1,7 @@
-//! Changing a service, or going back to what it was before.
+//! Service updates and rollbacks.
 //!
-//! Only the object is changed here. The orchestrators see the new spec and replace the tasks.
+//! Only the service object changes here. The orchestrators observe the new spec and replace the
+//! tasks.
 
 use std::mem;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::services::control::{
 };
 use crate::storage::Tx;
 
-/// What a caller wants a service to become.
+/// A validated update request.
 struct Change {
     id: String,
     version: Version,
@@ -66,11 +67,11 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
     }
     check_network_migration(&old, &change.spec)?;
     check_references(tx, &change.spec)?;
-    check_unchangeable(&old, &change.spec)?;
+    check_immutable_fields(&old, &change.spec)?;
     begin_iteration(&mut service);
     if change.rollback {
         roll_back(&mut service)?;
-        // What it used before may have been removed since.
+        // Objects that the previous spec references may have been removed.
         check_references(tx, &service.spec.clone().unwrap_or_default())?;
     } else {
         revise(&mut service, change.spec, change.version);
@@ -82,7 +83,7 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
     Ok(tx.update(service)?)
 }
 
-/// The deprecated list of networks may only be moved into the task spec.
+/// Rejects changes to the deprecated `ServiceSpec.networks`, except a move into the task spec.
 fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
     let task_networks = |spec: &ServiceSpec| {
         spec.task
@@ -99,8 +100,8 @@ fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResul
     Ok(())
 }
 
-/// What no update can change.
-fn check_unchangeable(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
+/// Rejects changes to the mode or the name.
+fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
     let kind = |spec: &ServiceSpec| spec.mode.as_ref().map(mem::discriminant);
     if kind(old) != kind(new) {
         return Err(ControlError::Unimplemented(
@@ -116,7 +117,7 @@ fn check_unchangeable(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()>
     Ok(())
 }
 
-/// Any change of a job means that it is done once more.
+/// Starts a new iteration if the service is a job. Every update reruns a job.
 pub(in crate::services) fn begin_iteration(service: &mut Service) {
     if let Some(job) = &mut service.job_status {
         let iteration = job.job_iteration.unwrap_or_default().index + 1;
@@ -125,14 +126,14 @@ pub(in crate::services) fn begin_iteration(service: &mut Service) {
     }
 }
 
-/// Makes the service something new. Without a status, an update that was paused begins anew.
+/// Replaces the spec and clears the update status, which restarts a paused update.
 pub(in crate::services) fn revise(service: &mut Service, spec: ServiceSpec, version: Version) {
     service.previous_spec = service.spec.replace(spec);
     service.previous_spec_version = service.spec_version.replace(version);
     service.update_status = None;
 }
 
-/// Swaps what the service is with what it was before.
+/// Swaps the current and previous specs.
 pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()> {
     if service.previous_spec.is_none() {
         return Err(ControlError::FailedPrecondition(format!(
@@ -145,7 +146,7 @@ pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()>
         &mut service.spec_version,
         &mut service.previous_spec_version,
     );
-    // A job is just done once more: no task is replaced, and nobody would ever say that this is complete.
+    // A job is rerun without the updater, so a rollback status would never be completed.
     service.update_status = service.job_status.is_none().then(|| UpdateStatus {
         state: UpdateState::RollbackStarted as i32,
         message: "manually requested rollback".into(),

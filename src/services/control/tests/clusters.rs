@@ -1,4 +1,4 @@
-//! The cluster object.
+//! Cluster RPCs.
 
 use std::time::SystemTime;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as GeneratedRootCa;
 
-/// A cluster with everything in it that must not be given out.
+/// Returns a cluster with every secret field set.
 fn cluster() -> Cluster {
     let root = GeneratedRootCa::generate(SystemTime::now()).unwrap();
     let key = EncryptionKey {
@@ -52,22 +52,22 @@ fn cluster() -> Cluster {
     }
 }
 
-pub async fn get(bed: &Bed) -> Cluster {
+pub async fn get(env: &Fixture) -> Cluster {
     let request = Request::new(GetClusterRequest {
         cluster_id: "c1".into(),
     });
-    ok(Control::get_cluster(&bed.control, request).await)
+    ok(Control::get_cluster(&env.control, request).await)
         .cluster
         .unwrap()
 }
 
 /// Reads, changes and writes the spec, as a client would.
 pub async fn update(
-    bed: &Bed,
+    env: &Fixture,
     rotation: KeyRotation,
     change: impl FnOnce(&mut ClusterSpec),
 ) -> Result<Cluster, String> {
-    let cluster = get(bed).await;
+    let cluster = get(env).await;
     let mut spec = cluster.spec.unwrap();
     change(&mut spec);
     let request = UpdateClusterRequest {
@@ -76,11 +76,11 @@ pub async fn update(
         spec: Some(spec),
         rotation: Some(rotation),
     };
-    let result = Control::update_cluster(&bed.control, Request::new(request)).await;
-    let seen = seen(&result);
+    let result = Control::update_cluster(&env.control, Request::new(request)).await;
+    let outcome = status_text(&result);
     result
         .map(|response| response.into_inner().cluster.unwrap())
-        .map_err(|_| seen)
+        .map_err(|_| outcome)
 }
 
 fn assert_redacted(cluster: &Cluster) {
@@ -102,35 +102,35 @@ fn assert_redacted(cluster: &Cluster) {
     assert!(root_ca.ca_key.is_empty() && !root_ca.ca_cert.is_empty());
     let rotation = root_ca.root_rotation.as_ref().unwrap();
     assert!(rotation.ca_key.is_empty() && !rotation.ca_cert.is_empty());
-    assert!(root_ca.join_tokens.is_some(), "tokens are shown");
+    assert!(root_ca.join_tokens.is_some(), "tokens are returned");
     assert!(cluster.unlock_keys.is_empty() && cluster.network_bootstrap_keys.is_empty());
     assert_eq!(cluster.encryption_key_lamport_clock, 0);
 }
 
 #[tokio::test]
-async fn nothing_secret_is_given_out() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
-    assert_redacted(&get(&bed).await);
+async fn responses_are_redacted() {
+    let env = Fixture::new();
+    env.put([cluster()]).await;
+    assert_redacted(&get(&env).await);
     let list = Request::new(ListClustersRequest::default());
-    let clusters = ok(Control::list_clusters(&bed.control, list).await).clusters;
+    let clusters = ok(Control::list_clusters(&env.control, list).await).clusters;
     assert_eq!(clusters.len(), 1);
     assert_redacted(&clusters[0]);
-    assert_redacted(&update(&bed, KeyRotation::default(), |_| {}).await.unwrap());
+    assert_redacted(&update(&env, KeyRotation::default(), |_| {}).await.unwrap());
 }
 
 #[tokio::test]
 async fn network_defaults_are_shown_and_not_stored() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
+    let env = Fixture::new();
+    env.put([cluster()]).await;
     for _ in 0..2 {
-        let shown = get(&bed).await;
-        assert_eq!(shown.default_address_pool, ["10.0.0.0/8"]);
-        assert_eq!((shown.subnet_size, shown.vxlanudp_port), (24, 4789));
-        let stored = bed.get::<Cluster>("c1").unwrap();
+        let returned = get(&env).await;
+        assert_eq!(returned.default_address_pool, ["10.0.0.0/8"]);
+        assert_eq!((returned.subnet_size, returned.vxlanudp_port), (24, 4789));
+        let stored = env.get::<Cluster>("c1").unwrap();
         assert!(stored.default_address_pool.is_empty());
         assert_eq!((stored.subnet_size, stored.vxlanudp_port), (0, 0));
-        update(&bed, KeyRotation::default(), |_| {}).await.unwrap();
+        update(&env, KeyRotation::default(), |_| {}).await.unwrap();
     }
     let own = Cluster {
         id: "c1".into(),
@@ -139,24 +139,24 @@ async fn network_defaults_are_shown_and_not_stored() {
         vxlanudp_port: 5000,
         ..cluster()
     };
-    let bed = Bed::new();
-    bed.put([own]).await;
-    let shown = get(&bed).await;
-    assert_eq!(shown.default_address_pool, ["192.168.0.0/16"]);
-    assert_eq!((shown.subnet_size, shown.vxlanudp_port), (28, 5000));
+    let env = Fixture::new();
+    env.put([own]).await;
+    let returned = get(&env).await;
+    assert_eq!(returned.default_address_pool, ["192.168.0.0/16"]);
+    assert_eq!((returned.subnet_size, returned.vxlanudp_port), (28, 5000));
 }
 
 #[tokio::test]
 async fn list_filters() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
+    let env = Fixture::new();
+    env.put([cluster()]).await;
     let list = async |f: fn(&mut list_clusters_request::Filters)| {
         let mut filters = list_clusters_request::Filters::default();
         f(&mut filters);
         let request = Request::new(ListClustersRequest {
             filters: Some(filters),
         });
-        ok(Control::list_clusters(&bed.control, request).await)
+        ok(Control::list_clusters(&env.control, request).await)
             .clusters
             .len()
     };
@@ -170,10 +170,10 @@ async fn list_filters() {
 }
 
 #[tokio::test]
-async fn bad_updates() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
-    let stored = bed.get::<Cluster>("c1").unwrap();
+async fn invalid_updates_are_rejected() {
+    let env = Fixture::new();
+    env.put([cluster()]).await;
+    let stored = env.get::<Cluster>("c1").unwrap();
     let seconds = |seconds| Some(Duration { seconds, nanos: 0 });
     let expiry = |seconds_: i64| {
         move |spec: &mut ClusterSpec| {
@@ -181,10 +181,10 @@ async fn bad_updates() {
         }
     };
     let none = KeyRotation::default();
-    let refused = |text: &str| Err(text.to_owned());
+    let rejected = |text: &str| Err(text.to_owned());
     assert_eq!(
-        update(&bed, none, expiry(59 * 60)).await,
-        refused("InvalidArgument: minimum certificate expiry time is: 1h0m0s")
+        update(&env, none, expiry(59 * 60)).await,
+        rejected("InvalidArgument: minimum certificate expiry time is: 1h0m0s")
     );
     let heartbeat = |spec: &mut ClusterSpec| {
         spec.dispatcher = Some(DispatcherConfig {
@@ -192,29 +192,29 @@ async fn bad_updates() {
         });
     };
     assert_eq!(
-        update(&bed, none, heartbeat).await,
-        refused("InvalidArgument: heartbeat time period cannot be negative")
+        update(&env, none, heartbeat).await,
+        rejected("InvalidArgument: heartbeat time period cannot be negative")
     );
     let rename = |spec: &mut ClusterSpec| spec.annotations = named("other");
     assert!(
-        update(&bed, none, rename)
+        update(&env, none, rename)
             .await
             .unwrap_err()
             .starts_with("InvalidArgument: ")
     );
     assert_eq!(
-        *bed.get::<Cluster>("c1").unwrap(),
+        *env.get::<Cluster>("c1").unwrap(),
         *stored,
         "nothing has changed"
     );
-    assert!(update(&bed, none, expiry(3_600)).await.is_ok());
+    assert!(update(&env, none, expiry(3_600)).await.is_ok());
 }
 
 #[tokio::test]
 async fn incomplete_and_stale_updates() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
-    let current = version_of(&bed.get::<Cluster>("c1").unwrap().meta);
+    let env = Fixture::new();
+    env.put([cluster()]).await;
+    let current = version_of(&env.get::<Cluster>("c1").unwrap().meta);
     let spec = || {
         let annotations = named("default");
         Some(ClusterSpec {
@@ -237,43 +237,43 @@ async fn incomplete_and_stale_updates() {
             spec,
             rotation: None,
         };
-        let result = Control::update_cluster(&bed.control, Request::new(request)).await;
-        assert_eq!(seen(&result), expected);
+        let result = Control::update_cluster(&env.control, Request::new(request)).await;
+        assert_eq!(status_text(&result), expected);
     }
-    let stored = bed.get::<Cluster>("c1").unwrap();
+    let stored = env.get::<Cluster>("c1").unwrap();
     assert_eq!(stored.spec, spec(), "the whole spec is replaced");
 }
 
 #[tokio::test]
-async fn a_cluster_whose_root_cannot_be_loaded() {
-    let bed = Bed::new();
-    bed.put([Cluster {
+async fn update_fails_without_a_valid_root() {
+    let env = Fixture::new();
+    env.put([Cluster {
         root_ca: None,
         ..cluster()
     }])
     .await;
-    let seen = update(&bed, KeyRotation::default(), |_| {})
+    let outcome = update(&env, KeyRotation::default(), |_| {})
         .await
         .unwrap_err();
     assert!(
-        seen.starts_with("Internal: the cluster's root certificate cannot be loaded"),
-        "{seen}"
+        outcome.starts_with("Internal: cannot load the cluster's root certificate"),
+        "{outcome}"
     );
 }
 
 #[tokio::test]
-async fn join_tokens_are_rotated_one_by_one() {
-    let bed = Bed::new();
-    bed.put([cluster()]).await;
+async fn join_tokens_rotate_independently() {
+    let env = Fixture::new();
+    env.put([cluster()]).await;
     let tokens = |cluster: Cluster| cluster.root_ca.unwrap().join_tokens.unwrap();
     let rotate = async |worker_join_token, manager_join_token| {
-        // The flag for the unlock key means nothing while managers are not locked.
+        // Unlock key rotation has no effect while autolock is off.
         let rotation = KeyRotation {
             worker_join_token,
             manager_join_token,
             manager_unlock_key: true,
         };
-        tokens(update(&bed, rotation, |_| {}).await.unwrap())
+        tokens(update(&env, rotation, |_| {}).await.unwrap())
     };
     let before = rotate(false, false).await;
     assert_eq!(
@@ -289,28 +289,28 @@ async fn join_tokens_are_rotated_one_by_one() {
     let third = rotate(true, true).await;
     assert_ne!(third.worker, second.worker);
     assert_ne!(third.manager, second.manager);
-    let digest = crate::identity::pki::cert::sha256(&get(&bed).await.root_ca.unwrap().ca_cert);
+    let digest = crate::identity::pki::cert::sha256(&get(&env).await.root_ca.unwrap().ca_cert);
     for token in [third.worker, third.manager] {
         let token = JoinToken::parse(&token).unwrap();
         assert_eq!((token.digest, token.fips), (digest, false));
     }
-    assert_eq!(bed.get::<Cluster>("c1").unwrap().unlock_keys, []);
+    assert_eq!(env.get::<Cluster>("c1").unwrap().unlock_keys, []);
 }
 
 #[tokio::test]
-async fn the_unlock_key_follows_the_lock() {
-    let bed = Bed::new();
+async fn unlock_key_exists_only_with_autolock() {
+    let env = Fixture::new();
     let foreign = EncryptionKey {
         subsystem: "other".into(),
         key: vec![9],
         ..Default::default()
     };
-    bed.put([Cluster {
+    env.put([Cluster {
         unlock_keys: vec![foreign.clone()],
         ..cluster()
     }])
     .await;
-    // Whether managers are locked, whether the key is to be replaced, and what becomes of it.
+    // Cases: autolock, rotation requested, new key expected.
     let mut last = None;
     for (lock, manager_unlock_key, is_new) in [
         (false, true, false),
@@ -324,13 +324,13 @@ async fn the_unlock_key_follows_the_lock() {
             manager_unlock_key,
             ..Default::default()
         };
-        let shown = update(&bed, rotation, |spec| {
+        let returned = update(&env, rotation, |spec| {
             spec.encryption_config = Some(EncryptionConfig {
                 auto_lock_managers: lock,
             });
         });
-        assert_redacted(&shown.await.unwrap());
-        let stored = bed.get::<Cluster>("c1").unwrap();
+        assert_redacted(&returned.await.unwrap());
+        let stored = env.get::<Cluster>("c1").unwrap();
         assert!(stored.unlock_keys.contains(&foreign));
         let key = crate::services::keys::autolock::current(&stored);
         assert_eq!(
@@ -345,8 +345,8 @@ async fn the_unlock_key_follows_the_lock() {
 }
 
 #[tokio::test]
-async fn updates_forget_long_expired_certificates() {
-    let bed = Bed::new();
+async fn update_purges_expired_revocations() {
+    let env = Fixture::new();
     let revoked = |days: i64| {
         let seconds = crate::api::time::now().seconds + days * 86_400;
         BlacklistedCertificate {
@@ -355,13 +355,13 @@ async fn updates_forget_long_expired_certificates() {
     };
     let list = [("old", -8), ("recent", -6), ("valid", 6)];
     let blacklisted = list.map(|(id, days)| (id.to_owned(), revoked(days)));
-    bed.put([Cluster {
+    env.put([Cluster {
         blacklisted_certificates: blacklisted.into(),
         ..cluster()
     }])
     .await;
-    let shown = update(&bed, KeyRotation::default(), |_| {}).await.unwrap();
-    let left: Vec<&str> = shown
+    let returned = update(&env, KeyRotation::default(), |_| {}).await.unwrap();
+    let left: Vec<&str> = returned
         .blacklisted_certificates
         .keys()
         .map(String::as_str)

@@ -1,4 +1,4 @@
-//! Filters of all List calls.
+//! Filters of the List RPCs.
 
 use super::*;
 
@@ -20,14 +20,14 @@ fn described(id: &str, hostname: &str, engine: &[(&str, &str)], own: &[(&str, &s
     }
 }
 
-/// IDs of the nodes that a filter finds, joined by blanks.
-async fn nodes(bed: &Bed, f: impl FnOnce(&mut list_nodes_request::Filters)) -> String {
+/// Returns the space-separated IDs of the matching nodes.
+async fn nodes(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Filters)) -> String {
     let mut filters = list_nodes_request::Filters::default();
     f(&mut filters);
     let request = Request::new(ListNodesRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_nodes(&bed.control, request).await).nodes;
+    let found = ok(Control::list_nodes(&env.control, request).await).nodes;
     found
         .iter()
         .map(|node| node.id.as_str())
@@ -37,7 +37,7 @@ async fn nodes(bed: &Bed, f: impl FnOnce(&mut list_nodes_request::Filters)) -> S
 
 #[tokio::test]
 async fn node_filters() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let mut manager = described(
         "b2",
         "Beta",
@@ -60,89 +60,89 @@ async fn node_filters() {
     let mut first = first;
     first.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
     manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
-    bed.put([first, manager, pending, blank]).await;
+    env.put([first, manager, pending, blank]).await;
 
-    assert_eq!(nodes(&bed, |_| {}).await, "a1 b2 c3 d4");
+    assert_eq!(nodes(&env, |_| {}).await, "a1 b2 c3 d4");
     let none = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
-        ok(Control::list_nodes(&bed.control, none).await)
+        ok(Control::list_nodes(&env.control, none).await)
             .nodes
             .len(),
         4
     );
 
-    // Names: found without regard to case, but compared with it.
-    assert_eq!(nodes(&bed, |f| f.names = strings(&["Beta"])).await, "b2");
-    assert_eq!(nodes(&bed, |f| f.names = strings(&["beta"])).await, "");
+    // Name filters are case-sensitive, although the index is not.
+    assert_eq!(nodes(&env, |f| f.names = strings(&["Beta"])).await, "b2");
+    assert_eq!(nodes(&env, |f| f.names = strings(&["beta"])).await, "");
     assert_eq!(
-        nodes(&bed, |f| f.names = strings(&["beta2", "alpha"])).await,
+        nodes(&env, |f| f.names = strings(&["beta2", "alpha"])).await,
         "c3 a1"
     );
     assert_eq!(
-        nodes(&bed, |f| f.name_prefixes = strings(&["b", "B"])).await,
+        nodes(&env, |f| f.name_prefixes = strings(&["b", "B"])).await,
         "b2 c3"
     );
     assert_eq!(
-        nodes(&bed, |f| f.name_prefixes = strings(&[""])).await,
+        nodes(&env, |f| f.name_prefixes = strings(&[""])).await,
         "a1 b2 c3"
     );
     assert_eq!(
-        nodes(&bed, |f| f.id_prefixes = strings(&["a", "d", "x"])).await,
+        nodes(&env, |f| f.id_prefixes = strings(&["a", "d", "x"])).await,
         "a1 d4"
     );
 
-    // Labels of engine and node are different things.
+    // Engine labels and node labels have separate filters.
     assert_eq!(
-        nodes(&bed, |f| f.labels = map(&[("disk", "hdd")])).await,
+        nodes(&env, |f| f.labels = map(&[("disk", "hdd")])).await,
         "a1"
     );
     assert_eq!(
-        nodes(&bed, |f| f.labels = map(&[("disk", "")])).await,
+        nodes(&env, |f| f.labels = map(&[("disk", "")])).await,
         "a1 b2"
     );
-    assert_eq!(nodes(&bed, |f| f.labels = map(&[("zone", "")])).await, "");
+    assert_eq!(nodes(&env, |f| f.labels = map(&[("zone", "")])).await, "");
     assert_eq!(
-        nodes(&bed, |f| f.node_labels = map(&[("disk", "")])).await,
+        nodes(&env, |f| f.node_labels = map(&[("disk", "")])).await,
         "c3"
     );
     assert_eq!(
-        nodes(&bed, |f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")])).await,
+        nodes(&env, |f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")])).await,
         ""
     );
     let both = |f: &mut list_nodes_request::Filters| {
         f.labels = map(&[("disk", "")]);
         f.node_labels = map(&[("zone", "1")]);
     };
-    assert_eq!(nodes(&bed, both).await, "b2");
+    assert_eq!(nodes(&env, both).await, "b2");
 
     // Roles and memberships intersect.
     let (worker, manager) = (NodeRole::Worker as i32, NodeRole::Manager as i32);
-    assert_eq!(nodes(&bed, |f| f.roles = vec![manager]).await, "b2");
+    assert_eq!(nodes(&env, |f| f.roles = vec![manager]).await, "b2");
     assert_eq!(
-        nodes(&bed, |f| f.roles = vec![manager, worker]).await,
+        nodes(&env, |f| f.roles = vec![manager, worker]).await,
         "b2 a1 c3 d4"
     );
-    assert_eq!(nodes(&bed, |f| f.roles = vec![7]).await, "");
+    assert_eq!(nodes(&env, |f| f.roles = vec![7]).await, "");
     let accepted = node_spec::Membership::Accepted as i32;
     assert_eq!(
-        nodes(&bed, |f| f.memberships = vec![accepted]).await,
+        nodes(&env, |f| f.memberships = vec![accepted]).await,
         "a1 b2"
     );
     let accepted_workers = |f: &mut list_nodes_request::Filters| {
         f.roles = vec![worker];
         f.memberships = vec![accepted];
     };
-    assert_eq!(nodes(&bed, accepted_workers).await, "a1");
+    assert_eq!(nodes(&env, accepted_workers).await, "a1");
 }
 
-/// IDs of the tasks that a filter finds, joined by blanks.
-async fn tasks(bed: &Bed, f: impl FnOnce(&mut list_tasks_request::Filters)) -> String {
+/// Returns the space-separated IDs of the matching tasks.
+async fn tasks(env: &Fixture, f: impl FnOnce(&mut list_tasks_request::Filters)) -> String {
     let mut filters = list_tasks_request::Filters::default();
     f(&mut filters);
     let request = Request::new(ListTasksRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_tasks(&bed.control, request).await).tasks;
+    let found = ok(Control::list_tasks(&env.control, request).await).tasks;
     found
         .iter()
         .map(|task| task.id.as_str())
@@ -152,23 +152,23 @@ async fn tasks(bed: &Bed, f: impl FnOnce(&mut list_tasks_request::Filters)) -> S
 
 #[tokio::test]
 async fn stack_filter_includes_tasks_of_removed_services() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let label = |stack: &'static str| [("com.docker.stack.namespace", stack)];
     let mut spec = web("web");
     spec.annotations = labelled("web", &label("live"));
-    let service = bed.create(spec).await;
+    let service = env.create(spec).await;
     let in_stack = |id: &str, service_id: &str, stack| Task {
         service_annotations: labelled("web", &label(stack)),
         ..task(id, service_id, "n1", TaskState::Running)
     };
-    bed.put([
+    env.put([
         in_stack("t1", &service.id, "live"),
         in_stack("t2", "gone", "removed"),
     ])
     .await;
     for (stack, expected) in [("live", "t1"), ("removed", "t2"), ("other", "")] {
         assert_eq!(
-            tasks(&bed, |f| f.labels = map(&label(stack))).await,
+            tasks(&env, |f| f.labels = map(&label(stack))).await,
             expected
         );
     }
@@ -176,8 +176,8 @@ async fn stack_filter_includes_tasks_of_removed_services() {
 
 #[tokio::test]
 async fn task_filters() {
-    let bed = Bed::new();
-    let service = bed.create(web("web")).await;
+    let env = Fixture::new();
+    let service = env.create(web("web")).await;
     let of_web = |id: &str, node: &str, slot| Task {
         slot,
         spec: service.spec.as_ref().unwrap().task.clone(),
@@ -194,7 +194,7 @@ async fn task_filters() {
     let mut outdated = of_web("t3", "n2", 2);
     outdated.spec = Some(generic("Custom"));
     outdated.desired_state = TaskState::Shutdown as i32;
-    bed.put([
+    env.put([
         of_web("t1", "n1", 1),
         of_web("t2", "n2", 0),
         outdated,
@@ -206,48 +206,48 @@ async fn task_filters() {
     .await;
     let id = service.id.as_str();
 
-    assert_eq!(tasks(&bed, |_| {}).await, "t1 t2 t3 u1");
-    assert_eq!(tasks(&bed, |f| f.names = strings(&["own"])).await, "u1");
+    assert_eq!(tasks(&env, |_| {}).await, "t1 t2 t3 u1");
+    assert_eq!(tasks(&env, |f| f.names = strings(&["own"])).await, "u1");
     assert_eq!(
-        tasks(&bed, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
+        tasks(&env, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
         "t1 t2"
     );
-    assert_eq!(tasks(&bed, |f| f.names = strings(&["web.1.t1"])).await, "");
+    assert_eq!(tasks(&env, |f| f.names = strings(&["web.1.t1"])).await, "");
     assert_eq!(
-        tasks(&bed, |f| f.name_prefixes = strings(&["Web."])).await,
+        tasks(&env, |f| f.name_prefixes = strings(&["Web."])).await,
         "t1 t3 t2"
     );
     assert_eq!(
-        tasks(&bed, |f| f.id_prefixes = strings(&["t", "u"])).await,
+        tasks(&env, |f| f.id_prefixes = strings(&["t", "u"])).await,
         "t1 t2 t3 u1"
     );
     assert_eq!(
-        tasks(&bed, |f| f.labels = map(&[("tier", "front")])).await,
+        tasks(&env, |f| f.labels = map(&[("tier", "front")])).await,
         "t1 t2 t3"
     );
     assert_eq!(
-        tasks(&bed, |f| f.service_ids = strings(&[id])).await,
+        tasks(&env, |f| f.service_ids = strings(&[id])).await,
         "t1 t2 t3"
     );
     assert_eq!(
-        tasks(&bed, |f| f.service_ids = strings(&[id, "gone"])).await,
+        tasks(&env, |f| f.service_ids = strings(&[id, "gone"])).await,
         "t1 t2 t3 u1"
     );
     assert_eq!(
-        tasks(&bed, |f| f.node_ids = strings(&["n1"])).await,
+        tasks(&env, |f| f.node_ids = strings(&["n1"])).await,
         "t1 u1"
     );
     assert_eq!(
-        tasks(&bed, |f| f.runtimes = strings(&["container"])).await,
+        tasks(&env, |f| f.runtimes = strings(&["container"])).await,
         "t1 t2"
     );
     assert_eq!(
-        tasks(&bed, |f| f.runtimes = strings(&["custom"])).await,
+        tasks(&env, |f| f.runtimes = strings(&["custom"])).await,
         "t3"
     );
     let shutdown = TaskState::Shutdown as i32;
     assert_eq!(
-        tasks(&bed, |f| f.desired_states = vec![shutdown]).await,
+        tasks(&env, |f| f.desired_states = vec![shutdown]).await,
         "t3"
     );
     let on_n2 = |f: &mut list_tasks_request::Filters| {
@@ -255,13 +255,13 @@ async fn task_filters() {
         f.node_ids = strings(&["n2"]);
         f.desired_states = vec![TaskState::Running as i32];
     };
-    assert_eq!(tasks(&bed, on_n2).await, "t2");
-    assert_eq!(tasks(&bed, |f| f.up_to_date = true).await, "t1 t2");
+    assert_eq!(tasks(&env, on_n2).await, "t2");
+    assert_eq!(tasks(&env, |f| f.up_to_date = true).await, "t1 t2");
 }
 
 #[tokio::test]
-async fn secrets_are_found_by_a_union() {
-    let bed = Bed::new();
+async fn secret_name_filters_form_a_union() {
+    let env = Fixture::new();
     let secret = |id: &str, name: &str, labels: &[(&str, &str)], internal| Secret {
         id: id.into(),
         spec: Some(SecretSpec {
@@ -272,7 +272,7 @@ async fn secrets_are_found_by_a_union() {
         internal,
         ..Default::default()
     };
-    bed.put([
+    env.put([
         secret("i1", "A", &[("k", "1")], false),
         secret("i2", "b-one", &[], false),
         secret("x3", "third", &[("k", "2")], false),
@@ -286,7 +286,7 @@ async fn secrets_are_found_by_a_union() {
         let request = Request::new(ListSecretsRequest {
             filters: Some(filters),
         });
-        let found = ok(Control::list_secrets(&bed.control, request).await).secrets;
+        let found = ok(Control::list_secrets(&env.control, request).await).secrets;
         assert!(
             found
                 .iter()
@@ -313,8 +313,8 @@ async fn secrets_are_found_by_a_union() {
 }
 
 #[tokio::test]
-async fn configs_are_found_by_a_union() {
-    let bed = Bed::new();
+async fn config_name_filters_form_a_union() {
+    let env = Fixture::new();
     let config = |id: &str, name: &str, labels: &[(&str, &str)]| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
@@ -324,7 +324,7 @@ async fn configs_are_found_by_a_union() {
         }),
         ..Default::default()
     };
-    bed.put([
+    env.put([
         config("i1", "a", &[("k", "1")]),
         config("i2", "b", &[]),
         config("x3", "c", &[]),
@@ -338,8 +338,8 @@ async fn configs_are_found_by_a_union() {
     let request = Request::new(ListConfigsRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_configs(&bed.control, request).await).configs;
-    let shown: Vec<_> = found
+    let found = ok(Control::list_configs(&env.control, request).await).configs;
+    let returned: Vec<_> = found
         .iter()
         .map(|config| {
             (
@@ -348,12 +348,12 @@ async fn configs_are_found_by_a_union() {
             )
         })
         .collect();
-    assert_eq!(shown, [("i1", &b"x"[..]), ("x3", b"x")]);
+    assert_eq!(returned, [("i1", &b"x"[..]), ("x3", b"x")]);
 }
 
 #[tokio::test]
 async fn service_filters() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let mut labelled_service = web("web");
     labelled_service.annotations = labelled("web", &[("tier", "front")]);
     let mut generic = web("gen");
@@ -364,16 +364,16 @@ async fn service_filters() {
             value: vec![1],
         }),
     }));
-    bed.create(labelled_service).await;
-    bed.create(generic).await;
-    bed.create(web("web2")).await;
+    env.create(labelled_service).await;
+    env.create(generic).await;
+    env.create(web("web2")).await;
     let list = async |f: fn(&mut list_services_request::Filters)| {
         let mut filters = list_services_request::Filters::default();
         f(&mut filters);
         let request = Request::new(ListServicesRequest {
             filters: Some(filters),
         });
-        let found = ok(Control::list_services(&bed.control, request).await).services;
+        let found = ok(Control::list_services(&env.control, request).await).services;
         let mut names: Vec<String> = found
             .into_iter()
             .map(|service| service.spec.unwrap().annotations.unwrap().name)
@@ -397,20 +397,21 @@ async fn service_filters() {
 }
 
 #[tokio::test]
-async fn too_much_is_refused_with_a_hint() {
-    let bed = Bed::with_options(ControlOptions {
+async fn oversized_lists_and_filters_are_rejected() {
+    let env = Fixture::with_options(ControlOptions {
         list_bytes_max: 1_000,
         ..Default::default()
     });
-    bed.put((0..100).map(|n| task(&format!("t{n:02}"), "s1", "n1", TaskState::Running)))
+    env.put((0..100).map(|n| task(&format!("t{n:02}"), "s1", "n1", TaskState::Running)))
         .await;
     let all = Request::new(ListTasksRequest::default());
     assert_eq!(
-        seen(&Control::list_tasks(&bed.control, all).await),
-        "ResourceExhausted: the list is larger than 1000 bytes; use a filter to ask for fewer objects"
+        status_text(&Control::list_tasks(&env.control, all).await),
+        "ResourceExhausted: the list is larger than 1000 bytes; use a filter to request \
+         fewer objects"
     );
     assert_eq!(
-        tasks(&bed, |f| f.id_prefixes = strings(&["t07"])).await,
+        tasks(&env, |f| f.id_prefixes = strings(&["t07"])).await,
         "t07"
     );
 
@@ -423,7 +424,7 @@ async fn too_much_is_refused_with_a_hint() {
         filters: Some(filters),
     });
     assert_eq!(
-        seen(&Control::list_tasks(&bed.control, request).await),
+        status_text(&Control::list_tasks(&env.control, request).await),
         "InvalidArgument: a filter has 10001 values; at most 10000 are allowed"
     );
 }

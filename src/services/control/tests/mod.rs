@@ -1,7 +1,5 @@
-//! Control calls over a store of their own, through the gRPC trait, so that what is compared is what a
-//! client sees: `OK`, or the code and the text.
+//! Control API tests. They call the gRPC trait and assert the code and text that a client receives.
 
-mod authorities;
 mod clusters;
 mod lists;
 mod networks;
@@ -12,6 +10,7 @@ mod ports;
 mod reads;
 mod references;
 mod resources;
+mod root_ca;
 mod secrets;
 mod service_specs;
 mod service_updates;
@@ -33,21 +32,21 @@ use crate::storage::{By, ProposeError, StoreError, StoreObject, Tx};
 pub(super) use crate::api::types::control_server::Control;
 pub(super) use crate::api::types::*;
 
-/// A manager's Control service, its store, and a raft group to taste.
-pub(super) struct Bed {
+/// A Control service with a real store and a fake raft group.
+pub(super) struct Fixture {
     pub store: TestStore,
     pub control: ControlService,
     pub group: Arc<Group>,
-    /// What the manager has its certificate from.
+    /// The issuer of the manager's certificate.
     pub authority: TestCluster,
 }
 
-/// Stands in for the raft group.
+/// A fake raft group.
 pub(super) struct Group {
     pub members: Mutex<Option<Vec<Member>>>,
     pub authority: Mutex<Result<ReadFrom, ProposeError>>,
-    /// On whose removal somebody insists, and whose not any more.
-    pub insisted: Mutex<Vec<(u64, bool)>>,
+    /// The recorded changes of the forced-removal flag, by raft ID.
+    pub forced: Mutex<Vec<(u64, bool)>>,
 }
 
 impl MembershipView for Group {
@@ -60,27 +59,27 @@ impl MembershipView for Group {
         Box::pin(async move { authority })
     }
 
-    fn insist_on_removal(&self, raft_id: u64, insist: bool) {
-        self.insisted.lock().push((raft_id, insist));
+    fn set_force_removal(&self, raft_id: u64, force: bool) {
+        self.forced.lock().push((raft_id, force));
     }
 }
 
-impl Bed {
-    pub fn new() -> Bed {
-        Bed::with_options(ControlOptions::default())
+impl Fixture {
+    pub fn new() -> Fixture {
+        Fixture::with_options(ControlOptions::default())
     }
 
-    pub fn with_options(options: ControlOptions) -> Bed {
+    pub fn with_options(options: ControlOptions) -> Fixture {
         let store = TestStore::new();
         let group = Arc::new(Group {
             members: Mutex::new(Some(Vec::new())),
             authority: Mutex::new(Ok(ReadFrom::Leader)),
-            insisted: Mutex::default(),
+            forced: Mutex::default(),
         });
         let authority = TestCluster::new();
         let security = authority.node("manager", Role::Manager).security;
         let control = ControlService::new(store.store(), security, group.clone(), options);
-        Bed {
+        Fixture {
             store,
             control,
             group,
@@ -88,7 +87,7 @@ impl Bed {
         }
     }
 
-    /// Stores objects as they are, past all checks of this API.
+    /// Stores objects without validation.
     pub async fn put<T: StoreObject>(&self, objects: impl IntoIterator<Item = T>) {
         for object in objects {
             let stored: Result<_, StoreError> =
@@ -118,22 +117,22 @@ impl Bed {
             .expect("service in the response")
     }
 
-    /// What a client sees of an attempt to create a service.
+    /// Tries to create a service and returns the status text.
     pub async fn try_create(&self, spec: ServiceSpec) -> String {
         let request = Request::new(CreateServiceRequest { spec: Some(spec) });
-        seen(&Control::create_service(&self.control, request).await)
+        status_text(&Control::create_service(&self.control, request).await)
     }
 }
 
-/// What a client sees of a call: `OK`, or code and text.
-pub(super) fn seen<T>(result: &Result<Response<T>, Status>) -> String {
+/// Formats a result as `OK` or `<code>: <message>`.
+pub(super) fn status_text<T>(result: &Result<Response<T>, Status>) -> String {
     match result {
         Ok(_) => "OK".to_owned(),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
 }
 
-/// The response of a call that must succeed.
+/// Unwraps a successful response.
 pub(super) fn ok<T>(result: Result<Response<T>, Status>) -> T {
     result.expect("the call succeeds").into_inner()
 }
@@ -173,7 +172,7 @@ pub(super) fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-/// A replicated service with one task of image `busybox`.
+/// Returns a spec with one `busybox` replica.
 pub(super) fn web(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: named(name),
@@ -191,12 +190,10 @@ pub(super) fn web(name: &str) -> ServiceSpec {
     }
 }
 
-/// The task template of a spec.
 pub(super) fn task_of(spec: &mut ServiceSpec) -> &mut TaskSpec {
     spec.task.get_or_insert_default()
 }
 
-/// The container of a spec that has one.
 pub(super) fn container_of(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     match &mut task_of(spec).runtime {
         Some(task_spec::Runtime::Container(container)) => container,
@@ -223,7 +220,7 @@ pub(super) fn port(number: u32, mode: port_config::PublishMode) -> PortConfig {
     }
 }
 
-/// A service that publishes ports.
+/// Returns a spec that publishes `ports`.
 pub(super) fn publishing(name: &str, ports: &[PortConfig]) -> ServiceSpec {
     ServiceSpec {
         endpoint: Some(EndpointSpec {
@@ -288,7 +285,6 @@ pub(super) fn member(raft_id: u64, node_id: &str, reachable: bool) -> Member {
     }
 }
 
-/// The version of a stored object.
 pub(super) fn version_of(meta: &Option<Meta>) -> Option<Version> {
     meta.as_ref().and_then(|meta| meta.version)
 }

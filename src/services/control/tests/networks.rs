@@ -19,20 +19,23 @@ fn driver(name: &str) -> Option<Driver> {
     })
 }
 
-async fn create(bed: &Bed, spec: NetworkSpec) -> Result<Response<CreateNetworkResponse>, Status> {
+async fn create(
+    env: &Fixture,
+    spec: NetworkSpec,
+) -> Result<Response<CreateNetworkResponse>, Status> {
     Control::create_network(
-        &bed.control,
+        &env.control,
         Request::new(CreateNetworkRequest { spec: Some(spec) }),
     )
     .await
 }
 
-async fn remove(bed: &Bed, id: &str) -> String {
+async fn remove(env: &Fixture, id: &str) -> String {
     let request = RemoveNetworkRequest {
         network_id: id.into(),
         ..Default::default()
     };
-    seen(&Control::remove_network(&bed.control, Request::new(request)).await)
+    status_text(&Control::remove_network(&env.control, Request::new(request)).await)
 }
 
 fn from_node<T>(node_id: &str, message: T) -> Request<T> {
@@ -50,8 +53,8 @@ fn from_node<T>(node_id: &str, message: T) -> Request<T> {
 
 #[tokio::test]
 async fn create_rejects_invalid_specs() {
-    let bed = Bed::new();
-    bed.put([ingress_network()]).await;
+    let env = Fixture::new();
+    env.put([ingress_network()]).await;
     type Edit = fn(&mut NetworkSpec);
     let cases: [(Edit, &str); 9] = [
         (|s| s.annotations = named("a b"), "InvalidArgument"),
@@ -82,15 +85,15 @@ async fn create_rejects_invalid_specs() {
     for (edit, expected) in cases {
         let mut spec = spec("app");
         edit(&mut spec);
-        let result = seen(&create(&bed, spec).await);
+        let result = status_text(&create(&env, spec).await);
         assert!(result.starts_with(expected), "{expected}: {result}");
     }
-    assert_eq!(bed.all::<Network>().len(), 1);
+    assert_eq!(env.all::<Network>().len(), 1);
 }
 
 #[tokio::test]
 async fn create_validates_subnets() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     for (subnet, range, gateway, expected) in [
         ("", "", "", "invalid subnet"),
         ("10.0.0.0/24", "x", "", "invalid range"),
@@ -112,87 +115,90 @@ async fn create_validates_subnets() {
             gateway: gateway.into(),
             ..Default::default()
         });
-        let result = seen(&create(&bed, spec).await);
+        let result = status_text(&create(&env, spec).await);
         assert!(result.contains(expected), "{expected}: {result}");
     }
-    assert_eq!(bed.all::<Network>().len(), 2);
+    assert_eq!(env.all::<Network>().len(), 2);
 }
 
 #[tokio::test]
 async fn remove_rejects_networks_in_use() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let mut host = Network {
         id: "host".into(),
         ..Default::default()
     };
     host.spec.get_or_insert_default().annotations = labelled("host", &[(PREDEFINED_LABEL, "true")]);
-    bed.put([ingress_network(), host]).await;
-    let id = ok(create(&bed, spec("app")).await).network.unwrap().id;
+    env.put([ingress_network(), host]).await;
+    let id = ok(create(&env, spec("app")).await).network.unwrap().id;
     let mut web = publishing("web", &[port(80, port_config::PublishMode::Ingress)]);
     task_of(&mut web).networks.push(NetworkAttachmentConfig {
         target: id.clone(),
         ..Default::default()
     });
-    let service_id = bed.create(web.clone()).await.id;
+    let service_id = env.create(web.clone()).await.id;
     let tasks = [
         task("live", "", "n", TaskState::Running),
         task("finished", "", "n", TaskState::Failed),
         task("replica", &service_id, "n", TaskState::Running),
     ];
-    bed.put(tasks.map(|task| Task {
+    env.put(tasks.map(|task| Task {
         spec: web.task.clone(),
         ..task
     }))
     .await;
     for id in ["host", "ingressid", &id] {
-        assert!(remove(&bed, id).await.starts_with("FailedPrecondition"));
+        assert!(remove(&env, id).await.starts_with("FailedPrecondition"));
     }
 
-    bed.store
+    env.store
         .update(|tx| tx.delete::<Service>(&service_id))
         .await
         .unwrap();
-    assert_eq!(remove(&bed, "ingressid").await, "OK");
-    assert!(remove(&bed, &id).await.ends_with("in use by task live"));
-    bed.store
+    assert_eq!(remove(&env, "ingressid").await, "OK");
+    assert!(remove(&env, &id).await.ends_with("in use by task live"));
+    env.store
         .update(|tx| tx.delete::<Task>("live"))
         .await
         .unwrap();
-    assert_eq!(remove(&bed, &id).await, "OK");
-    assert!(remove(&bed, &id).await.starts_with("NotFound"));
+    assert_eq!(remove(&env, &id).await, "OK");
+    assert!(remove(&env, &id).await.starts_with("NotFound"));
 }
 
 #[tokio::test]
 async fn attachments_belong_to_the_calling_node() {
-    let bed = Bed::new();
-    ok(create(&bed, spec("closed")).await);
+    let env = Fixture::new();
+    ok(create(&env, spec("closed")).await);
     let open = NetworkSpec {
         attachable: true,
         ..spec("open")
     };
-    let network_id = ok(create(&bed, open).await).network.unwrap().id;
-    bed.put([task("replica", "web", "n1", TaskState::Running)])
+    let network_id = ok(create(&env, open).await).network.unwrap().id;
+    env.put([task("replica", "web", "n1", TaskState::Running)])
         .await;
     let attach = |target: &str| {
         let mut request = AttachNetworkRequest::default();
         request.config.get_or_insert_default().target = target.into();
-        bed.control.attach_network(from_node("n1", request))
+        env.control.attach_network(from_node("n1", request))
     };
     let detach = async |node: &str, id: &str| {
         let request = DetachNetworkRequest {
             attachment_id: id.into(),
         };
-        seen(&bed.control.detach_network(from_node(node, request)).await)
+        status_text(&env.control.detach_network(from_node(node, request)).await)
     };
 
-    assert!(seen(&attach("").await).starts_with("InvalidArgument"));
-    assert_eq!(seen(&attach("x").await), "NotFound: network x not found");
-    assert!(seen(&attach("closed").await).starts_with("PermissionDenied"));
+    assert!(status_text(&attach("").await).starts_with("InvalidArgument"));
+    assert_eq!(
+        status_text(&attach("x").await),
+        "NotFound: network x not found"
+    );
+    assert!(status_text(&attach("closed").await).starts_with("PermissionDenied"));
     assert!(detach("n1", "").await.starts_with("InvalidArgument"));
     assert!(detach("n1", "replica").await.starts_with("NotFound"));
     for target in ["open", &network_id] {
         let id = ok(attach(target).await).attachment_id;
-        let task = bed.get::<Task>(&id).unwrap();
+        let task = env.get::<Task>(&id).unwrap();
         assert_eq!(task.node_id, "n1");
         assert_eq!(task.spec.as_ref().unwrap().networks[0].target, network_id);
         assert!(detach("n2", &id).await.starts_with("PermissionDenied"));

@@ -1,4 +1,4 @@
-//! Records of joins that were given up.
+//! Garbage collection of nodes.
 
 use super::*;
 use crate::api::time;
@@ -16,20 +16,18 @@ fn node(id: &str, description: Option<NodeDescription>) -> Node {
     }
 }
 
-// A join that is given up before the node has registered leaves no record for ever; whoever has registered, or is
-// in the raft group, stays.
 #[tokio::test]
-async fn records_of_unfinished_joins_expire() {
-    let bed = Bed::new();
-    bed.put([default_cluster()]).await;
+async fn unregistered_nodes_expire_unless_raft_members() {
+    let env = Fixture::new();
+    env.put([default_cluster()]).await;
     let registered = Some(NodeDescription::default());
-    bed.put([
+    env.put([
         node("given-up", None),
         node("registered", registered),
         node("member", None),
     ])
     .await;
-    *bed.group.members.lock() = Some(vec![Member {
+    *env.group.members.lock() = Some(vec![Member {
         raft_id: 1,
         node_id: "member".into(),
         addr: "10.0.0.1:2377".into(),
@@ -38,29 +36,28 @@ async fn records_of_unfinished_joins_expire() {
         reachable: true,
     }]);
     let ids = || {
-        let nodes = bed.all::<Node>();
+        let nodes = env.all::<Node>();
         let mut ids: Vec<String> = nodes.iter().map(|node| node.id.clone()).collect();
         ids.sort();
         ids
     };
     let mut now = time::now();
     now.seconds += 3500;
-    sweep(&bed.store, &*bed.group, now).await.unwrap();
+    sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["given-up", "member", "registered"]);
     now.seconds += 200;
-    sweep(&bed.store, &*bed.group, now).await.unwrap();
+    sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["member", "registered"]);
-    let cluster = bed.get::<Cluster>("cluster").unwrap();
+    let cluster = env.get::<Cluster>("cluster").unwrap();
     assert!(cluster.blacklisted_certificates.contains_key("given-up"));
 }
 
-// Where the cluster asks for it, workers go that have been down for an hour. Who has work stays, and so does every
-// manager.
+// Managers and workers with runnable tasks are kept.
 #[tokio::test]
-async fn workers_that_stay_down_are_removed_if_that_is_wanted() {
-    let bed = Bed::new();
+async fn down_workers_expire_if_retention_is_set() {
+    let env = Fixture::new();
     let mut cluster = default_cluster();
-    bed.put([cluster.clone()]).await;
+    env.put([cluster.clone()]).await;
     let in_state = |id: &str, state: node_status::State| Node {
         status: Some(NodeStatus {
             state: state as i32,
@@ -73,7 +70,7 @@ async fn workers_that_stay_down_are_removed_if_that_is_wanted() {
     manager.role = NodeRole::Manager as i32;
     manager.spec.get_or_insert_default().desired_role = NodeRole::Manager as i32;
     let ready = in_state("ready", node_status::State::Ready);
-    bed.put([down("gone"), down("wanted"), manager, ready])
+    env.put([down("gone"), down("wanted"), manager, ready])
         .await;
     let task = |id: &str, node_id: &str, desired_state: TaskState| Task {
         id: id.into(),
@@ -81,43 +78,43 @@ async fn workers_that_stay_down_are_removed_if_that_is_wanted() {
         desired_state: desired_state as i32,
         ..Default::default()
     };
-    bed.put([
+    env.put([
         task("replaced", "gone", TaskState::Shutdown),
         task("waits", "wanted", TaskState::Running),
     ])
     .await;
     let mut later = time::now();
     later.seconds += 61 * 60;
-    sweep(&bed.store, &*bed.group, later).await.unwrap();
-    assert_eq!(bed.all::<Node>().len(), 4, "nobody has asked for it");
+    sweep(&env.store, &*env.group, later).await.unwrap();
+    assert_eq!(env.all::<Node>().len(), 4, "retention is not set");
 
     let spec = cluster.spec.get_or_insert_default();
     spec.annotations = labelled("default", &[(DOWN_NODE_RETENTION_LABEL, "1h")]);
-    let stored = bed.get::<Cluster>("cluster").unwrap();
+    let stored = env.get::<Cluster>("cluster").unwrap();
     cluster.meta.clone_from(&stored.meta);
-    let labelled: Result<_, StoreError> = bed.store.update(|tx: &mut Tx| tx.update(cluster)).await;
+    let labelled: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(cluster)).await;
     labelled.unwrap();
     let mut sooner = later;
     sooner.seconds -= 2 * 60;
-    sweep(&bed.store, &*bed.group, sooner).await.unwrap();
-    assert_eq!(bed.all::<Node>().len(), 4, "not an hour yet");
-    sweep(&bed.store, &*bed.group, later).await.unwrap();
-    let mut left: Vec<String> = bed
+    sweep(&env.store, &*env.group, sooner).await.unwrap();
+    assert_eq!(env.all::<Node>().len(), 4, "not an hour yet");
+    sweep(&env.store, &*env.group, later).await.unwrap();
+    let mut left: Vec<String> = env
         .all::<Node>()
         .iter()
         .map(|node| node.id.clone())
         .collect();
     left.sort();
     assert_eq!(left, ["manager", "ready", "wanted"]);
-    let cluster = bed.get::<Cluster>("cluster").unwrap();
+    let cluster = env.get::<Cluster>("cluster").unwrap();
     assert!(cluster.blacklisted_certificates.contains_key("gone"));
 }
 
-// While an external CA does not answer, joins are begun again and again.
+// Joins are retried indefinitely while an external CA is down.
 #[tokio::test]
-async fn joins_without_a_certificate_leave_nothing() {
-    let bed = Bed::new();
-    bed.put([default_cluster()]).await;
+async fn nodes_without_a_certificate_leave_no_revocation() {
+    let env = Fixture::new();
+    env.put([default_cluster()]).await;
     let mut waiting = node("waiting", None);
     waiting.certificate = Some(Certificate {
         status: Some(IssuanceStatus {
@@ -126,12 +123,12 @@ async fn joins_without_a_certificate_leave_nothing() {
         }),
         ..Default::default()
     });
-    bed.put([waiting]).await;
+    env.put([waiting]).await;
     let mut now = time::now();
     now.seconds += 3700;
-    sweep(&bed.store, &*bed.group, now).await.unwrap();
-    assert!(bed.all::<Node>().is_empty());
-    let cluster = bed.get::<Cluster>("cluster").unwrap();
+    sweep(&env.store, &*env.group, now).await.unwrap();
+    assert!(env.all::<Node>().is_empty());
+    let cluster = env.get::<Cluster>("cluster").unwrap();
     assert!(cluster.blacklisted_certificates.is_empty());
-    assert!(bed.all::<Resource>().is_empty());
+    assert!(env.all::<Resource>().is_empty());
 }

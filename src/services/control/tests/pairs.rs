@@ -9,19 +9,19 @@ use NodeRole::{Manager, Worker};
 use node_status::State::Ready;
 
 /// Creates managers `m1` and `m2` and workers `e1` and `e2`, and pairs `m1` with `e1`.
-async fn cluster() -> Bed {
-    let bed = Bed::new();
-    bed.put([default_cluster()]).await;
-    bed.put(["m1", "m2"].map(|id| node(id, Manager, Ready)))
+async fn cluster() -> Fixture {
+    let env = Fixture::new();
+    env.put([default_cluster()]).await;
+    env.put(["m1", "m2"].map(|id| node(id, Manager, Ready)))
         .await;
-    bed.put(["e1", "e2"].map(|id| node(id, Worker, Ready)))
+    env.put(["e1", "e2"].map(|id| node(id, Worker, Ready)))
         .await;
-    *bed.group.members.lock() = Some(vec![member(1, "m1", true), member(2, "m2", true)]);
-    assert_eq!(pair_engine(&bed, "m1", "e1").await, "OK");
-    bed
+    *env.group.members.lock() = Some(vec![member(1, "m1", true), member(2, "m2", true)]);
+    assert_eq!(pair_engine(&env, "m1", "e1").await, "OK");
+    env
 }
 
-async fn pair_engine(bed: &Bed, caller: &str, engine: &str) -> String {
+async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
     let mut request = Request::new(PairEngineRequest {
         engine_id: engine.into(),
         activate: false,
@@ -34,7 +34,7 @@ async fn pair_engine(bed: &Bed, caller: &str, engine: &str) -> String {
         forwarded_by: None,
         local: true,
     });
-    seen(&Nodes::pair_engine(&bed.control, request).await)
+    status_text(&Nodes::pair_engine(&env.control, request).await)
 }
 
 fn merged<T>(message: T) -> Request<T> {
@@ -45,21 +45,21 @@ fn merged<T>(message: T) -> Request<T> {
     request
 }
 
-async fn list(bed: &Bed, role: NodeRole) -> Vec<String> {
+async fn list(env: &Fixture, role: NodeRole) -> Vec<String> {
     let filters = Some(list_nodes_request::Filters {
         roles: vec![role as i32],
         ..Default::default()
     });
-    let response = Control::list_nodes(&bed.control, merged(ListNodesRequest { filters })).await;
+    let response = Control::list_nodes(&env.control, merged(ListNodesRequest { filters })).await;
     ok(response).nodes.into_iter().map(|node| node.id).collect()
 }
 
-fn stored_spec(bed: &Bed, id: &str) -> NodeSpec {
-    bed.get::<Node>(id).unwrap().spec.clone().unwrap()
+fn stored_spec(env: &Fixture, id: &str) -> NodeSpec {
+    env.get::<Node>(id).unwrap().spec.clone().unwrap()
 }
 
-fn update(bed: &Bed, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
-    let node_version = version_of(&bed.get::<Node>(id).unwrap().meta);
+fn update(env: &Fixture, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
+    let node_version = version_of(&env.get::<Node>(id).unwrap().meta);
     UpdateNodeRequest {
         node_id: id.into(),
         node_version,
@@ -69,16 +69,16 @@ fn update(bed: &Bed, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
 
 #[tokio::test]
 async fn pairs_are_one_to_one() {
-    let bed = cluster().await;
-    assert_eq!(list(&bed, Manager).await, ["e1", "m2"]);
-    assert_eq!(list(&bed, Worker).await, ["e2"]);
-    assert_eq!(pair_engine(&bed, "m1", "e2").await, "OK");
-    assert_eq!(list(&bed, Manager).await, ["e2", "m2"]);
-    assert_eq!(pair_engine(&bed, "m2", "e2").await, "OK");
-    assert_eq!(list(&bed, Manager).await, ["e2", "m1"]);
+    let env = cluster().await;
+    assert_eq!(list(&env, Manager).await, ["e1", "m2"]);
+    assert_eq!(list(&env, Worker).await, ["e2"]);
+    assert_eq!(pair_engine(&env, "m1", "e2").await, "OK");
+    assert_eq!(list(&env, Manager).await, ["e2", "m2"]);
+    assert_eq!(pair_engine(&env, "m2", "e2").await, "OK");
+    assert_eq!(list(&env, Manager).await, ["e2", "m1"]);
     for (caller, engine) in [("m1", "m1"), ("m1", "m2"), ("e1", "e2")] {
         assert!(
-            pair_engine(&bed, caller, engine)
+            pair_engine(&env, caller, engine)
                 .await
                 .starts_with("FailedPrecondition")
         );
@@ -87,30 +87,30 @@ async fn pairs_are_one_to_one() {
 
 #[tokio::test]
 async fn node_update_cannot_forge_or_drop_a_pair() {
-    let bed = cluster().await;
-    let forged = update(&bed, "e2", stored_spec(&bed, "e1"));
-    for request in [forged, update(&bed, "e1", NodeSpec::default())] {
-        ok(Control::update_node(&bed.control, Request::new(request)).await);
+    let env = cluster().await;
+    let forged = update(&env, "e2", stored_spec(&env, "e1"));
+    for request in [forged, update(&env, "e1", NodeSpec::default())] {
+        ok(Control::update_node(&env.control, Request::new(request)).await);
     }
-    let roles = ["e1", "e2"].map(|id| pair::role(&bed.get::<Node>(id).unwrap()));
+    let roles = ["e1", "e2"].map(|id| pair::role(&env.get::<Node>(id).unwrap()));
     assert_eq!(roles, [Manager as i32, Worker as i32]);
 }
 
 #[tokio::test]
 async fn merged_update_sends_the_role_to_swarmd_atomically() {
-    let bed = cluster().await;
-    let roles = || ["m1", "e1"].map(|id| stored_spec(&bed, id).desired_role());
-    let stale_demotion = update(&bed, "e1", NodeSpec::default());
+    let env = cluster().await;
+    let roles = || ["m1", "e1"].map(|id| stored_spec(&env, id).desired_role());
+    let stale_demotion = update(&env, "e1", NodeSpec::default());
     for role in [Manager, Worker, Manager] {
         let spec = NodeSpec {
             desired_role: role as i32,
             ..Default::default()
         };
-        ok(Control::update_node(&bed.control, merged(update(&bed, "e1", spec))).await);
+        ok(Control::update_node(&env.control, merged(update(&env, "e1", spec))).await);
         assert_eq!(roles(), [role, Worker]);
     }
     assert!(
-        Control::update_node(&bed.control, merged(stale_demotion))
+        Control::update_node(&env.control, merged(stale_demotion))
             .await
             .is_err()
     );
@@ -119,24 +119,24 @@ async fn merged_update_sends_the_role_to_swarmd_atomically() {
 
 #[tokio::test]
 async fn merged_removal_revokes_both_nodes() {
-    let bed = cluster().await;
+    let env = cluster().await;
     let request = || {
         merged(RemoveNodeRequest {
             node_id: "e1".into(),
             force: true,
         })
     };
-    let rejected = seen(&Control::remove_node(&bed.control, request()).await);
+    let rejected = status_text(&Control::remove_node(&env.control, request()).await);
     assert!(
         rejected.contains("node e1 is a cluster manager"),
         "{rejected}"
     );
-    *bed.group.members.lock() = Some(vec![member(2, "m2", true)]);
-    ok(Control::remove_node(&bed.control, request()).await);
-    let cluster = bed.get::<Cluster>("cluster").unwrap();
+    *env.group.members.lock() = Some(vec![member(2, "m2", true)]);
+    ok(Control::remove_node(&env.control, request()).await);
+    let cluster = env.get::<Cluster>("cluster").unwrap();
     assert_eq!(
         Vec::from_iter(cluster.blacklisted_certificates.keys()),
         ["e1", "m1"]
     );
-    assert_eq!(bed.all::<Node>().len(), 2);
+    assert_eq!(env.all::<Node>().len(), 2);
 }

@@ -1,4 +1,4 @@
-//! Published ports that clash.
+//! Conflicts between published ports.
 
 use port_config::Protocol;
 use port_config::PublishMode::{self, Host, Ingress};
@@ -6,25 +6,25 @@ use port_config::PublishMode::{self, Host, Ingress};
 use super::*;
 use crate::storage::testutil::TestStore;
 
-async fn bed() -> Bed {
-    let bed = Bed::new();
-    bed.put([ingress_network()]).await;
-    bed
+async fn setup() -> Fixture {
+    let env = Fixture::new();
+    env.put([ingress_network()]).await;
+    env
 }
 
 #[tokio::test]
-async fn the_matrix_on_create() {
-    for (existing, new, clash) in [
+async fn conflicts_depend_on_publish_mode() {
+    for (existing, new, conflict) in [
         (Ingress, Ingress, Some("an ingress")),
         (Ingress, Host, Some("an ingress")),
         (Host, Ingress, Some("a host-published")),
         (Host, Host, None),
     ] {
-        let bed = bed().await;
-        let first = bed
+        let env = setup().await;
+        let first = env
             .create(publishing("first", &[port(8080, existing)]))
             .await;
-        let expected = match clash {
+        let expected = match conflict {
             None => "OK".to_owned(),
             Some(mode) => format!(
                 "InvalidArgument: port '8080' is already in use by service 'first' ({}) as {mode} port",
@@ -33,7 +33,7 @@ async fn the_matrix_on_create() {
         };
         let second = publishing("second", &[port(8080, new)]);
         assert_eq!(
-            bed.try_create(second).await,
+            env.try_create(second).await,
             expected,
             "{existing:?} {new:?}"
         );
@@ -41,9 +41,9 @@ async fn the_matrix_on_create() {
 }
 
 #[tokio::test]
-async fn what_never_clashes() {
-    let bed = bed().await;
-    bed.create(publishing(
+async fn distinct_and_dynamic_ports_do_not_conflict() {
+    let env = setup().await;
+    env.create(publishing(
         "first",
         &[port(8080, Ingress), port(0, Ingress)],
     ))
@@ -60,7 +60,7 @@ async fn what_never_clashes() {
         ("none", vec![]),
     ] {
         assert_eq!(
-            bed.try_create(publishing(name, &ports)).await,
+            env.try_create(publishing(name, &ports)).await,
             "OK",
             "{name}"
         );
@@ -68,12 +68,12 @@ async fn what_never_clashes() {
 }
 
 #[tokio::test]
-async fn on_update() {
-    let bed = bed().await;
-    let first = bed
+async fn update_detects_conflicts() {
+    let env = setup().await;
+    let first = env
         .create(publishing("first", &[port(8080, Ingress)]))
         .await;
-    let second = bed.create(publishing("second", &[port(8081, Host)])).await;
+    let second = env.create(publishing("second", &[port(8081, Host)])).await;
     let update = async |service: &Service, ports: &[PortConfig], replicas| {
         let mut spec = service.spec.clone().unwrap();
         spec.endpoint = Some(EndpointSpec {
@@ -85,13 +85,13 @@ async fn on_update() {
         }));
         let request = UpdateServiceRequest {
             service_id: service.id.clone(),
-            service_version: version_of(&bed.get::<Service>(&service.id).unwrap().meta),
+            service_version: version_of(&env.get::<Service>(&service.id).unwrap().meta),
             spec: Some(spec),
             ..Default::default()
         };
-        seen(&Control::update_service(&bed.control, Request::new(request)).await)
+        status_text(&Control::update_service(&env.control, Request::new(request)).await)
     };
-    // Keeping one's own port is fine, whatever else changes.
+    // A service does not conflict with itself.
     assert_eq!(update(&first, &[port(8080, Ingress)], 3).await, "OK");
     for mode in [Host, Ingress] {
         let taken = update(&second, &[port(8080, mode)], 1).await;
@@ -107,56 +107,56 @@ async fn on_update() {
 
 #[tokio::test]
 async fn removed_and_allocated_ports() {
-    let bed = bed().await;
-    let first = bed
+    let env = setup().await;
+    let first = env
         .create(publishing("first", &[port(8080, Ingress)]))
         .await;
     let request = Request::new(RemoveServiceRequest {
         service_id: first.id,
     });
-    ok(Control::remove_service(&bed.control, request).await);
+    ok(Control::remove_service(&env.control, request).await);
     assert_eq!(
-        bed.try_create(publishing("second", &[port(8080, Ingress)]))
+        env.try_create(publishing("second", &[port(8080, Ingress)]))
             .await,
         "OK"
     );
 
-    // Ports that were allocated count like wanted ones.
-    let mut allocated = bed.create(publishing("third", &[port(0, Ingress)])).await;
+    // Dynamically allocated ports conflict too.
+    let mut allocated = env.create(publishing("third", &[port(0, Ingress)])).await;
     allocated.endpoint = Some(Endpoint {
         ports: vec![port(30_000, Ingress)],
         ..Default::default()
     });
-    let store: Result<_, StoreError> = bed.store.update(|tx: &mut Tx| tx.update(allocated)).await;
+    let store: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(allocated)).await;
     store.unwrap();
-    let clash = bed
+    let conflict = env
         .try_create(publishing("fourth", &[port(30_000, PublishMode::Ingress)]))
         .await;
     assert!(
-        clash.starts_with("InvalidArgument: port '30000' is already in use"),
-        "{clash}"
+        conflict.starts_with("InvalidArgument: port '30000' is already in use"),
+        "{conflict}"
     );
 }
 
-/// Transactions run before those in front of them are committed; ports must be seen all the same.
+/// A transaction must see the ports of earlier, uncommitted transactions.
 #[tokio::test]
-async fn two_creates_at_once() {
-    let bed = bed().await;
-    bed.try_create(publishing("warm-up", &[port(1, Ingress)]))
+async fn only_one_concurrent_create_gets_the_port() {
+    let env = setup().await;
+    env.try_create(publishing("warm-up", &[port(1, Ingress)]))
         .await;
-    bed.store.hold();
+    env.store.hold();
     let creates: Vec<_> = (0..4)
         .map(|n| {
-            let control = bed.control.clone();
-            let spec = publishing(&format!("rival{n}"), &[port(8080, Ingress)]);
+            let control = env.control.clone();
+            let spec = publishing(&format!("web{n}"), &[port(8080, Ingress)]);
             tokio::spawn(async move {
                 let request = Request::new(CreateServiceRequest { spec: Some(spec) });
-                seen(&Control::create_service(&control, request).await)
+                status_text(&Control::create_service(&control, request).await)
             })
         })
         .collect();
-    wait_for_a_winner(&bed.store, creates.len()).await;
-    bed.store.release();
+    wait_until_blocked(&env.store, creates.len()).await;
+    env.store.release();
     let mut outcomes = Vec::new();
     for create in creates {
         outcomes.push(create.await.unwrap());
@@ -166,41 +166,41 @@ async fn two_creates_at_once() {
         1,
         "{outcomes:?}"
     );
-    assert_eq!(bed.all::<Service>().len(), 2);
+    assert_eq!(env.all::<Service>().len(), 2);
 }
 
-/// Until one create waits for its commit and all others, which have lost, for the same.
-async fn wait_for_a_winner(store: &TestStore, creates: usize) {
+/// Waits until all creates are blocked on the first one's commit.
+async fn wait_until_blocked(store: &TestStore, creates: usize) {
     while store.proposer().waiting() + store.dependents() < creates {
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test]
-async fn the_index_recovers_from_falling_behind() {
-    let bed = bed().await;
-    bed.create(publishing("first", &[port(8080, Ingress)]))
+async fn index_reloads_after_lagging() {
+    let env = setup().await;
+    env.create(publishing("first", &[port(8080, Ingress)]))
         .await;
-    let kept = bed
+    let kept = env
         .create(publishing("second", &[port(8081, Ingress)]))
         .await;
-    // More changes than any subscriber can have waiting, unseen by the index.
-    let mut service = (*bed.get::<Service>(&kept.id).unwrap()).clone();
+    // Overflow the index's subscription.
+    let mut service = (*env.get::<Service>(&kept.id).unwrap()).clone();
     for _ in 0..10_100 {
-        let written: Result<_, StoreError> = bed
+        let written: Result<_, StoreError> = env
             .store
             .update(|tx: &mut Tx| tx.update(service.clone()))
             .await;
         service = (*written.unwrap()).clone();
     }
     for number in [8080, 8081] {
-        let clash = bed
+        let conflict = env
             .try_create(publishing("late", &[port(number, Host)]))
             .await;
-        assert!(clash.starts_with("InvalidArgument: port"), "{clash}");
+        assert!(conflict.starts_with("InvalidArgument: port"), "{conflict}");
     }
     assert_eq!(
-        bed.try_create(publishing("late", &[port(8082, Host)]))
+        env.try_create(publishing("late", &[port(8082, Host)]))
             .await,
         "OK"
     );

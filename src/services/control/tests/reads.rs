@@ -1,17 +1,17 @@
-//! Get calls, and what every read says about itself.
+//! Get RPCs and read consistency.
 
 use super::*;
 
-/// What clients see when they ask for an ID of each kind.
+/// Calls every Get RPC with `id` and returns the status texts.
 #[allow(clippy::field_reassign_with_default)] // Some of the requests have more fields.
-async fn get_everything(bed: &Bed, id: &str) -> Vec<(&'static str, String)> {
-    let c = &bed.control;
+async fn get_everything(env: &Fixture, id: &str) -> Vec<(&'static str, String)> {
+    let c = &env.control;
     macro_rules! get {
         ($method:ident, $request:ident, $field:ident) => {{
             let mut request = $request::default();
             request.$field = id.into();
             let result = Control::$method(c, Request::new(request)).await;
-            (stringify!($method), seen(&result))
+            (stringify!($method), status_text(&result))
         }};
     }
     vec![
@@ -30,62 +30,66 @@ async fn get_everything(bed: &Bed, id: &str) -> Vec<(&'static str, String)> {
 
 #[tokio::test]
 async fn empty_and_unknown_ids() {
-    let bed = Bed::new();
-    for (method, seen) in get_everything(&bed, "").await {
-        assert_eq!(seen, "InvalidArgument: invalid argument", "{method}");
+    let env = Fixture::new();
+    for (method, outcome) in get_everything(&env, "").await {
+        assert_eq!(outcome, "InvalidArgument: invalid argument", "{method}");
     }
-    for (method, seen) in get_everything(&bed, "nope").await {
+    for (method, outcome) in get_everything(&env, "nope").await {
         let kind = method.trim_start_matches("get_");
-        assert_eq!(seen, format!("NotFound: {kind} nope not found"), "{method}");
+        assert_eq!(
+            outcome,
+            format!("NotFound: {kind} nope not found"),
+            "{method}"
+        );
     }
 }
 
 #[tokio::test]
 async fn known_ids() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let id = || "known".to_owned();
-    bed.put([Node {
+    env.put([Node {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Task {
+    env.put([Task {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Service {
+    env.put([Service {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Network {
+    env.put([Network {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Cluster {
+    env.put([Cluster {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Secret {
+    env.put([Secret {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Config {
+    env.put([Config {
         id: id(),
         ..Default::default()
     }])
     .await;
-    bed.put([Extension {
+    env.put([Extension {
         id: id(),
         annotations: named("kind"),
         ..Default::default()
     }])
     .await;
-    bed.put([Resource {
+    env.put([Resource {
         id: id(),
         kind: "kind".into(),
         ..Default::default()
@@ -96,99 +100,105 @@ async fn known_ids() {
         driver,
         ..Default::default()
     });
-    bed.put([Volume {
+    env.put([Volume {
         id: id(),
         spec,
         ..Default::default()
     }])
     .await;
-    for (method, seen) in get_everything(&bed, "known").await {
-        assert_eq!(seen, "OK", "{method}");
+    for (method, outcome) in get_everything(&env, "known").await {
+        assert_eq!(outcome, "OK", "{method}");
     }
 }
 
 #[tokio::test]
-async fn reads_say_what_they_show_and_on_whose_authority() {
-    let bed = Bed::new();
-    bed.put([Task {
+async fn reads_report_applied_index_and_consistency() {
+    let env = Fixture::new();
+    env.put([Task {
         id: "t1".into(),
         ..Default::default()
     }])
     .await;
-    for (authority, shown) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
-        *bed.group.authority.lock() = Ok(authority);
+    for (authority, returned) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
+        *env.group.authority.lock() = Ok(authority);
         let get = Request::new(GetTaskRequest {
             task_id: "t1".into(),
         });
-        let get = Control::get_task(&bed.control, get).await.unwrap();
+        let get = Control::get_task(&env.control, get).await.unwrap();
         let list = Request::new(ListTasksRequest::default());
-        let list = Control::list_tasks(&bed.control, list).await.unwrap();
+        let list = Control::list_tasks(&env.control, list).await.unwrap();
         for metadata in [get.metadata(), list.metadata()] {
             let value = |key| metadata.get(key).and_then(|value| value.to_str().ok());
-            let applied = bed.store.applied().to_string();
+            let applied = env.store.applied().to_string();
             assert_eq!(value(METADATA_APPLIED_INDEX), Some(applied.as_str()));
-            assert_eq!(value(METADATA_READ), Some(shown));
+            assert_eq!(value(METADATA_READ), Some(returned));
         }
     }
 }
 
 #[tokio::test]
-async fn a_deposed_leader_does_not_answer() {
-    let bed = Bed::new();
-    bed.put([Task {
+async fn deposed_leader_fails_reads() {
+    let env = Fixture::new();
+    env.put([Task {
         id: "t1".into(),
         ..Default::default()
     }])
     .await;
-    *bed.group.authority.lock() = Err(ProposeError::LostLeadership);
+    *env.group.authority.lock() = Err(ProposeError::LostLeadership);
     let get = Request::new(GetTaskRequest {
         task_id: "t1".into(),
     });
     let list = Request::new(ListTasksRequest::default());
     let lost = "Unknown: raft: failed to process the request: node lost leader status";
-    assert_eq!(seen(&Control::get_task(&bed.control, get).await), lost);
-    assert_eq!(seen(&Control::list_tasks(&bed.control, list).await), lost);
+    assert_eq!(
+        status_text(&Control::get_task(&env.control, get).await),
+        lost
+    );
+    assert_eq!(
+        status_text(&Control::list_tasks(&env.control, list).await),
+        lost
+    );
 }
 
 #[tokio::test]
 async fn writes_without_leadership_change_nothing() {
-    let bed = Bed::new();
-    bed.store.lose_leadership();
+    let env = Fixture::new();
+    env.store.lose_leadership();
     assert_eq!(
-        bed.try_create(web("web")).await,
+        env.try_create(web("web")).await,
         "Unknown: raft: failed to process the request: node lost leader status"
     );
-    assert!(bed.all::<Service>().is_empty());
+    assert!(env.all::<Service>().is_empty());
 }
 
 #[tokio::test]
-async fn what_is_not_built_says_so() {
-    let bed = Bed::new();
-    let c = &bed.control;
+async fn volume_creation_is_unimplemented() {
+    let env = Fixture::new();
+    let c = &env.control;
     let create_volume = Request::new(CreateVolumeRequest::default());
     assert_eq!(
-        seen(&Control::create_volume(c, create_volume).await),
+        status_text(&Control::create_volume(c, create_volume).await),
         "Unimplemented: creating volumes: not available yet"
     );
 }
 
-/// A refused write tells what is stored: only a manager that leads may say so.
+/// An error such as NotFound is a read of the state, so it must be linearizable.
 #[tokio::test]
-async fn a_deposed_leader_does_not_refuse() {
-    let bed = Bed::new();
+async fn deposed_leader_returns_no_state_dependent_errors() {
+    let env = Fixture::new();
     let remove = || {
         Request::new(RemoveTaskRequest {
             task_id: "unknown".into(),
         })
     };
-    let refused = Control::remove_task(&bed.control, remove()).await;
-    assert_eq!(refused.unwrap_err().code(), tonic::Code::NotFound);
-    *bed.group.authority.lock() = Ok(ReadFrom::Local);
-    let refused = Control::remove_task(&bed.control, remove()).await;
-    let refused = refused.unwrap_err();
-    assert!(refused.message().ends_with("node lost leader status"));
+    let rejected = Control::remove_task(&env.control, remove()).await;
+    assert_eq!(rejected.unwrap_err().code(), tonic::Code::NotFound);
+    *env.group.authority.lock() = Ok(ReadFrom::Local);
+    let rejected = Control::remove_task(&env.control, remove()).await;
+    let rejected = rejected.unwrap_err();
+    assert!(rejected.message().ends_with("node lost leader status"));
     assert!(
-        refused
+        rejected
             .metadata()
             .contains_key(crate::services::members::METADATA_RETRY_SAFE)
     );

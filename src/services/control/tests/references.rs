@@ -32,10 +32,10 @@ fn config_runtime(id: &str, name: &str) -> ConfigReference {
     }
 }
 
-/// A cluster with the secrets s1, s2 and the configs c1, c2, named `secret-s1` and so on.
-async fn bed_with_payloads() -> Bed {
-    let bed = Bed::new();
-    bed.put(["s1", "s2"].map(|id| Secret {
+/// Creates secrets s1 and s2 and configs c1 and c2, named `secret-s1` and so on.
+async fn setup() -> Fixture {
+    let env = Fixture::new();
+    env.put(["s1", "s2"].map(|id| Secret {
         id: id.into(),
         spec: Some(SecretSpec {
             annotations: named(&format!("secret-{id}")),
@@ -44,7 +44,7 @@ async fn bed_with_payloads() -> Bed {
         ..Default::default()
     }))
     .await;
-    bed.put(["c1", "c2"].map(|id| Config {
+    env.put(["c1", "c2"].map(|id| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
             annotations: named(&format!("config-{id}")),
@@ -53,7 +53,7 @@ async fn bed_with_payloads() -> Bed {
         ..Default::default()
     }))
     .await;
-    bed
+    env
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn secret_references() {
     fn put(spec: &mut ServiceSpec, references: &[SecretReference]) {
         container_of(spec).secrets = references.to_vec();
     }
-    let bed = bed_with_payloads().await;
+    let env = setup().await;
     let conflict = "InvalidArgument: secret references 'secret-s";
     let cases: &[Case] = &[
         (|s| put(s, &[secret_file("s1", "secret-s1", "f")]), "OK"),
@@ -144,7 +144,7 @@ async fn secret_references() {
         ),
         (|s| put(s, &[secret_file("s1", "secret-s1", "../x")]), "OK"),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
@@ -152,7 +152,7 @@ async fn config_references() {
     fn put(spec: &mut ServiceSpec, references: &[ConfigReference]) {
         container_of(spec).configs = references.to_vec();
     }
-    let bed = bed_with_payloads().await;
+    let env = setup().await;
     let cases: &[Case] = &[
         (|s| put(s, &[config_file("c1", "config-c1", "f")]), "OK"),
         (
@@ -204,7 +204,7 @@ async fn config_references() {
             "OK",
         ),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
@@ -219,7 +219,7 @@ async fn credential_specs() {
             ..Default::default()
         });
     }
-    let bed = bed_with_payloads().await;
+    let env = setup().await;
     let missing = "InvalidArgument: CredentialSpec: config c1 is not among the config references";
     let cases: &[Case] = &[
         (|s| put(s, &[]), missing),
@@ -227,7 +227,7 @@ async fn credential_specs() {
         (|s| put(s, &[config_runtime("c2", "config-c2")]), missing),
         (|s| put(s, &[config_runtime("c1", "config-c1")]), "OK"),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
@@ -239,7 +239,7 @@ async fn secret_of_previous_spec_is_kept_while_an_update_may_roll_back() {
         (RollbackStarted, true),
         (Completed, true),
     ] {
-        let bed = bed_with_payloads().await;
+        let env = setup().await;
         let mut service = crate::services::testutil::objects::service("web");
         let mut previous = service.spec.clone().unwrap();
         container_of(&mut previous).secrets = vec![secret_file("s1", "secret-s1", "f")];
@@ -248,12 +248,12 @@ async fn secret_of_previous_spec_is_kept_while_an_update_may_roll_back() {
             .update_status
             .get_or_insert_default()
             .set_state(state);
-        bed.put([service]).await;
+        env.put([service]).await;
         let request = RemoveSecretRequest {
             secret_id: "s1".into(),
         };
         assert_eq!(
-            bed.control.remove_secret(request).await.is_ok(),
+            env.control.remove_secret(request).await.is_ok(),
             removable,
             "{state:?}"
         );

@@ -8,82 +8,82 @@ fn code<T>(result: Result<T, Status>) -> Code {
     result.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
-async fn create_extension(bed: &Bed, name: &str) -> Code {
+async fn create_extension(env: &Fixture, name: &str) -> Code {
     let request = CreateExtensionRequest {
         annotations: named(name),
         ..Default::default()
     };
-    code(Control::create_extension(&bed.control, Request::new(request)).await)
+    code(Control::create_extension(&env.control, Request::new(request)).await)
 }
 
-async fn create_resource(bed: &Bed, kind: &str, name: &str) -> Code {
+async fn create_resource(env: &Fixture, kind: &str, name: &str) -> Code {
     let request = CreateResourceRequest {
         annotations: named(name),
         kind: kind.into(),
         payload: Some(Default::default()),
     };
-    code(Control::create_resource(&bed.control, Request::new(request)).await)
+    code(Control::create_resource(&env.control, Request::new(request)).await)
 }
 
-async fn relabel(bed: &Bed, resource: &Resource, name: &str) -> Code {
+async fn relabel(env: &Fixture, resource: &Resource, name: &str) -> Code {
     let request = UpdateResourceRequest {
         resource_id: resource.id.clone(),
         resource_version: version_of(&resource.meta),
         annotations: labelled(name, &[("k", "v")]),
         payload: None,
     };
-    code(Control::update_resource(&bed.control, Request::new(request)).await)
+    code(Control::update_resource(&env.control, Request::new(request)).await)
 }
 
-async fn remove_first_extension(bed: &Bed) -> Code {
-    let extension_id = bed.all::<Extension>()[0].id.clone();
+async fn remove_first_extension(env: &Fixture) -> Code {
+    let extension_id = env.all::<Extension>()[0].id.clone();
     let request = Request::new(RemoveExtensionRequest { extension_id });
-    code(Control::remove_extension(&bed.control, request).await)
+    code(Control::remove_extension(&env.control, request).await)
 }
 
-async fn remove_first_resource(bed: &Bed) -> Code {
-    let resource_id = bed.all::<Resource>()[0].id.clone();
+async fn remove_first_resource(env: &Fixture) -> Code {
+    let resource_id = env.all::<Resource>()[0].id.clone();
     let request = Request::new(RemoveResourceRequest { resource_id });
-    code(Control::remove_resource(&bed.control, request).await)
+    code(Control::remove_resource(&env.control, request).await)
 }
 
 #[tokio::test]
 async fn resource_lifecycle() {
-    let bed = &Bed::new();
+    let env = &Fixture::new();
     assert_eq!(
-        create_resource(bed, "job", "a").await,
+        create_resource(env, "job", "a").await,
         Code::InvalidArgument
     );
-    assert_eq!(create_extension(bed, "").await, Code::InvalidArgument);
-    assert_eq!(create_extension(bed, "node").await, Code::AlreadyExists);
-    assert_eq!(create_extension(bed, "job").await, Code::Ok);
-    assert_eq!(create_extension(bed, "JOB").await, Code::AlreadyExists);
-    assert_eq!(create_resource(bed, "job", "a").await, Code::Ok);
-    assert_eq!(create_resource(bed, "job", "a").await, Code::AlreadyExists);
+    assert_eq!(create_extension(env, "").await, Code::InvalidArgument);
+    assert_eq!(create_extension(env, "node").await, Code::AlreadyExists);
+    assert_eq!(create_extension(env, "job").await, Code::Ok);
+    assert_eq!(create_extension(env, "JOB").await, Code::AlreadyExists);
+    assert_eq!(create_resource(env, "job", "a").await, Code::Ok);
+    assert_eq!(create_resource(env, "job", "a").await, Code::AlreadyExists);
 
-    let original = &bed.all::<Resource>()[0];
-    assert_eq!(relabel(bed, original, "b").await, Code::InvalidArgument);
-    assert_eq!(relabel(bed, original, "a").await, Code::Ok);
-    assert_eq!(relabel(bed, original, "a").await, Code::InvalidArgument);
-    let updated = &bed.all::<Resource>()[0];
+    let original = &env.all::<Resource>()[0];
+    assert_eq!(relabel(env, original, "b").await, Code::InvalidArgument);
+    assert_eq!(relabel(env, original, "a").await, Code::Ok);
+    assert_eq!(relabel(env, original, "a").await, Code::InvalidArgument);
+    let updated = &env.all::<Resource>()[0];
     assert_eq!(updated.annotations, labelled("a", &[("k", "v")]));
     assert_eq!(updated.payload, original.payload);
 
-    assert_eq!(remove_first_extension(bed).await, Code::InvalidArgument);
-    assert_eq!(remove_first_resource(bed).await, Code::Ok);
-    assert_eq!(remove_first_extension(bed).await, Code::Ok);
+    assert_eq!(remove_first_extension(env).await, Code::InvalidArgument);
+    assert_eq!(remove_first_resource(env).await, Code::Ok);
+    assert_eq!(remove_first_extension(env).await, Code::Ok);
 }
 
 #[tokio::test]
 async fn reserved_kinds_are_read_only() {
-    let (bed, kind) = (&Bed::new(), "swarmmanager.join-token");
-    bed.put([Extension {
+    let (env, kind) = (&Fixture::new(), "swarmmanager.join-token");
+    env.put([Extension {
         id: "e".into(),
         annotations: named(kind),
         ..Default::default()
     }])
     .await;
-    bed.put([Resource {
+    env.put([Resource {
         id: "r".into(),
         annotations: named("r"),
         kind: kind.into(),
@@ -91,12 +91,12 @@ async fn reserved_kinds_are_read_only() {
     }])
     .await;
     let codes = [
-        create_extension(bed, "SwarmManager.x").await,
-        create_resource(bed, &kind.to_uppercase(), "forged").await,
-        create_resource(bed, "job", "swarmmanager.updates.web").await,
-        relabel(bed, &bed.all::<Resource>()[0], "r").await,
-        remove_first_resource(bed).await,
-        remove_first_extension(bed).await,
+        create_extension(env, "SwarmManager.x").await,
+        create_resource(env, &kind.to_uppercase(), "forged").await,
+        create_resource(env, "job", "swarmmanager.updates.web").await,
+        relabel(env, &env.all::<Resource>()[0], "r").await,
+        remove_first_resource(env).await,
+        remove_first_extension(env).await,
     ];
     assert_eq!(codes, [Code::PermissionDenied; 6]);
 }

@@ -2,42 +2,42 @@
 
 use super::*;
 
-async fn create_secret(bed: &Bed, name: &str, bytes: usize) -> Result<Secret, String> {
+async fn create_secret(env: &Fixture, name: &str, bytes: usize) -> Result<Secret, String> {
     let spec = SecretSpec {
         annotations: named(name),
         data: vec![7; bytes],
         ..Default::default()
     };
     let request = Request::new(CreateSecretRequest { spec: Some(spec) });
-    let result = Control::create_secret(&bed.control, request).await;
-    let seen = seen(&result);
+    let result = Control::create_secret(&env.control, request).await;
+    let outcome = status_text(&result);
     result
         .map(|response| response.into_inner().secret.unwrap())
-        .map_err(|_| seen)
+        .map_err(|_| outcome)
 }
 
-async fn create_config(bed: &Bed, name: &str, bytes: usize) -> Result<Config, String> {
+async fn create_config(env: &Fixture, name: &str, bytes: usize) -> Result<Config, String> {
     let spec = ConfigSpec {
         annotations: named(name),
         data: vec![7; bytes],
         ..Default::default()
     };
     let request = Request::new(CreateConfigRequest { spec: Some(spec) });
-    let result = Control::create_config(&bed.control, request).await;
-    let seen = seen(&result);
+    let result = Control::create_config(&env.control, request).await;
+    let outcome = status_text(&result);
     result
         .map(|response| response.into_inner().config.unwrap())
-        .map_err(|_| seen)
+        .map_err(|_| outcome)
 }
 
 #[tokio::test]
 async fn creation() {
-    let bed = Bed::new();
-    let secret = create_secret(&bed, "s1", 511_999).await.unwrap();
-    assert!(secret.spec.unwrap().data.is_empty(), "nothing is given out");
-    let stored = bed.get::<Secret>(&secret.id).unwrap();
+    let env = Fixture::new();
+    let secret = create_secret(&env, "s1", 511_999).await.unwrap();
+    assert!(secret.spec.unwrap().data.is_empty(), "the data is redacted");
+    let stored = env.get::<Secret>(&secret.id).unwrap();
     assert_eq!(stored.spec.as_ref().unwrap().data.len(), 511_999);
-    let config = create_config(&bed, "c1", 1_023_999).await.unwrap();
+    let config = create_config(&env, "c1", 1_023_999).await.unwrap();
     assert_eq!(config.spec.unwrap().data.len(), 1_023_999);
 
     let secret_size =
@@ -55,7 +55,7 @@ async fn creation() {
         ("S1", 1, "AlreadyExists: secret S1 already exists"),
     ] {
         assert_eq!(
-            create_secret(&bed, name, bytes).await,
+            create_secret(&env, name, bytes).await,
             Err(expected.to_owned())
         );
     }
@@ -67,22 +67,22 @@ async fn creation() {
         ("C1", 1, "AlreadyExists: config C1 already exists"),
     ] {
         assert_eq!(
-            create_config(&bed, name, bytes).await,
+            create_config(&env, name, bytes).await,
             Err(expected.to_owned())
         );
     }
     let none = Request::new(CreateSecretRequest { spec: None });
-    let none = Control::create_secret(&bed.control, none).await;
-    assert_eq!(seen(&none), "InvalidArgument: invalid argument");
+    let none = Control::create_secret(&env.control, none).await;
+    assert_eq!(status_text(&none), "InvalidArgument: invalid argument");
     assert_eq!(
-        (bed.all::<Secret>().len(), bed.all::<Config>().len()),
+        (env.all::<Secret>().len(), env.all::<Config>().len()),
         (1, 1)
     );
 }
 
 #[tokio::test]
 async fn secret_drivers() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     for (driver, expected) in [
         ("", "InvalidArgument: secret driver must have a name"),
         (
@@ -101,15 +101,15 @@ async fn secret_drivers() {
         };
         let request = Request::new(CreateSecretRequest { spec: Some(spec) });
         assert_eq!(
-            seen(&Control::create_secret(&bed.control, request).await),
+            status_text(&Control::create_secret(&env.control, request).await),
             expected
         );
     }
 }
 
 #[tokio::test]
-async fn secrets_are_never_given_out() {
-    let bed = Bed::new();
+async fn secret_data_is_never_returned() {
+    let env = Fixture::new();
     let spec = |name: &str| {
         let data = b"content".to_vec();
         Some(SecretSpec {
@@ -118,7 +118,7 @@ async fn secrets_are_never_given_out() {
             ..Default::default()
         })
     };
-    bed.put([
+    env.put([
         Secret {
             id: "s1".into(),
             spec: spec("plain"),
@@ -136,13 +136,13 @@ async fn secrets_are_never_given_out() {
         let get = Request::new(GetSecretRequest {
             secret_id: id.into(),
         });
-        let secret = ok(Control::get_secret(&bed.control, get).await)
+        let secret = ok(Control::get_secret(&env.control, get).await)
             .secret
             .unwrap();
         assert!(secret.spec.unwrap().data.is_empty());
     }
     let list = Request::new(ListSecretsRequest::default());
-    let secrets = ok(Control::list_secrets(&bed.control, list).await).secrets;
+    let secrets = ok(Control::list_secrets(&env.control, list).await).secrets;
     let ids: Vec<&str> = secrets.iter().map(|secret| secret.id.as_str()).collect();
     assert_eq!(ids, ["s1"]);
     assert!(secrets[0].spec.as_ref().unwrap().data.is_empty());
@@ -150,11 +150,11 @@ async fn secrets_are_never_given_out() {
 
 #[tokio::test]
 async fn only_labels_of_a_secret_can_be_changed() {
-    let bed = Bed::new();
-    let id = create_secret(&bed, "s1", 3).await.unwrap().id;
-    let refused = "InvalidArgument: only updates to Labels are allowed";
+    let env = Fixture::new();
+    let id = create_secret(&env, "s1", 3).await.unwrap().id;
+    let rejected = "InvalidArgument: only updates to Labels are allowed";
     let stale = Some(Version { index: 98_765 });
-    let current = || version_of(&bed.get::<Secret>(&id).unwrap().meta);
+    let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
     let spec = |name: &str, data: &[u8]| SecretSpec {
         annotations: labelled(name, &[("k", "v")]),
         data: data.to_vec(),
@@ -189,9 +189,9 @@ async fn only_labels_of_a_secret_can_be_changed() {
             Some(spec("s1", &[])),
             "NotFound: secret nope not found",
         ),
-        (id.as_str(), current(), Some(spec("s2", &[])), refused),
-        (id.as_str(), current(), Some(spec("S1", &[])), refused),
-        (id.as_str(), current(), Some(spec("s1", &[7, 7])), refused),
+        (id.as_str(), current(), Some(spec("s2", &[])), rejected),
+        (id.as_str(), current(), Some(spec("S1", &[])), rejected),
+        (id.as_str(), current(), Some(spec("s1", &[7, 7])), rejected),
         (
             id.as_str(),
             stale,
@@ -204,8 +204,8 @@ async fn only_labels_of_a_secret_can_be_changed() {
             secret_version,
             spec,
         };
-        let result = Control::update_secret(&bed.control, Request::new(request)).await;
-        assert_eq!(seen(&result), expected);
+        let result = Control::update_secret(&env.control, Request::new(request)).await;
+        assert_eq!(status_text(&result), expected);
     }
     for data in [&[][..], &[7, 7, 7]] {
         let request = UpdateSecretRequest {
@@ -213,10 +213,10 @@ async fn only_labels_of_a_secret_can_be_changed() {
             secret_version: current(),
             spec: Some(spec("s1", data)),
         };
-        let answer = ok(Control::update_secret(&bed.control, Request::new(request)).await);
-        let shown = answer.secret.unwrap().spec.unwrap();
-        assert!(shown.data.is_empty());
-        let stored = bed.get::<Secret>(&id).unwrap();
+        let response = ok(Control::update_secret(&env.control, Request::new(request)).await);
+        let returned = response.secret.unwrap().spec.unwrap();
+        assert!(returned.data.is_empty());
+        let stored = env.get::<Secret>(&id).unwrap();
         let stored = stored.spec.as_ref().unwrap();
         assert_eq!(stored.annotations, labelled("s1", &[("k", "v")]));
         assert_eq!(stored.data, [7, 7, 7]);
@@ -226,8 +226,8 @@ async fn only_labels_of_a_secret_can_be_changed() {
 
 #[tokio::test]
 async fn only_labels_of_a_config_can_be_changed() {
-    let bed = Bed::new();
-    let config = create_config(&bed, "c1", 3).await.unwrap();
+    let env = Fixture::new();
+    let config = create_config(&env, "c1", 3).await.unwrap();
     let update = async |name: &str, data: &[u8]| {
         let spec = ConfigSpec {
             annotations: labelled(name, &[("k", "v")]),
@@ -236,17 +236,17 @@ async fn only_labels_of_a_config_can_be_changed() {
         };
         let request = UpdateConfigRequest {
             config_id: config.id.clone(),
-            config_version: version_of(&bed.get::<Config>(&config.id).unwrap().meta),
+            config_version: version_of(&env.get::<Config>(&config.id).unwrap().meta),
             spec: Some(spec),
         };
-        seen(&Control::update_config(&bed.control, Request::new(request)).await)
+        status_text(&Control::update_config(&env.control, Request::new(request)).await)
     };
-    let refused = "InvalidArgument: only updates to Labels are allowed";
-    assert_eq!(update("c2", &[]).await, refused);
-    assert_eq!(update("c1", &[7]).await, refused);
+    let rejected = "InvalidArgument: only updates to Labels are allowed";
+    assert_eq!(update("c2", &[]).await, rejected);
+    assert_eq!(update("c1", &[7]).await, rejected);
     assert_eq!(update("c1", &[]).await, "OK");
     assert_eq!(update("c1", &[7, 7, 7]).await, "OK");
-    let stored = bed.get::<Config>(&config.id).unwrap();
+    let stored = env.get::<Config>(&config.id).unwrap();
     let stored = stored.spec.as_ref().unwrap();
     assert_eq!(
         (&stored.annotations, &stored.data[..]),
@@ -281,25 +281,25 @@ fn using(name: &str, secret: Option<(&str, &str)>, config: Option<(&str, &str)>)
 
 #[tokio::test]
 async fn removal() {
-    let bed = Bed::new();
-    let secret = create_secret(&bed, "s1", 1).await.unwrap().id;
-    let config = create_config(&bed, "c1", 1).await.unwrap().id;
+    let env = Fixture::new();
+    let secret = create_secret(&env, "s1", 1).await.unwrap().id;
+    let config = create_config(&env, "c1", 1).await.unwrap().id;
     let remove_secret = async || {
         let request = Request::new(RemoveSecretRequest {
             secret_id: secret.clone(),
         });
-        seen(&Control::remove_secret(&bed.control, request).await)
+        status_text(&Control::remove_secret(&env.control, request).await)
     };
     let remove_config = async || {
         let request = Request::new(RemoveConfigRequest {
             config_id: config.clone(),
         });
-        seen(&Control::remove_config(&bed.control, request).await)
+        status_text(&Control::remove_config(&env.control, request).await)
     };
     let mut users = Vec::new();
     for name in ["web", "db"] {
         let spec = using(name, Some((&secret, "s1")), Some((&config, "c1")));
-        users.push((bed.create(spec).await.id, name));
+        users.push((env.create(spec).await.id, name));
     }
     // Services are listed in the order of their IDs.
     users.sort_unstable();
@@ -318,7 +318,7 @@ async fn removal() {
         let request = Request::new(RemoveServiceRequest {
             service_id: service_id.clone(),
         });
-        ok(Control::remove_service(&bed.control, request).await);
+        ok(Control::remove_service(&env.control, request).await);
         if let Some(name) = name {
             let text = "InvalidArgument: secret 's1' is in use by the following service:";
             assert_eq!(remove_secret().await, format!("{text} {name}"));
@@ -337,10 +337,10 @@ async fn removal() {
 }
 
 #[tokio::test]
-async fn a_volume_keeps_its_secret() {
-    let bed = Bed::new();
-    let secret = create_secret(&bed, "s1", 1).await.unwrap().id;
-    bed.put([Volume {
+async fn secret_used_by_a_volume_cannot_be_removed() {
+    let env = Fixture::new();
+    let secret = create_secret(&env, "s1", 1).await.unwrap().id;
+    env.put([Volume {
         id: "v1".into(),
         spec: Some(VolumeSpec {
             annotations: named("vol"),
@@ -359,7 +359,7 @@ async fn a_volume_keeps_its_secret() {
     .await;
     let request = Request::new(RemoveSecretRequest { secret_id: secret });
     assert_eq!(
-        seen(&Control::remove_secret(&bed.control, request).await),
+        status_text(&Control::remove_secret(&env.control, request).await),
         "InvalidArgument: secret 's1' is in use by the following volume: vol"
     );
 }

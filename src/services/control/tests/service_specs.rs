@@ -1,4 +1,4 @@
-//! What makes a service spec invalid.
+//! Validation of service specs.
 
 use prost_types::{Any, Duration};
 use service_spec::Mode;
@@ -11,32 +11,32 @@ const BAD_DURATION: Duration = Duration {
     nanos: -1,
 };
 
-fn span(seconds: i64) -> Option<Duration> {
+fn seconds(seconds: i64) -> Option<Duration> {
     Some(Duration { seconds, nanos: 0 })
 }
 
-/// Changes a valid spec in one place and says what a client sees of creating it.
-async fn created(bed: &Bed, change: fn(&mut ServiceSpec)) -> String {
+/// Modifies a valid spec, tries to create the service and returns the status text.
+async fn created(env: &Fixture, change: fn(&mut ServiceSpec)) -> String {
     let mut spec = web("web");
     change(&mut spec);
-    let seen = bed.try_create(spec).await;
-    if seen == "OK" {
-        let id = bed.all::<Service>()[0].id.clone();
+    let outcome = env.try_create(spec).await;
+    if outcome == "OK" {
+        let id = env.all::<Service>()[0].id.clone();
         let request = Request::new(RemoveServiceRequest { service_id: id });
-        ok(Control::remove_service(&bed.control, request).await);
+        ok(Control::remove_service(&env.control, request).await);
     }
-    assert!(bed.all::<Service>().is_empty(), "nothing is left behind");
-    seen
+    assert!(env.all::<Service>().is_empty(), "nothing is left behind");
+    outcome
 }
 
 pub(super) type Case = (fn(&mut ServiceSpec), &'static str);
 
-pub(super) async fn check(bed: &Bed, cases: &[Case]) {
-    for (at, (change, expected)) in cases.iter().enumerate() {
-        let seen = created(bed, *change).await;
+pub(super) async fn check(env: &Fixture, cases: &[Case]) {
+    for (index, (change, expected)) in cases.iter().enumerate() {
+        let outcome = created(env, *change).await;
         assert!(
-            seen.starts_with(expected),
-            "case {at}: {seen}\nexpected: {expected}"
+            outcome.starts_with(expected),
+            "case {index}: {outcome}\nexpected: {expected}"
         );
     }
 }
@@ -112,16 +112,16 @@ fn generic_runtime(spec: &mut ServiceSpec, kind: &str, payload: Option<(&str, &[
 }
 
 #[tokio::test]
-async fn a_spec_is_needed() {
-    let bed = Bed::new();
+async fn spec_is_required() {
+    let env = Fixture::new();
     let request = Request::new(CreateServiceRequest { spec: None });
-    let result = Control::create_service(&bed.control, request).await;
-    assert_eq!(seen(&result), "InvalidArgument: invalid argument");
+    let result = Control::create_service(&env.control, request).await;
+    assert_eq!(status_text(&result), "InvalidArgument: invalid argument");
 }
 
 #[tokio::test]
 async fn names() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let cases: &[Case] = &[
         (
             |s| s.annotations = None,
@@ -145,12 +145,12 @@ async fn names() {
         ),
         (|s| s.annotations = named(&"w".repeat(63)), "OK"),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn resources_and_policies() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let cases: &[Case] = &[
         (|_| {}, "OK"),
         (
@@ -179,7 +179,7 @@ async fn resources_and_policies() {
             |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: the amount of 'gpu' is negative",
         ),
-        // Neither could it be changed later nor a task of it be replaced.
+        // Too large to be updated or restarted later.
         (
             |s| container_of(s).env = vec!["x".repeat(800_000)],
             "InvalidArgument: the service spec has 800",
@@ -194,11 +194,11 @@ async fn resources_and_policies() {
             "InvalidArgument: resources: ",
         ),
         (
-            |s| restart(s).delay = span(-1),
+            |s| restart(s).delay = seconds(-1),
             "InvalidArgument: TaskSpec: restart-delay cannot be negative",
         ),
         (
-            |s| restart(s).window = span(-1),
+            |s| restart(s).window = seconds(-1),
             "InvalidArgument: TaskSpec: restart-window cannot be neg",
         ),
         (
@@ -209,7 +209,7 @@ async fn resources_and_policies() {
             |s| restart(s).condition = 7,
             "InvalidArgument: restart condition: unknown value 7",
         ),
-        (|s| restart(s).delay = span(0), "OK"),
+        (|s| restart(s).delay = seconds(0), "OK"),
         (
             |s| constrain(s, "node.role = manager"),
             "InvalidArgument: constraint expected one operator",
@@ -220,11 +220,11 @@ async fn resources_and_policies() {
         ),
         (|s| constrain(s, "node.role == manager"), "OK"),
         (
-            |s| update(s).delay = span(-1),
+            |s| update(s).delay = seconds(-1),
             "InvalidArgument: TaskSpec: update-delay cannot be negative",
         ),
         (
-            |s| update(s).monitor = span(-1),
+            |s| update(s).monitor = seconds(-1),
             "InvalidArgument: TaskSpec: update-monitor cannot be neg",
         ),
         (
@@ -249,7 +249,7 @@ async fn resources_and_policies() {
         ),
         (|s| update(s).max_failure_ratio = 1.0, "OK"),
         (
-            |s| rollback(s).delay = span(-1),
+            |s| rollback(s).delay = seconds(-1),
             "InvalidArgument: TaskSpec: rollback-delay cannot be neg",
         ),
         (
@@ -257,12 +257,12 @@ async fn resources_and_policies() {
             "InvalidArgument: TaskSpec: rollback-maxfailure",
         ),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn modes() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let cases: &[Case] = &[
         (
             |s| s.mode = None,
@@ -285,26 +285,26 @@ async fn modes() {
         (|s| s.mode = Some(Mode::Global(GlobalService {})), "OK"),
         (|s| s.mode = Some(Mode::GlobalJob(GlobalJob {})), "OK"),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn jobs_have_no_update_config() {
-    let bed = Bed::new();
-    let refused = "InvalidArgument: job-mode services may not have an update config";
+    let env = Fixture::new();
+    let rejected = "InvalidArgument: job-mode services may not have an update config";
     for mode in [job("job").mode, Some(Mode::GlobalJob(GlobalJob {}))] {
         let spec = ServiceSpec {
             update: Some(UpdateConfig::default()),
             mode,
             ..web("job")
         };
-        assert_eq!(bed.try_create(spec).await, refused);
+        assert_eq!(env.try_create(spec).await, rejected);
     }
 }
 
 #[tokio::test]
 async fn containers() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let cases: &[Case] = &[
         (
             |s| s.task = None,
@@ -333,11 +333,11 @@ async fn containers() {
             "InvalidArgument: ContainerSpec: duplicate mount point: /web",
         ),
         (
-            |s| health(s).interval = span(-1),
+            |s| health(s).interval = seconds(-1),
             "InvalidArgument: ContainerSpec: Interval in HealthConfig",
         ),
         (
-            |s| health(s).timeout = span(-1),
+            |s| health(s).timeout = seconds(-1),
             "InvalidArgument: ContainerSpec: Timeout in HealthConfig",
         ),
         (
@@ -366,18 +366,18 @@ async fn containers() {
             },
             "OK",
         ),
-        (|s| health(s).interval = span(0), "OK"),
+        (|s| health(s).interval = seconds(0), "OK"),
         (
             |s| task_of(s).runtime = Some(task_spec::Runtime::Attachment(Default::default())),
             "Unimplemented: RuntimeSpec: ",
         ),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn generic_runtimes() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let cases: &[Case] = &[
         (
             |s| generic_runtime(s, "", Some(("t", b"v"))),
@@ -409,12 +409,12 @@ async fn generic_runtimes() {
         ),
         (|s| generic_runtime(s, "custom", Some(("t", b"v"))), "OK"),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn templates() {
-    let bed = Bed::new();
+    let env = Fixture::new();
     let wrong = "InvalidArgument: ContainerSpec: invalid template: ";
     let cases: &[Case] = &[
         (
@@ -453,7 +453,7 @@ async fn templates() {
             wrong,
         ),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }
 
 fn endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: &[PortConfig]) {
@@ -467,8 +467,8 @@ fn endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: 
 async fn endpoints() {
     use endpoint_spec::ResolutionMode::{Dnsrr, Vip};
     use port_config::PublishMode::{Host, Ingress};
-    let bed = Bed::new();
-    bed.put([ingress_network()]).await;
+    let env = Fixture::new();
+    env.put([ingress_network()]).await;
     fn udp(port: PortConfig) -> PortConfig {
         PortConfig {
             protocol: port_config::Protocol::Udp as i32,
@@ -542,5 +542,5 @@ async fn endpoints() {
             "InvalidArgument: port protocol: unknown value 4",
         ),
     ];
-    check(&bed, cases).await;
+    check(&env, cases).await;
 }

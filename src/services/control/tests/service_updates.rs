@@ -1,13 +1,13 @@
-//! Changing services and going back.
+//! Service updates and rollbacks.
 
 use update_service_request::Rollback;
 
 use super::*;
 use crate::api::time;
 
-/// An update of a stored service: its current version and spec, changed.
-fn request(bed: &Bed, id: &str, change: impl FnOnce(&mut ServiceSpec)) -> UpdateServiceRequest {
-    let service = bed.get::<Service>(id).unwrap();
+/// Returns a request that applies `change` to the stored spec.
+fn request(env: &Fixture, id: &str, change: impl FnOnce(&mut ServiceSpec)) -> UpdateServiceRequest {
+    let service = env.get::<Service>(id).unwrap();
     let mut spec = service.spec.clone().unwrap();
     change(&mut spec);
     UpdateServiceRequest {
@@ -18,8 +18,8 @@ fn request(bed: &Bed, id: &str, change: impl FnOnce(&mut ServiceSpec)) -> Update
     }
 }
 
-async fn update(bed: &Bed, request: UpdateServiceRequest) -> String {
-    seen(&Control::update_service(&bed.control, Request::new(request)).await)
+async fn update(env: &Fixture, request: UpdateServiceRequest) -> String {
+    status_text(&Control::update_service(&env.control, Request::new(request)).await)
 }
 
 fn scale(replicas: u64) -> impl FnOnce(&mut ServiceSpec) {
@@ -38,19 +38,19 @@ const STALE: Option<Version> = Some(Version { index: 98_765 });
 
 #[tokio::test]
 async fn scaling_keeps_the_previous_spec() {
-    let bed = Bed::new();
-    let created = bed.create(web("web")).await;
-    let request = request(&bed, &created.id, scale(5));
-    let answer = Control::update_service(&bed.control, Request::new(request.clone())).await;
-    let updated = ok(answer).service.unwrap();
+    let env = Fixture::new();
+    let created = env.create(web("web")).await;
+    let request = request(&env, &created.id, scale(5));
+    let response = Control::update_service(&env.control, Request::new(request.clone())).await;
+    let updated = ok(response).service.unwrap();
     assert_eq!(updated.spec, request.spec);
     assert_eq!(updated.previous_spec, created.spec);
     assert_eq!(updated.spec_version, version_of(&created.meta));
     assert_eq!(updated.previous_spec_version, Some(Version { index: 0 }));
     assert_eq!(updated.update_status, None);
-    assert_eq!(*bed.get::<Service>(&created.id).unwrap(), updated);
+    assert_eq!(*env.get::<Service>(&created.id).unwrap(), updated);
 
-    let conflict = Control::update_service(&bed.control, Request::new(request.clone())).await;
+    let conflict = Control::update_service(&env.control, Request::new(request.clone())).await;
     let status = conflict.unwrap_err();
     assert_eq!(status.message(), "update out of sequence");
     assert_eq!(status.code(), tonic::Code::Unknown);
@@ -75,10 +75,10 @@ async fn scaling_keeps_the_previous_spec() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_updated() {
-    let bed = Bed::new();
-    let id = bed.create(web("web")).await.id;
-    let with = |change: fn(&mut ServiceSpec)| request(&bed, &id, change);
+async fn invalid_updates_are_rejected() {
+    let env = Fixture::new();
+    let id = env.create(web("web")).await.id;
+    let with = |change: fn(&mut ServiceSpec)| request(&env, &id, change);
     let stale = |request| UpdateServiceRequest {
         service_version: STALE,
         ..request
@@ -138,17 +138,17 @@ async fn what_cannot_be_updated() {
             "Unimplemented: service mode change is not allowed",
         ),
     ] {
-        assert_eq!(update(&bed, request).await, expected);
+        assert_eq!(update(&env, request).await, expected);
     }
-    let service = bed.get::<Service>(&id).unwrap();
+    let service = env.get::<Service>(&id).unwrap();
     assert_eq!(service.spec, Some(web("web")));
     assert_eq!(service.previous_spec, None);
 }
 
 #[tokio::test]
-async fn what_can_be_updated() {
-    let bed = Bed::new();
-    let id = bed.create(web("web")).await.id;
+async fn valid_updates_replace_the_spec() {
+    let env = Fixture::new();
+    let id = env.create(web("web")).await.id;
     let changes: [fn(&mut ServiceSpec); 8] = [
         |_| {},
         |s| s.annotations = labelled("web", &[("tier", "front")]),
@@ -170,17 +170,17 @@ async fn what_can_be_updated() {
         |s| s.endpoint = Some(EndpointSpec::default()),
     ];
     for change in changes {
-        let request = request(&bed, &id, change);
+        let request = request(&env, &id, change);
         let wanted = request.spec.clone();
-        assert_eq!(update(&bed, request).await, "OK");
-        assert_eq!(bed.get::<Service>(&id).unwrap().spec, wanted);
+        assert_eq!(update(&env, request).await, "OK");
+        assert_eq!(env.get::<Service>(&id).unwrap().spec, wanted);
     }
 }
 
 #[tokio::test]
 #[allow(deprecated)]
-async fn the_deprecated_list_of_networks() {
-    let bed = Bed::new();
+async fn deprecated_networks_can_only_be_migrated() {
+    let env = Fixture::new();
     let networks = || {
         vec![NetworkAttachmentConfig {
             target: "n1".into(),
@@ -189,37 +189,37 @@ async fn the_deprecated_list_of_networks() {
     };
     let mut spec = web("web");
     spec.networks = networks();
-    let id = bed.create(spec).await.id;
-    let refused = "Unimplemented: networks must be migrated to TaskSpec before being changed";
-    let cleared = request(&bed, &id, |spec| spec.networks.clear());
-    assert_eq!(update(&bed, cleared).await, refused);
-    let changed = request(&bed, &id, |spec| spec.networks[0].target = "n2".into());
-    assert_eq!(update(&bed, changed).await, refused);
-    assert_eq!(update(&bed, request(&bed, &id, scale(2))).await, "OK");
-    let moved = request(&bed, &id, |spec| {
+    let id = env.create(spec).await.id;
+    let rejected = "Unimplemented: networks must be migrated to TaskSpec before being changed";
+    let cleared = request(&env, &id, |spec| spec.networks.clear());
+    assert_eq!(update(&env, cleared).await, rejected);
+    let changed = request(&env, &id, |spec| spec.networks[0].target = "n2".into());
+    assert_eq!(update(&env, changed).await, rejected);
+    assert_eq!(update(&env, request(&env, &id, scale(2))).await, "OK");
+    let moved = request(&env, &id, |spec| {
         task_of(spec).networks = std::mem::take(&mut spec.networks);
     });
-    assert_eq!(update(&bed, moved).await, "OK");
+    assert_eq!(update(&env, moved).await, "OK");
 }
 
 #[tokio::test]
 async fn rollback() {
-    let bed = Bed::new();
-    let id = bed.create(web("web")).await.id;
+    let env = Fixture::new();
+    let id = env.create(web("web")).await.id;
     let back = || UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
-        ..request(&bed, &id, |_| {})
+        ..request(&env, &id, |_| {})
     };
     assert_eq!(
-        update(&bed, back()).await,
+        update(&env, back()).await,
         format!("FailedPrecondition: service {id} does not have a previous spec")
     );
-    assert_eq!(update(&bed, request(&bed, &id, scale(5))).await, "OK");
-    let before = bed.get::<Service>(&id).unwrap();
+    assert_eq!(update(&env, request(&env, &id, scale(5))).await, "OK");
+    let before = env.get::<Service>(&id).unwrap();
 
     let started = time::now().seconds;
-    assert_eq!(update(&bed, back()).await, "OK");
-    let after = bed.get::<Service>(&id).unwrap();
+    assert_eq!(update(&env, back()).await, "OK");
+    let after = env.get::<Service>(&id).unwrap();
     assert_eq!(after.spec, before.previous_spec);
     assert_eq!(after.previous_spec, before.spec);
     assert_eq!(after.spec_version, before.previous_spec_version);
@@ -234,14 +234,13 @@ async fn rollback() {
     assert_eq!(status.completed_at, None);
 
     // The next ordinary update clears the status.
-    assert_eq!(update(&bed, request(&bed, &id, scale(2))).await, "OK");
-    assert_eq!(bed.get::<Service>(&id).unwrap().update_status, None);
+    assert_eq!(update(&env, request(&env, &id, scale(2))).await, "OK");
+    assert_eq!(env.get::<Service>(&id).unwrap().update_status, None);
 }
 
-// A secret is exchanged and the old one removed, which nothing uses any more. Tasks would not start without it.
 #[tokio::test]
-async fn no_rollback_to_a_secret_that_is_gone() {
-    let bed = Bed::new();
+async fn rollback_to_a_removed_secret_is_rejected() {
+    let env = Fixture::new();
     let secret = |id: &str| Secret {
         id: id.into(),
         spec: Some(SecretSpec {
@@ -250,7 +249,7 @@ async fn no_rollback_to_a_secret_that_is_gone() {
         }),
         ..Default::default()
     };
-    bed.put([secret("old"), secret("new")]).await;
+    env.put([secret("old"), secret("new")]).await;
     let uses = |id: &str| {
         let reference = SecretReference {
             secret_id: id.into(),
@@ -264,58 +263,58 @@ async fn no_rollback_to_a_secret_that_is_gone() {
     };
     let mut spec = web("web");
     uses("old")(&mut spec);
-    let id = bed.create(spec).await.id;
-    assert_eq!(update(&bed, request(&bed, &id, uses("new"))).await, "OK");
+    let id = env.create(spec).await.id;
+    assert_eq!(update(&env, request(&env, &id, uses("new"))).await, "OK");
     let removal = Request::new(RemoveSecretRequest {
         secret_id: "old".into(),
     });
-    ok(Control::remove_secret(&bed.control, removal).await);
+    ok(Control::remove_secret(&env.control, removal).await);
 
-    let before = bed.get::<Service>(&id).unwrap();
+    let before = env.get::<Service>(&id).unwrap();
     let back = UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
-        ..request(&bed, &id, |_| {})
+        ..request(&env, &id, |_| {})
     };
     assert_eq!(
-        update(&bed, back).await,
+        update(&env, back).await,
         "InvalidArgument: secret not found: old"
     );
-    assert_eq!(bed.get::<Service>(&id).unwrap(), before);
+    assert_eq!(env.get::<Service>(&id).unwrap(), before);
 }
 
 #[tokio::test]
 async fn every_update_of_a_job_is_a_new_iteration() {
-    let bed = Bed::new();
-    let id = bed.create(job("job")).await.id;
+    let env = Fixture::new();
+    let id = env.create(job("job")).await.id;
     for iteration in [1, 2] {
         let before = time::now().seconds;
-        assert_eq!(update(&bed, request(&bed, &id, |_| {})).await, "OK");
-        let status = bed.get::<Service>(&id).unwrap().job_status.unwrap();
+        assert_eq!(update(&env, request(&env, &id, |_| {})).await, "OK");
+        let status = env.get::<Service>(&id).unwrap().job_status.unwrap();
         assert_eq!(status.job_iteration, Some(Version { index: iteration }));
         assert!(status.last_execution.unwrap().seconds >= before);
     }
-    let with_config = request(&bed, &id, |spec| {
+    let with_config = request(&env, &id, |spec| {
         spec.update = Some(UpdateConfig::default())
     });
     assert_eq!(
-        update(&bed, with_config).await,
+        update(&env, with_config).await,
         "InvalidArgument: job-mode services may not have an update config"
     );
 }
 
-// Its tasks are not replaced step by step, so a rollback would never be complete.
+// Jobs bypass the updater, so a rollback status would never be completed.
 #[tokio::test]
-async fn a_job_that_goes_back_is_done_once_more() {
-    let bed = Bed::new();
-    let id = bed.create(job("job")).await.id;
-    let other = request(&bed, &id, |spec| task_of(spec).force_update += 1);
-    assert_eq!(update(&bed, other).await, "OK");
+async fn job_rollback_starts_a_new_iteration() {
+    let env = Fixture::new();
+    let id = env.create(job("job")).await.id;
+    let other = request(&env, &id, |spec| task_of(spec).force_update += 1);
+    assert_eq!(update(&env, other).await, "OK");
     let back = UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
-        ..request(&bed, &id, |_| {})
+        ..request(&env, &id, |_| {})
     };
-    assert_eq!(update(&bed, back).await, "OK");
-    let service = bed.get::<Service>(&id).unwrap();
+    assert_eq!(update(&env, back).await, "OK");
+    let service = env.get::<Service>(&id).unwrap();
     assert_eq!(service.spec, Some(job("job")));
     assert_eq!(service.update_status, None);
     let status = service.job_status.unwrap();

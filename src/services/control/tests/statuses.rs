@@ -21,10 +21,14 @@ fn service(id: &str, mode: Mode, iteration: Option<u64>) -> Service {
     }
 }
 
-/// Tasks of a service: how many, desired state, observed state, iteration of the job.
-async fn put_tasks(bed: &Bed, service: &str, tasks: &[(usize, TaskState, TaskState, Option<u64>)]) {
+/// Creates groups of tasks, given as count, desired state, observed state and job iteration.
+async fn put_tasks(
+    env: &Fixture,
+    service: &str,
+    tasks: &[(usize, TaskState, TaskState, Option<u64>)],
+) {
     for (group, (count, desired, state, iteration)) in tasks.iter().enumerate() {
-        bed.put((0..*count).map(|n| Task {
+        env.put((0..*count).map(|n| Task {
             desired_state: *desired as i32,
             job_iteration: iteration.map(|index| Version { index }),
             ..task(&format!("{service}-{group}-{n}"), service, "", *state)
@@ -34,8 +38,8 @@ async fn put_tasks(bed: &Bed, service: &str, tasks: &[(usize, TaskState, TaskSta
 }
 
 #[tokio::test]
-async fn pinned_counts() {
-    let bed = Bed::new();
+async fn counts_depend_on_service_mode() {
+    let env = Fixture::new();
     let replicated = |replicas| Mode::Replicated(ReplicatedService { replicas });
     let global = || Mode::Global(GlobalService {});
     let jobs = |max_concurrent| {
@@ -44,7 +48,7 @@ async fn pinned_counts() {
             total_completions: 10,
         })
     };
-    bed.put([
+    env.put([
         service("full", replicated(3), None),
         service("part", replicated(7), None),
         service("global", global(), None),
@@ -56,32 +60,32 @@ async fn pinned_counts() {
     ])
     .await;
     put_tasks(
-        &bed,
+        &env,
         "full",
         &[(3, Running, Running, None), (2, Shutdown, Complete, None)],
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "part",
         &[(4, Running, Running, None), (3, Running, New, None)],
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "global",
         &[(2, Running, Running, None), (3, Shutdown, Shutdown, None)],
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "global new",
         &[(4, Running, Running, None), (1, Running, New, None)],
     )
     .await;
-    put_tasks(&bed, "over", &[(4, Running, Running, None)]).await;
+    put_tasks(&env, "over", &[(4, Running, Running, None)]).await;
     put_tasks(
-        &bed,
+        &env,
         "job",
         &[
             (2, Complete, Running, Some(0)),
@@ -91,7 +95,7 @@ async fn pinned_counts() {
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "job again",
         &[
             (1, Complete, Running, Some(1)),
@@ -102,7 +106,7 @@ async fn pinned_counts() {
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "global job",
         &[
             (5, Complete, Running, Some(0)),
@@ -111,7 +115,7 @@ async fn pinned_counts() {
     )
     .await;
     put_tasks(
-        &bed,
+        &env,
         "gone",
         &[(3, Running, Running, None), (1, Running, New, None)],
     )
@@ -127,14 +131,14 @@ async fn pinned_counts() {
         ("job again", 2, 1, 3),
         ("global job", 5, 5, 3),
         ("gone", 0, 3, 0),
-        ("nobody knows", 0, 0, 0),
+        ("unknown", 0, 0, 0),
         ("full", 3, 3, 0),
     ];
     let request = ListServiceStatusesRequest {
         services: expected.iter().map(|(id, ..)| (*id).to_owned()).collect(),
     };
-    let answer = ok(Control::list_service_statuses(&bed.control, Request::new(request)).await);
-    let counts: Vec<_> = answer
+    let response = ok(Control::list_service_statuses(&env.control, Request::new(request)).await);
+    let counts: Vec<_> = response
         .statuses
         .iter()
         .map(|s| {
@@ -148,6 +152,6 @@ async fn pinned_counts() {
         .collect();
     assert_eq!(counts, expected);
     let none = Request::new(ListServiceStatusesRequest::default());
-    let none = ok(Control::list_service_statuses(&bed.control, none).await);
+    let none = ok(Control::list_service_statuses(&env.control, none).await);
     assert!(none.statuses.is_empty());
 }

@@ -1,21 +1,21 @@
-//! Checks of a cluster spec, and what of it cannot be changed yet.
+//! Validation of cluster specs.
 
 use crate::api::types::*;
 use crate::api::validate;
 use crate::services::control::cluster::DEFAULT_NAME;
 use crate::services::control::error::{ControlError, ControlResult};
 
-/// Shortest life of node certificates, in nanoseconds: 1 hour, so that they can be renewed in time.
+/// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
 const NODE_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
 
 /// The only algorithm for the secret of an acceptance policy.
 const POLICY_ALGORITHM: &str = "bcrypt";
 
-/// Ticks that count when a spec leaves them zero.
+/// Tick counts that apply when the spec has zero.
 const DEFAULT_HEARTBEAT_TICK: u32 = 1;
 const DEFAULT_ELECTION_TICK: u32 = 10;
 
-/// Checks that need nothing but the spec, in the order in which they are reported.
+/// Validates a spec and returns the first error.
 pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
     check_node_expiry(spec)?;
     check_acceptance_policy(spec)?;
@@ -64,7 +64,7 @@ fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
     Ok(())
 }
 
-/// Zero stands for the default; the values that result must make elections possible.
+/// Checks that the election timeout exceeds the heartbeat interval, after applying defaults.
 fn check_raft(spec: &ClusterSpec) -> ControlResult<()> {
     let Some(raft) = &spec.raft else {
         return Ok(());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn specs() {
+    fn expiry_heartbeat_and_name() {
         let expiry = |node_cert_expiry| {
             is_valid(|spec| {
                 let ca_config = CaConfig {

@@ -1,5 +1,5 @@
-//! Checks of a container spec that need nothing but the spec: references to secrets and configs,
-//! templates, image, mounts, health check (spec 05 section 6.1, steps 6, 7 and 9).
+//! Validation of container specs: secret and config references, templates, image, mounts and health
+//! check.
 
 use std::collections::HashSet;
 
@@ -9,8 +9,8 @@ use crate::api::types::*;
 use crate::api::validate;
 use crate::services::control::error::{ControlError, ControlResult};
 
-/// Shortest interval or timeout of a health check that is not left to the default, in nanoseconds.
-const HEALTH_SPAN_NANOS_MIN: i128 = 1_000_000;
+/// Minimum non-zero duration in a health check.
+const HEALTH_DURATION_NANOS_MIN: i128 = 1_000_000;
 
 /// Checks a container spec of a service with these annotations.
 pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> ControlResult<()> {
@@ -98,8 +98,8 @@ fn check_file<'a>(
     Ok(())
 }
 
-/// The spec as one of its tasks would get it, with placeholders for what only a task knows. Templates
-/// that only a worker can expand stay as they are.
+/// Expands templates with placeholders for task-specific values. Templates that only a worker can
+/// expand are left unchanged.
 fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<ContainerSpec> {
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);
@@ -147,17 +147,17 @@ fn check_health(health: Option<&HealthConfig>) -> ControlResult<()> {
     let Some(health) = health else {
         return Ok(());
     };
-    for (field, span) in [
+    for (field, duration) in [
         ("Interval", &health.interval),
         ("Timeout", &health.timeout),
         ("StartPeriod", &health.start_period),
         ("StartInterval", &health.start_interval),
     ] {
         let field = format!("ContainerSpec: {field} in HealthConfig");
-        let nanos = span
+        let nanos = duration
             .as_ref()
-            .map_or(Ok(0), |span| validate::duration_nanos(&field, span))?;
-        if nanos != 0 && nanos < HEALTH_SPAN_NANOS_MIN {
+            .map_or(Ok(0), |duration| validate::duration_nanos(&field, duration))?;
+        if nanos != 0 && nanos < HEALTH_DURATION_NANOS_MIN {
             return Err(ControlError::InvalidArgument(format!(
                 "{field} cannot be less than one millisecond"
             )));

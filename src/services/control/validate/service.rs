@@ -1,6 +1,6 @@
-//! Checks of a service spec that need nothing but the spec.
+//! Validation of service specs.
 //!
-//! The order of the checks is part of the interface: the first thing that is wrong is reported.
+//! Only the first error is reported, so the checks run in the same order as in SwarmKit.
 
 use std::collections::HashSet;
 
@@ -14,20 +14,20 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::known_enum;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 
-/// Smallest CPU share, in billionths of a CPU.
+/// Minimum CPU limit or reservation, in billionths of a CPU.
 const NANO_CPUS_MIN: i64 = 1_000_000;
 
-/// Smallest memory, in bytes: a container does not start with less.
+/// Minimum memory limit or reservation. A container cannot start with less.
 const MEMORY_BYTES_MIN: i64 = 4 * 1_048_576;
 
-/// Shortest kind of a generic runtime, in characters.
+/// Minimum length of a generic runtime's kind.
 const GENERIC_KIND_CHARS_MIN: usize = 3;
 
-/// Kinds of runtimes that have messages of their own.
+/// Runtime kinds that a generic runtime must not use.
 const BUILT_IN_KINDS: [&str; 2] = ["container", "attachment"];
 
-/// Largest encoded service spec: a service is written together with its former spec, and a task together with the one
-/// that takes its place, and something more.
+/// Maximum encoded size of a spec. One log entry must hold two copies plus overhead: a service with
+/// its previous spec, or a task with its replacement.
 const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 
 /// Highest port number.
@@ -47,12 +47,13 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_size(spec)
 }
 
-/// What is larger could be stored once, but never be changed or restarted.
+/// Rejects a spec that could be stored but would be too large to update or restart.
 fn check_size(spec: &ServiceSpec) -> ControlResult<()> {
     match spec.encoded_len() {
         0..=SPEC_BYTES_MAX => Ok(()),
         bytes => Err(ControlError::InvalidArgument(format!(
-            "the service spec has {bytes} bytes, at most {SPEC_BYTES_MAX} are possible; keep large content in configs"
+            "the service spec has {bytes} bytes, but the limit is {SPEC_BYTES_MAX}; move \
+             large content into configs"
         ))),
     }
 }
@@ -60,17 +61,17 @@ fn check_size(spec: &ServiceSpec) -> ControlResult<()> {
 fn check_resources(resources: Option<&ResourceRequirements>) -> ControlResult<()> {
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let reservations = resources.and_then(|resources| resources.reservations.as_ref());
-    for (what, amount) in [("limits", limits), ("reservations", reservations)] {
+    for (field, amount) in [("limits", limits), ("reservations", reservations)] {
         let Some(amount) = amount else { continue };
         if amount.nano_cpus != 0 && amount.nano_cpus < NANO_CPUS_MIN {
             return Err(ControlError::InvalidArgument(format!(
-                "invalid cpu value {} in the {what}: must be at least 0.001",
+                "invalid cpu value {} in the {field}: must be at least 0.001",
                 amount.nano_cpus as f64 / 1e9
             )));
         }
         if amount.memory_bytes != 0 && amount.memory_bytes < MEMORY_BYTES_MIN {
             return Err(ControlError::InvalidArgument(format!(
-                "invalid memory value {} in the {what}: must be at least 4 MiB",
+                "invalid memory value {} in the {field}: must be at least 4 MiB",
                 amount.memory_bytes
             )));
         }
@@ -141,7 +142,7 @@ fn check_generic(runtime: &GenericRuntimeSpec) -> ControlResult<()> {
 }
 
 fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
-    // Counts are unsigned on the wire, but clients have always been held to the signed range.
+    // Counts are unsigned on the wire, but SwarmKit limits them to the signed range.
     let check_count = |field: &str, count: u64| match i64::try_from(count) {
         Ok(_) => Ok(()),
         Err(_) => Err(ControlError::InvalidArgument(format!(
@@ -161,7 +162,7 @@ fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
     }
 }
 
-/// Whether a service runs to completion instead of for ever.
+/// Returns whether the service runs to completion.
 pub(crate) fn is_job(spec: &ServiceSpec) -> bool {
     matches!(
         spec.mode,
@@ -178,16 +179,19 @@ fn check_updates(spec: &ServiceSpec) -> ControlResult<()> {
         }
         return Ok(());
     }
-    for (what, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
+    for (field, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
         let Some(config) = config else { continue };
-        validate::non_negative_duration(&format!("TaskSpec: {what}-delay"), config.delay.as_ref())?;
         validate::non_negative_duration(
-            &format!("TaskSpec: {what}-monitor"),
+            &format!("TaskSpec: {field}-delay"),
+            config.delay.as_ref(),
+        )?;
+        validate::non_negative_duration(
+            &format!("TaskSpec: {field}-monitor"),
             config.monitor.as_ref(),
         )?;
         if !(0.0..=1.0).contains(&config.max_failure_ratio) {
             return Err(ControlError::InvalidArgument(format!(
-                "TaskSpec: {what}-maxfailureratio cannot be less than 0 or bigger than 1"
+                "TaskSpec: {field}-maxfailureratio cannot be less than 0 or bigger than 1"
             )));
         }
         known_enum::<update_config::FailureAction>("failure action", config.failure_action)?;
@@ -210,13 +214,13 @@ fn check_endpoint(endpoint: Option<&EndpointSpec>) -> ControlResult<()> {
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
             ));
         }
-        for (what, number) in [
+        for (field, number) in [
             ("target", port.target_port),
             ("published", port.published_port),
         ] {
             if number > PORT_MAX {
                 return Err(ControlError::InvalidArgument(format!(
-                    "EndpointSpec: {what} port {number} is above {PORT_MAX}"
+                    "EndpointSpec: {field} port {number} is above {PORT_MAX}"
                 )));
             }
         }

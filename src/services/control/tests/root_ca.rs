@@ -1,5 +1,4 @@
-//! What an update of the cluster means for its root CA: each row of the decision, with authorities outside of the
-//! cluster that are real servers.
+//! Root CA changes through `UpdateCluster`, with real servers as external CAs.
 
 use std::time::SystemTime;
 
@@ -16,14 +15,14 @@ use crate::identity::{CaPassphrases, Clock, Kek, KeyFile, PrivateKey};
 
 type Pem = Vec<u8>;
 
-/// A cluster whose root is the one that the manager has its certificate from.
-async fn bed() -> Bed {
-    let bed = Bed::new();
-    let (certificate, key) = bed.authority.root.signing_pem().unwrap();
+/// Creates a cluster whose root issued the manager's certificate.
+async fn setup() -> Fixture {
+    let env = Fixture::new();
+    let (certificate, key) = env.authority.root.signing_pem().unwrap();
     let root_ca = RootCa {
         ca_cert: certificate.to_vec(),
         ca_key: key.to_vec(),
-        ca_cert_hash: bed.authority.root.digest_text(),
+        ca_cert_hash: env.authority.root.digest_text(),
         join_tokens: Some(JoinTokens {
             worker: "worker".into(),
             manager: "manager".into(),
@@ -44,17 +43,17 @@ async fn bed() -> Bed {
         root_ca: Some(root_ca),
         ..Default::default()
     };
-    bed.put([cluster]).await;
-    bed
+    env.put([cluster]).await;
+    env
 }
 
-impl Bed {
+impl Fixture {
     fn root(&self) -> RootCa {
         let cluster = self.get::<Cluster>("c1").unwrap();
         cluster.root_ca.clone().unwrap()
     }
 
-    /// Stores another root object, past all decisions.
+    /// Modifies the stored root CA without validation.
     async fn set_root(&self, change: impl FnOnce(&mut RootCa) + Send) {
         let changed: Result<_, StoreError> = self
             .store
@@ -67,8 +66,13 @@ impl Bed {
         changed.unwrap();
     }
 
-    /// Asks for a root with a key, signed by these authorities; returns what the client sees.
-    async fn ask(&self, certificate: &[u8], key: &[u8], external: &[ExternalCa]) -> String {
+    /// Requests a signing certificate, key and external CAs, and returns the status text.
+    async fn request_root(
+        &self,
+        certificate: &[u8],
+        key: &[u8],
+        external: &[ExternalCa],
+    ) -> String {
         let change = |spec: &mut ClusterSpec| {
             let config = spec.ca_config.get_or_insert_default();
             config.signing_ca_cert = certificate.to_vec();
@@ -81,7 +85,7 @@ impl Bed {
         }
     }
 
-    /// Asks for a new root.
+    /// Forces a rotation to a generated root.
     async fn force(&self, force_rotate: u64) -> Result<Cluster, String> {
         let change = |spec: &mut ClusterSpec| {
             spec.ca_config.get_or_insert_default().force_rotate = force_rotate;
@@ -96,7 +100,7 @@ fn generated() -> (Pem, Pem) {
     (certificate.to_vec(), key.to_vec())
 }
 
-/// Another self-signed certificate for a key, made by OpenSSL.
+/// Creates a self-signed certificate for a key with OpenSSL.
 fn certificate_for(key: &[u8], days: &str) -> Pem {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("key"), key).unwrap();
@@ -116,15 +120,14 @@ fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
     }
 }
 
-// Rows 1 and 7 to 12, and nothing is changed by them.
 #[tokio::test]
-async fn roots_that_are_refused() {
-    let bed = bed().await;
+async fn invalid_roots_are_rejected() {
+    let env = setup().await;
     let ((one, one_key), (two, two_key)) = (generated(), generated());
-    let present = bed.root();
-    let same_key = certificate_for(&present.ca_key, "500");
-    let nobody = [external("https://localhost:1/", &one)];
-    for (certificate, key, outside, text) in [
+    let original = env.root();
+    let same_key = certificate_for(&original.ca_key, "500");
+    let unreachable = [external("https://localhost:1/", &one)];
+    for (certificate, key, external_cas, text) in [
         (
             &[][..],
             &one_key[..],
@@ -156,99 +159,107 @@ async fn roots_that_are_refused() {
             &[],
             "reachable external CA corresponding to the desired CA certificate: none",
         ),
-        (&one, &[], &nobody, "https://localhost:1/: no connection"),
+        (
+            &one,
+            &[],
+            &unreachable,
+            "https://localhost:1/: no connection",
+        ),
         (
             &same_key,
-            &present.ca_key,
+            &original.ca_key,
             &[],
             "Cannot update to a cert with an identical key",
         ),
     ] {
-        let seen = bed.ask(certificate, key, outside).await;
+        let outcome = env.request_root(certificate, key, external_cas).await;
         assert!(
-            seen.starts_with("InvalidArgument: ") && seen.contains(text),
-            "{text}: {seen}"
+            outcome.starts_with("InvalidArgument: ") && outcome.contains(text),
+            "{text}: {outcome}"
         );
-        assert_eq!(bed.root(), present);
+        assert_eq!(env.root(), original);
     }
     let many = vec![external("https://ca/", b""); 17];
-    let seen = bed.ask(&[], &[], &many).await;
-    assert!(seen.contains("(maximum 16)"), "{seen}");
-    // The same key in another form is the same key.
-    let pkcs8 = PrivateKey::from_pem(&present.ca_key).unwrap();
+    let outcome = env.request_root(&[], &[], &many).await;
+    assert!(outcome.contains("(maximum 16)"), "{outcome}");
+    // An identical key is detected in a different encoding.
+    let pkcs8 = PrivateKey::from_pem(&original.ca_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
-    let seen = bed.ask(&same_key, pkcs8.as_bytes(), &[]).await;
-    assert!(seen.contains("identical key"), "{seen}");
+    let outcome = env.request_root(&same_key, pkcs8.as_bytes(), &[]).await;
+    assert!(outcome.contains("identical key"), "{outcome}");
 }
 
-/// What the present root vouches for.
-fn assert_vouched_for(root: &RootCa) {
+/// Asserts that the current root has cross-signed the next one.
+fn assert_cross_signed(root: &RootCa) {
     let first = |pem: &[u8]| Parsed::parse_bundle(pem).unwrap().swap_remove(0);
     let next = root.root_rotation.as_ref().unwrap();
-    let (present, cross) = (first(&root.ca_cert), first(&next.cross_signed_ca_cert));
-    assert!(cross.is_signed_by(&present));
+    let (original, cross) = (first(&root.ca_cert), first(&next.cross_signed_ca_cert));
+    assert!(cross.is_signed_by(&original));
     assert_eq!(cross.subject, first(&next.ca_cert).subject);
     assert_eq!(cross.public_key_info, first(&next.ca_cert).public_key_info);
 }
 
-// Rows 4, 6, 11, 13 and 14.
 #[tokio::test]
-async fn a_rotation_begins_changes_and_is_given_up() {
-    let bed = bed().await;
-    let present = bed.root();
-    let shown = bed.force(6).await.unwrap();
-    let begun = bed.root();
-    assert_vouched_for(&begun);
-    assert_eq!(begun.last_forced_rotation, 6);
+async fn rotation_can_be_started_retargeted_and_cancelled() {
+    let env = setup().await;
+    let original = env.root();
+    let returned = env.force(6).await.unwrap();
+    let started = env.root();
+    assert_cross_signed(&started);
+    assert_eq!(started.last_forced_rotation, 6);
     assert_eq!(
-        (&begun.ca_cert, &begun.join_tokens),
-        (&present.ca_cert, &present.join_tokens)
+        (&started.ca_cert, &started.join_tokens),
+        (&original.ca_cert, &original.join_tokens)
     );
-    let shown = shown.root_ca.unwrap().root_rotation.unwrap();
-    assert!(shown.ca_key.is_empty() && !shown.ca_cert.is_empty());
+    let returned = returned.root_ca.unwrap().root_rotation.unwrap();
+    assert!(returned.ca_key.is_empty() && !returned.ca_cert.is_empty());
 
-    // Whoever reads, changes something else and writes leaves the root alone, byte for byte.
+    // An unrelated update leaves the root unchanged.
     let expiry = |spec: &mut ClusterSpec| {
         spec.ca_config.get_or_insert_default().node_cert_expiry = Some(prost_types::Duration {
             seconds: 7200,
             nanos: 0,
         });
     };
-    update(&bed, KeyRotation::default(), expiry).await.unwrap();
-    assert_eq!(bed.root(), begun);
+    update(&env, KeyRotation::default(), expiry).await.unwrap();
+    assert_eq!(env.root(), started);
 
-    // Another root takes its place; the present one vouches for that too.
+    // A new target replaces the rotation in progress.
     let (next, next_key) = generated();
-    assert_eq!(bed.ask(&next, &next_key, &[]).await, "OK");
-    let replaced = bed.root();
-    assert_vouched_for(&replaced);
+    assert_eq!(env.request_root(&next, &next_key, &[]).await, "OK");
+    let replaced = env.root();
+    assert_cross_signed(&replaced);
     let rotation = replaced.root_rotation.clone().unwrap();
     assert_eq!(
         (&rotation.ca_cert, &rotation.ca_key),
         (&normalize_bundle(&next), &next_key)
     );
-    // The same once more, with the key in another form: only the key changes.
+    // The same target with a re-encoded key changes only the key.
     let pkcs8 = PrivateKey::from_pem(&next_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
-    assert_eq!(bed.ask(&next, pkcs8.as_bytes(), &[]).await, "OK");
-    let rekeyed = bed.root().root_rotation.unwrap();
+    assert_eq!(env.request_root(&next, pkcs8.as_bytes(), &[]).await, "OK");
+    let rekeyed = env.root().root_rotation.unwrap();
     assert_eq!(rekeyed.ca_key, pkcs8.as_bytes());
     assert_eq!(rekeyed.cross_signed_ca_cert, rotation.cross_signed_ca_cert);
-    // No key is kept a second time.
-    let spec = bed.get::<Cluster>("c1").unwrap().spec.clone().unwrap();
+    // The key is not also stored in the spec.
+    let spec = env.get::<Cluster>("c1").unwrap().spec.clone().unwrap();
     assert!(spec.ca_config.unwrap().signing_ca_key.is_empty());
 
-    // Back to the present root.
-    assert_eq!(bed.ask(&present.ca_cert, &present.ca_key, &[]).await, "OK");
+    // Requesting the current root cancels the rotation.
+    assert_eq!(
+        env.request_root(&original.ca_cert, &original.ca_key, &[])
+            .await,
+        "OK"
+    );
     let settled = RootCa {
         last_forced_rotation: 6,
-        ..present.clone()
+        ..original.clone()
     };
-    assert_eq!(bed.root(), settled);
+    assert_eq!(env.root(), settled);
 
-    // The way without the key, which nobody but the cluster has.
-    bed.force(7).await.unwrap();
-    let cluster = get(&bed).await;
+    // The abort metadata cancels it without the root key.
+    env.force(7).await.unwrap();
+    let cluster = get(&env).await;
     let mut request = Request::new(UpdateClusterRequest {
         cluster_id: "c1".into(),
         cluster_version: version_of(&cluster.meta),
@@ -257,121 +268,124 @@ async fn a_rotation_begins_changes_and_is_given_up() {
     });
     let yes = MetadataValue::from_static("true");
     request.metadata_mut().insert(METADATA_ABORT_ROTATION, yes);
-    ok(Control::update_cluster(&bed.control, request).await);
+    ok(Control::update_cluster(&env.control, request).await);
     let settled = RootCa {
         last_forced_rotation: 7,
         ..settled
     };
-    assert_eq!(bed.root(), settled);
-    assert_eq!(bed.ask(&[], &[], &[]).await, "OK");
-    assert_eq!(bed.root(), settled);
+    assert_eq!(env.root(), settled);
+    assert_eq!(env.request_root(&[], &[], &[]).await, "OK");
+    assert_eq!(env.root(), settled);
 }
 
-// A key under a passphrase vouches for the next root, whose key never enters the store in clear.
 #[tokio::test]
-async fn a_rotation_under_a_passphrase() {
-    let mut bed = bed().await;
+async fn rotation_encrypts_the_new_key_with_the_passphrase() {
+    let mut env = setup().await;
     let passphrases = Arc::new(CaPassphrases::new(b"word", b""));
-    let pair = bed.authority.pair("manager", Role::Manager);
+    let pair = env.authority.pair("manager", Role::Manager);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), Kek::default()));
-    let (root, clock) = (bed.authority.root.clone(), Clock::system());
+    let (root, clock) = (env.authority.root.clone(), Clock::system());
     let security = SecurityConfig::new(dir.path(), key_file, root, &pair, clock, false);
     let security = Arc::new(security.unwrap().with_ca_passphrases(passphrases.clone()));
     let options = ControlOptions::default();
-    bed.control = ControlService::new(bed.store.store(), security, bed.group.clone(), options);
-    let present = passphrases.protect(&bed.root().ca_key).unwrap();
-    bed.set_root(|root| root.ca_key = present.to_vec()).await;
+    env.control = ControlService::new(env.store.store(), security, env.group.clone(), options);
+    let original = passphrases.protect(&env.root().ca_key).unwrap();
+    env.set_root(|root| root.ca_key = original.to_vec()).await;
 
     let (given, given_key) = generated();
-    bed.force(6).await.unwrap();
-    let made = bed.root();
-    assert_eq!(bed.ask(&given, &given_key, &[]).await, "OK");
-    for root in [made, bed.root()] {
-        assert_vouched_for(&root);
-        assert_eq!(root.ca_key, *present);
+    env.force(6).await.unwrap();
+    let rotated = env.root();
+    assert_eq!(env.request_root(&given, &given_key, &[]).await, "OK");
+    for root in [rotated, env.root()] {
+        assert_cross_signed(&root);
+        assert_eq!(root.ca_key, *original);
         let key = root.root_rotation.unwrap().ca_key;
         assert_eq!(passphrases.protection(&key), Ok(Protection::Current));
     }
-    let key = passphrases.open(&bed.root().root_rotation.unwrap().ca_key);
+    let key = passphrases.open(&env.root().root_rotation.unwrap().ca_key);
     let public = |key: &[u8]| PrivateKey::from_pem(key).unwrap().public_key_info();
     assert_eq!(public(&key.unwrap()), public(&given_key));
 }
 
-// Rows 2, 3 and 5, and what begins at a root without a key.
 #[tokio::test]
-async fn roots_whose_key_is_elsewhere() {
-    let bed = bed().await;
-    let present = bed.root();
-    let server = TestAuthority::start(&bed.authority.root).await;
+async fn roots_with_external_keys() {
+    let env = setup().await;
+    let original = env.root();
+    let server = TestAuthority::start(&env.authority.root).await;
     let current = [external(&server.url, b"")];
     let (next, next_key) = generated();
 
-    // The key may stay outside, if somebody signs.
-    assert_eq!(bed.ask(&present.ca_cert, &[], &current).await, "OK");
-    let keyless = bed.root();
+    // The key can be dropped if an external CA signs.
+    assert_eq!(
+        env.request_root(&original.ca_cert, &[], &current).await,
+        "OK"
+    );
+    let keyless = env.root();
     assert_eq!(
         (&keyless.ca_cert, keyless.ca_key.len()),
-        (&present.ca_cert, 0)
+        (&original.ca_cert, 0)
     );
-    let seen = bed.ask(&[], &[], &[]).await;
+    let outcome = env.request_root(&[], &[], &[]).await;
     assert!(
-        seen.contains("corresponding to the current CA certificate: none"),
-        "{seen}"
+        outcome.contains("corresponding to the current CA certificate: none"),
+        "{outcome}"
     );
 
-    // Outside to outside is not possible: nobody could vouch.
+    // Rotation between two external CAs is not supported.
     let other = Loaded::generate(SystemTime::now()).unwrap();
-    let elsewhere = TestAuthority::start_for(&other, &bed.authority.root).await;
+    let other_server = TestAuthority::start_for(&other, &env.authority.root).await;
     let both = [
         current[0].clone(),
-        external(&elsewhere.url, other.roots_pem()),
+        external(&other_server.url, other.roots_pem()),
     ];
-    let seen = bed.ask(other.roots_pem(), &[], &both).await;
+    let outcome = env.request_root(other.roots_pem(), &[], &both).await;
     let text = "rotating from one external CA to a different external CA is not supported";
-    assert_eq!(seen, format!("InvalidArgument: {text}"));
-    assert_eq!(bed.root(), keyless);
+    assert_eq!(outcome, format!("InvalidArgument: {text}"));
+    assert_eq!(env.root(), keyless);
 
-    // Outside to a root of our own: the outside authority vouches.
-    assert_eq!(bed.ask(&next, &next_key, &current).await, "OK");
-    assert_vouched_for(&bed.root());
-    bed.set_root(|root| *root = keyless.clone()).await;
+    // For a rotation to a local root, the external CA cross-signs.
+    assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
+    assert_cross_signed(&env.root());
+    env.set_root(|root| *root = keyless.clone()).await;
     server.set(Behavior::Fails(500));
-    let seen = bed.ask(&next, &next_key, &current).await;
+    let outcome = env.request_root(&next, &next_key, &current).await;
     assert!(
-        seen.starts_with(
+        outcome.starts_with(
             "Internal: unable to generate a cross-signed certificate for root rotation"
-        ) && seen.contains("500"),
-        "{seen}"
+        ) && outcome.contains("500"),
+        "{outcome}"
     );
-    assert_eq!(bed.root(), keyless);
+    assert_eq!(env.root(), keyless);
 
-    // The key comes back.
-    let seen = bed.ask(&present.ca_cert, &next_key, &[]).await;
+    // The key can be added again.
+    let outcome = env.request_root(&original.ca_cert, &next_key, &[]).await;
     assert!(
-        seen.starts_with("InvalidArgument: ") && seen.contains("mismatch"),
-        "{seen}"
+        outcome.starts_with("InvalidArgument: ") && outcome.contains("mismatch"),
+        "{outcome}"
     );
-    assert_eq!(bed.ask(&present.ca_cert, &present.ca_key, &[]).await, "OK");
-    assert_eq!(bed.root(), present);
+    assert_eq!(
+        env.request_root(&original.ca_cert, &original.ca_key, &[])
+            .await,
+        "OK"
+    );
+    assert_eq!(env.root(), original);
 
-    // A rotation to a root whose key is elsewhere needs somebody who signs for it, as long as it lasts.
-    bed.force(6).await.unwrap();
-    bed.set_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
+    // A rotation to a root without a key needs an external CA for its entire duration.
+    env.force(6).await.unwrap();
+    env.set_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
         .await;
-    let seen = bed.force(6).await.unwrap_err();
+    let outcome = env.force(6).await.unwrap_err();
     assert!(
-        seen.contains("corresponding to the next CA certificate"),
-        "{seen}"
+        outcome.contains("corresponding to the next CA certificate"),
+        "{outcome}"
     );
 }
 
-// A rotation that an old engine could not follow is refused and names it; if somebody insists it begins, and shows
-// that it waits for this node.
 #[tokio::test]
-async fn a_rotation_waits_for_engines_that_are_too_old() {
+async fn rotation_with_old_engines_requires_force() {
     use crate::services::ca::progress::Progress;
-    let bed = bed().await;
+    let env = setup().await;
     let node = |id: &str, tls_info| Node {
         id: id.into(),
         description: Some(NodeDescription {
@@ -389,24 +403,24 @@ async fn a_rotation_waits_for_engines_that_are_too_old() {
         }),
         ..Default::default()
     };
-    bed.put([node("old", None), node("new", Some(NodeTlsInfo::default()))])
+    env.put([node("old", None), node("new", Some(NodeTlsInfo::default()))])
         .await;
-    let before = bed.root();
-    let seen = bed.force(6).await.unwrap_err();
-    assert!(seen.starts_with("FailedPrecondition: "), "{seen}");
+    let before = env.root();
+    let outcome = env.force(6).await.unwrap_err();
+    assert!(outcome.starts_with("FailedPrecondition: "), "{outcome}");
     assert!(
-        seen.contains("host-of-old (old, engine 17.05.0-ce)"),
-        "{seen}"
+        outcome.contains("host-of-old (old, engine 17.05.0-ce)"),
+        "{outcome}"
     );
     assert!(
-        !seen.contains("host-of-new") && seen.contains("--force"),
-        "{seen}"
+        !outcome.contains("host-of-new") && outcome.contains("--force"),
+        "{outcome}"
     );
-    assert_eq!(bed.root(), before);
-    // Whatever else is changed goes through.
-    assert_eq!(bed.ask(&[], &[], &[]).await, "OK");
+    assert_eq!(env.root(), before);
+    // Other updates still succeed.
+    assert_eq!(env.request_root(&[], &[], &[]).await, "OK");
 
-    let cluster = get(&bed).await;
+    let cluster = get(&env).await;
     let mut spec = cluster.spec.unwrap();
     spec.ca_config.get_or_insert_default().force_rotate = 6;
     let mut request = Request::new(UpdateClusterRequest {
@@ -417,9 +431,9 @@ async fn a_rotation_waits_for_engines_that_are_too_old() {
     });
     let yes = MetadataValue::from_static("true");
     request.metadata_mut().insert(METADATA_FORCE, yes);
-    ok(Control::update_cluster(&bed.control, request).await);
-    let cluster = bed.get::<Cluster>("c1").unwrap();
-    let nodes = ["old", "new"].map(|id| Node::clone(&bed.get::<Node>(id).unwrap()));
+    ok(Control::update_cluster(&env.control, request).await);
+    let cluster = env.get::<Cluster>("c1").unwrap();
+    let nodes = ["old", "new"].map(|id| Node::clone(&env.get::<Node>(id).unwrap()));
     let left = Progress::of(&cluster, &nodes).expect("a rotation").pending;
     assert!(left[0].reason.contains("too old"), "{left:?}");
     assert_eq!(left.len(), 2);
