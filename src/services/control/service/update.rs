@@ -72,7 +72,16 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
     if change.rollback {
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
-        check_references(tx, &service.spec.clone().unwrap_or_default())?;
+        let previous = service.spec.clone().unwrap_or_default();
+        check_references(tx, &previous)?;
+        for network in previous.task.iter().flat_map(|task| &task.networks) {
+            if tx.get::<Network>(&network.target)?.is_none() {
+                return Err(ControlError::invalid(format!(
+                    "cannot roll back: network {} no longer exists",
+                    network.target
+                )));
+            }
+        }
     } else {
         revise(&mut service, change.spec, change.version);
     }

@@ -320,3 +320,22 @@ async fn job_rollback_starts_a_new_iteration() {
     let status = service.job_status.unwrap();
     assert_eq!(status.job_iteration, Some(Version { index: 2 }));
 }
+
+#[tokio::test]
+async fn rollback_to_a_removed_network_is_rejected() {
+    let env = Fixture::new();
+    let mut spec = web("web");
+    task_of(&mut spec).networks.push(NetworkAttachmentConfig {
+        target: "removed".into(),
+        ..Default::default()
+    });
+    let id = env.create(spec).await.id;
+    let detach = request(&env, &id, |spec| task_of(spec).networks.clear());
+    assert_eq!(update(&env, detach).await, "OK");
+    let mut rollback = request(&env, &id, |_| {});
+    rollback.set_rollback(Rollback::Previous);
+    assert_eq!(
+        update(&env, rollback).await,
+        "InvalidArgument: cannot roll back: network removed no longer exists"
+    );
+}
