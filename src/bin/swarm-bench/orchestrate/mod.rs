@@ -48,6 +48,8 @@ pub enum Workload {
     Vanish,
     /// As `create`, with the tasks attached to an overlay network
     Overlay,
+    /// Create and list latency with up to 5,000 services on one overlay (not run by default)
+    Services,
     /// 10,000 replicas on 10 nodes
     Dense,
     /// 30,000 replicas on 1,000 nodes
@@ -164,6 +166,15 @@ pub async fn measure(
             let mut testbed = Testbed::start(plan, &[scale.of(nodes, 2)]).await?;
             record(testbed.create(scale.of(tasks, 10)).await?);
         }
+    }
+    if args.work.contains(&Workload::Services) {
+        let mut testbed = Testbed::start(plan, &[scale.of(100, 2)]).await?;
+        testbed.add_overlay().await?;
+        let step = scale.of(500, 2);
+        for numbers in [0..step, step..9 * step, 9 * step..10 * step] {
+            record(testbed.create_services(numbers).await?);
+        }
+        record(testbed.list_services().await?);
     }
     if args.work.contains(&Workload::Crowd) {
         let mut testbed = Testbed::start(plan, &[scale.of(10_000, 2)]).await?;

@@ -1,5 +1,6 @@
 //! The benchmark cluster: one manager, simulated node processes and one service.
 
+use std::ops::Range;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -141,6 +142,63 @@ impl Testbed {
             1,
         )
         .await
+    }
+
+    /// Creates single-replica services one at a time and reports the p99 latency.
+    pub async fn create_services(&mut self, numbers: Range<usize>) -> anyhow::Result<Measurement> {
+        let work = format!(
+            "create services {} to {}, p99",
+            numbers.start + 1,
+            numbers.end
+        );
+        self.replicas = numbers.end;
+        let template = spec(1, 0, 0, &self.networks);
+        self.p99(work, numbers, async |mut control, number| {
+            let mut spec = template.clone();
+            spec.annotations.get_or_insert_default().name = format!("load{number}");
+            control
+                .create_service(CreateServiceRequest { spec: Some(spec) })
+                .await
+                .map(drop)
+        })
+        .await
+    }
+
+    /// Lists all services repeatedly and reports the p99 latency.
+    pub async fn list_services(&self) -> anyhow::Result<Measurement> {
+        self.p99(
+            "list services, p99".to_owned(),
+            0..100,
+            async |control, _| {
+                let mut control = control.max_decoding_message_size(usize::MAX);
+                control
+                    .list_services(ListServicesRequest::default())
+                    .await
+                    .map(drop)
+            },
+        )
+        .await
+    }
+
+    /// Sends one request per number. The row has their p99 latency and their total resource usage.
+    async fn p99(
+        &self,
+        work: String,
+        numbers: Range<usize>,
+        request: impl AsyncFn(ControlClient<Channel>, usize) -> tonic::Result<()>,
+    ) -> anyhow::Result<Measurement> {
+        let stopwatch = self.begin().await?;
+        let mut latencies = Vec::new();
+        for number in numbers {
+            let start = Instant::now();
+            request(self.control.clone(), number).await?;
+            latencies.push(start.elapsed());
+        }
+        latencies.sort();
+        Ok(Measurement {
+            seconds: latencies[latencies.len() * 99 / 100].as_secs_f64(),
+            ..self.end(stopwatch, work, 1).await?
+        })
     }
 
     /// Replaces all tasks at once.
