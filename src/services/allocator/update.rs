@@ -73,7 +73,7 @@ fn needs_allocation(task: &Task) -> bool {
     task::observed(task) == NEW && task.desired_state <= COMPLETE
 }
 
-/// Returns whether a node has accepted a standalone container's task and waits for it to be started.
+/// Returns whether a standalone container's task has been accepted by its node but not started.
 pub(super) fn awaits_start(task: &Task) -> bool {
     let accepted = TaskState::Accepted as i32;
     task.service_id.is_empty() && task.desired_state == accepted && task::observed(task) == accepted

@@ -4,8 +4,9 @@
 //! container's address when the dispatcher delivers that task.
 //!
 //! An Engine rejects the task unless it already knows its node's own address in the network, and it
-//! receives the two on different streams. The task therefore starts with the desired state ACCEPTED.
-//! The allocator raises that to RUNNING once the node has its address and has accepted the task.
+//! receives the two on different streams. The task therefore starts with the desired state
+//! ACCEPTED. The allocator raises that to RUNNING once the node has its address and has accepted
+//! the task.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};

@@ -4,14 +4,16 @@ mod testutil;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::testutil::Harness;
-use super::AUDIT_INTERVAL;
+use super::{AUDIT_INTERVAL, Allocator};
 use crate::api::types::{Network, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
+use crate::services::leader::{LeaderService as _, Ready, Term};
 use crate::services::testutil::scaled;
 use crate::storage::{Action, AnyObject, Change, EventBatch};
 
@@ -222,4 +224,33 @@ fn standalone_container_starts_after_its_node_is_attached() {
     assert_eq!(task(&harness).desired_state(), TaskState::Accepted);
     harness.run("rm service s1");
     assert_eq!(task(&harness).desired_state(), TaskState::Running);
+}
+
+/// Runs the real event loop, which must observe a plan's writes before it plans again. The loop
+/// polls its inputs in random order, so the test takes several rounds.
+#[test]
+fn leader_service_does_not_overcommit_a_network() {
+    let mut harness = Harness::new();
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    let term = Term {
+        raft_term: 1,
+        store: harness.store.store(),
+        cluster_id: String::new(),
+        node_id: String::new(),
+        cancel: Default::default(),
+    };
+    runtime.spawn(Allocator::default().run(term, Ready(tokio::sync::oneshot::channel().0)));
+    for round in 1..=20 {
+        harness.execute(&format!("network n{round} subnet=0.0.0.0/30"));
+        harness.execute(&format!(
+            "task a{round} net=n{round}; task b{round} net=n{round}"
+        ));
+        // Virtual time advances only when the allocator is idle.
+        runtime.block_on(async { tokio::time::sleep(Duration::from_secs(1)).await });
+        let allocated = harness
+            .store
+            .view(|view| view.task_totals().observed(TaskState::Pending));
+        assert_eq!(allocated, round);
+    }
 }

@@ -2,8 +2,8 @@
 //!
 //! A node object is created when its certificate is requested. A node that is interrupted before it
 //! registers gets a new ID on its next attempt and leaves the old object behind. The leader
-//! therefore removes nodes that have not registered within [`REGISTRATION_TIMEOUT`] and revokes their
-//! certificates. Raft members are never removed.
+//! therefore removes nodes that have not registered within [`REGISTRATION_TIMEOUT`] and revokes
+//! their certificates. Raft members are never removed.
 //!
 //! A machine that leaves and rejoins also gets a new ID. If the cluster sets
 //! [`DOWN_NODE_RETENTION_LABEL`], workers without tasks are removed after being down for that long.

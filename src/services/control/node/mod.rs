@@ -274,7 +274,8 @@ pub(super) fn remove(
         && let Err(shortage) = members::check_removal(members, member.raft_id)
     {
         return Err(ControlError::FailedPrecondition(format!(
-            "node {id} is still a member of the raft cluster, which needs it for its quorum ({shortage})"
+            "node {id} is still a member of the raft cluster, which needs it for its quorum \
+             ({shortage})"
         )));
     }
     let state = node.status.as_ref().map_or(0, |status| status.state);

@@ -74,7 +74,8 @@ fn check_raft(spec: &ClusterSpec) -> ControlResult<()> {
     let election = or_default(raft.election_tick, DEFAULT_ELECTION_TICK);
     if election <= heartbeat {
         return Err(ControlError::InvalidArgument(format!(
-            "raft: the election tick ({election}) must be larger than the heartbeat tick ({heartbeat})"
+            "raft: the election tick ({election}) must be larger than the heartbeat tick \
+             ({heartbeat})"
         )));
     }
     Ok(())
