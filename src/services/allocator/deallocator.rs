@@ -1,4 +1,6 @@
 //! Deferred deletion of services and networks that have `pending_delete` set.
+//!
+//! No RPC sets this flag. It occurs only in state that another implementation wrote.
 
 use std::collections::BTreeSet;
 

@@ -231,11 +231,24 @@ async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, Stor
     let mut result = PassResult::default();
     match work {
         Work::Write(updates, marked) => {
-            let applied =
+            let write = |updates: Vec<Update>| {
                 each_in_batches(&store, updates, "store an allocation", move |tx, update| {
                     update.apply(tx, now.wall)
                 })
-                .await?;
+            };
+            let applied = write(updates).await?;
+            // The store rejects an update only if the object outgrows a log entry, so a retry
+            // is futile.
+            let mut errors = Vec::new();
+            for outcome in &applied {
+                if let (Update::Task { id, .. }, None) = outcome {
+                    errors.push(Update::TaskError {
+                        id: id.clone(),
+                        error: "task is too large to store; attach fewer networks".to_owned(),
+                    });
+                }
+            }
+            write(errors).await?;
             result.has_stale_updates = applied
                 .iter()
                 .any(|(_, applied)| *applied != Some(Applied::Done));

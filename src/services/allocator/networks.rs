@@ -217,7 +217,7 @@ impl AddressSpace {
     ) -> Result<String, AllocError> {
         let configs = configs.iter();
         let count = configs
-            .filter(|config| config.family() != AddressFamily::Ipv6)
+            .filter(|config| config.family() != AddressFamily::Ipv6 || !config.subnet.contains(':'))
             .count();
         let mut requested = vxlan_ids(network)?;
         requested.truncate(count);

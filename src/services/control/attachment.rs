@@ -23,6 +23,9 @@ use crate::storage::{By, Tx};
 /// Maximum encoded size of an attach request. Workers are less trusted than managers.
 const REQUEST_BYTES_MAX: usize = 4096;
 
+/// Maximum number of attachments per node, which bounds what one worker can add to the store.
+pub(super) const NODE_ATTACHMENTS_MAX: usize = 1000;
+
 #[tonic::async_trait]
 impl ResourceAllocator for ControlService {
     async fn attach_network(
@@ -71,6 +74,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             "network {target} not manually attachable"
         )));
     }
+    check_limit(tx, &node_id)?;
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,
@@ -95,6 +99,26 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         ..Default::default()
     })?;
     Ok(task.id.clone())
+}
+
+fn check_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
+    let on_node = By::NodeId(node_id.to_owned());
+    // Counting reads only the index.
+    if tx.count::<Task>(on_node.clone())? < NODE_ATTACHMENTS_MAX {
+        return Ok(());
+    }
+    let tasks = tx.find::<Task>(on_node)?;
+    if tasks
+        .iter()
+        .filter(|task| task.service_id.is_empty())
+        .count()
+        >= NODE_ATTACHMENTS_MAX
+    {
+        return Err(ControlError::ResourceExhausted(format!(
+            "cannot attach container: node {node_id} already has {NODE_ATTACHMENTS_MAX} attachments"
+        )));
+    }
+    Ok(())
 }
 
 fn detach(tx: &mut Tx, node_id: &str, id: &str) -> ControlResult<()> {

@@ -159,8 +159,18 @@ fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
         )));
     }
     let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
-    for existing in tx.find::<Network>(By::All)? {
-        space.insert(&existing);
+    let mut networks = tx.find::<Network>(By::All)?;
+    networks.iter().for_each(|existing| space.insert(existing));
+    // An automatic subnet competes with those that earlier networks have yet to receive.
+    let is_automatic = |network: &Network| {
+        let ipam = network.spec.as_ref().and_then(|spec| spec.ipam.as_ref());
+        !network::is_allocated(network) && ipam.is_none_or(|ipam| ipam.configs.is_empty())
+    };
+    networks.retain(|existing| is_automatic(&network) && is_automatic(existing));
+    for pending in networks {
+        if let Ok(allocated) = space.allocate(&pending) {
+            space.insert(&allocated);
+        }
     }
     space.allocate(&network)?;
     Ok(tx.create(network)?)

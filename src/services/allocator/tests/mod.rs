@@ -254,3 +254,26 @@ fn leader_service_does_not_overcommit_a_network() {
         assert_eq!(allocated, round);
     }
 }
+
+#[test]
+fn oversized_task_reports_an_error() {
+    let mut harness = Harness::new();
+    for id in ["a", "b"] {
+        harness.execute(&format!("network {id}"));
+        let mut network = harness.get::<Network>(id).unwrap();
+        let annotations = network
+            .spec
+            .get_or_insert_default()
+            .annotations
+            .get_or_insert_default();
+        annotations
+            .labels
+            .insert("padding".into(), "x".repeat(800_000));
+        harness.put(network);
+    }
+    assert!(
+        harness
+            .run("task t net=a net=b")
+            .contains("task t: NEW task is too large")
+    );
+}

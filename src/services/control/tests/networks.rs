@@ -205,4 +205,21 @@ async fn attachments_belong_to_the_calling_node() {
         assert_eq!(detach("n1", &id).await, "OK");
         assert!(detach("n1", &id).await.starts_with("NotFound"));
     }
+
+    let ids = 0..attachment::NODE_ATTACHMENTS_MAX;
+    env.put(ids.map(|id| task(&id.to_string(), "", "n1", TaskState::Running)))
+        .await;
+    assert!(status_text(&attach("open").await).starts_with("ResourceExhausted"));
+}
+
+#[tokio::test]
+async fn create_counts_subnets_of_unallocated_networks() {
+    let env = Fixture::new();
+    env.put([Cluster {
+        default_address_pool: strings(&["10.0.0.0/24"]),
+        ..default_cluster()
+    }])
+    .await;
+    ok(create(&env, spec("first")).await);
+    assert!(status_text(&create(&env, spec("second")).await).starts_with("ResourceExhausted"));
 }
