@@ -9,6 +9,7 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, first_of, labels_match};
+use super::lookup::load_root_ca;
 use super::node::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
@@ -16,7 +17,6 @@ use super::{
     set_version,
 };
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
-use crate::api::time;
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
@@ -26,9 +26,6 @@ use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
 use crate::storage::{By, StoreObject as _, Tx};
-
-/// Name of the only cluster object.
-pub(super) const DEFAULT_NAME: &str = "default";
 
 /// Maximum number of nodes to name in an error.
 const LISTED_NODES_MAX: usize = 10;
@@ -193,18 +190,6 @@ fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
     let stored = cluster.root_ca.get_or_insert_default();
     stored.root_rotation = None;
     stored.last_forced_rotation = force_rotate;
-}
-
-pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<LoadedRootCa> {
-    let stored = cluster
-        .root_ca
-        .as_ref()
-        .map_or(&[][..], |root_ca| &root_ca.ca_cert);
-    LoadedRootCa::from_roots(stored, time::system()).map_err(|error| {
-        ControlError::Internal(format!(
-            "cannot load the cluster's root certificate: {error}"
-        ))
-    })
 }
 
 fn rotate_tokens(

@@ -117,7 +117,7 @@ impl ControlService {
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.config_id.as_str();
             let config = fetch_mut::<Config>(tx, "config", id)?;
-            let services = super::service::users(tx, By::ReferencedConfig, id)?;
+            let services = super::lookup::services_using(tx, By::ReferencedConfig, id)?;
             reject_in_use("config", name_of(config.spec.as_ref()), &services)?;
             Ok(tx.delete::<Config>(id)?)
         };

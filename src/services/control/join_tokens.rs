@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::cluster::load_root_ca;
 use super::error::{ControlError, ControlResult};
+use super::lookup::load_root_ca;
 use super::{ControlService, fetch_mut, required};
 use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;

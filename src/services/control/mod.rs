@@ -17,6 +17,7 @@ mod config;
 pub mod error;
 mod filter;
 mod join_tokens;
+mod lookup;
 mod network;
 mod node;
 mod resource;

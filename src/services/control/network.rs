@@ -197,7 +197,7 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     let in_use = |kind: &str, user: &str| {
         ControlError::precondition(format!("network {id} is in use by {kind} {user}"))
     };
-    if let Some(service) = super::service::users(tx, By::ReferencedNetwork, id)?.first() {
+    if let Some(service) = super::lookup::services_using(tx, By::ReferencedNetwork, id)?.first() {
         return Err(in_use("service", &service.id));
     }
     for task in tx.find::<Task>(By::ReferencedNetwork(id.clone()))? {

@@ -128,7 +128,7 @@ impl ControlService {
             let id = request.secret_id.as_str();
             let secret = fetch_mut::<Secret>(tx, "secret", id)?;
             let name = name_of(secret.spec.as_ref());
-            let services = super::service::users(tx, By::ReferencedSecret, id)?;
+            let services = super::lookup::services_using(tx, By::ReferencedSecret, id)?;
             reject_in_use("secret", name, &services)?;
             reject_used_by_volume(tx, id, name)?;
             Ok(tx.delete::<Secret>(id)?)

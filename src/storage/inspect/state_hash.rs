@@ -243,14 +243,14 @@ pub(crate) mod tests {
         let mut found = Vec::new();
         for split in [1, 3, 4, 5] {
             let store = TestStore::without_proposer();
-            let (fingerprints, hasher) = StateHashes::start(&store);
+            let (hashes, hasher) = StateHashes::start(&store);
             let mut first = log();
             let second = first.split_off(split);
             store.apply(first).unwrap();
             store.apply(second).unwrap();
             assert_eq!(store.applied(), 5);
-            found.push(fingerprints.after(0, LONG).await.unwrap());
-            assert_eq!(fingerprints.at(4, LONG).await, fingerprints.newest());
+            found.push(hashes.after(0, LONG).await.unwrap());
+            assert_eq!(hashes.at(4, LONG).await, hashes.newest());
             hasher.stop().await;
         }
         assert_eq!(found[0].index, 4, "the first entry of a term marks nothing");
@@ -262,11 +262,11 @@ pub(crate) mod tests {
     async fn modified_or_corrupt_object_is_detected() {
         let fingerprint = async |tamper: fn(&TestStore)| {
             let store = TestStore::without_proposer();
-            let (fingerprints, hasher) = StateHashes::start(&store);
+            let (hashes, hasher) = StateHashes::start(&store);
             store.apply(log()[..3].to_vec()).unwrap();
             tamper(&store);
             store.apply(log()[3..].to_vec()).unwrap();
-            let found = fingerprints.at(4, LONG).await.unwrap();
+            let found = hashes.at(4, LONG).await.unwrap();
             hasher.stop().await;
             found.hash
         };
@@ -300,24 +300,21 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn the_leader_marks_the_log() {
         let store = TestStore::new();
-        let (fingerprints, hasher) = StateHashes::start(&store);
+        let (hashes, hasher) = StateHashes::start(&store);
         create::<Service>(&store, service("a", "a")).await;
         store.propose_hash_marker().unwrap();
-        let first = fingerprints.after(0, LONG).await.unwrap();
+        let first = hashes.after(0, LONG).await.unwrap();
         assert_eq!(first.index, store.applied());
         create::<Service>(&store, service("b", "b")).await;
         store.propose_hash_marker().unwrap();
-        let second = fingerprints.after(first.index, LONG).await.unwrap();
+        let second = hashes.after(first.index, LONG).await.unwrap();
         assert_ne!(first.hash, second.hash);
         // Earlier results are kept, and an index without a marker has none.
-        assert_eq!(
-            fingerprints.at(first.index, LONG).await,
-            Some(first.clone())
-        );
-        assert_eq!(fingerprints.at(first.index + 1, LONG).await, None);
+        assert_eq!(hashes.at(first.index, LONG).await, Some(first.clone()));
+        assert_eq!(hashes.at(first.index + 1, LONG).await, None);
         store.lose_leadership();
         assert_eq!(store.propose_hash_marker(), Err(ProposeError::NotLeader));
         hasher.stop().await;
-        assert_eq!(fingerprints.after(second.index, LONG).await, None);
+        assert_eq!(hashes.after(second.index, LONG).await, None);
     }
 }

@@ -21,6 +21,7 @@ use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
+use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::members::{self, Member};
 use crate::storage::{By, Tx};
@@ -309,7 +310,7 @@ pub(super) fn remove(
 }
 
 pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
-    let clusters = tx.find::<Cluster>(By::Name(super::cluster::DEFAULT_NAME.into()))?;
+    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.into()))?;
     match <[Arc<Cluster>; 1]>::try_from(clusters) {
         Ok([only]) => Ok(Arc::unwrap_or_clone(only)),
         Err(found) => Err(ControlError::Internal(format!(

@@ -22,8 +22,8 @@ use crate::api::types::{
 use crate::identity::{Caller, Clock};
 use crate::services::ca::history::certificate_not_after;
 use crate::services::ca::rotation::request_renewal;
-use crate::services::control::cluster::load_root_ca;
 use crate::services::control::error::{ControlError, ControlResult};
+use crate::services::control::lookup::load_root_ca;
 use crate::services::control::{ControlService, required};
 use crate::services::records::{self, Record};
 use crate::storage::Tx;

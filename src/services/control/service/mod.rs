@@ -18,7 +18,7 @@ use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
-use crate::services::orchestrator::updater::{self, records};
+use crate::services::orchestrator::updater::records;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
 
@@ -263,48 +263,4 @@ fn check_replicas(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Con
         )));
     }
     Ok(())
-}
-
-/// Returns the services that use the secret, config or network `id`, or that would use it if their
-/// unfinished update were rolled back. `index` selects the current users.
-pub(super) fn users(
-    tx: &Tx,
-    index: fn(String) -> By,
-    id: &str,
-) -> ControlResult<Vec<Arc<Service>>> {
-    let mut users = tx.find::<Service>(index(id.to_owned()))?;
-    for service in tx.find::<Service>(By::All)? {
-        if references(service.previous_spec.as_ref(), id)
-            && !references(service.spec.as_ref(), id)
-            && updater::may_roll_back(tx, &service)?
-        {
-            users.push(service);
-        }
-    }
-    Ok(users)
-}
-
-fn references(spec: Option<&ServiceSpec>, id: &str) -> bool {
-    let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_ref()?))) else {
-        return false;
-    };
-    let in_container = match &task.runtime {
-        Some(task_spec::Runtime::Container(container)) => {
-            container
-                .secrets
-                .iter()
-                .any(|secret| secret.secret_id == id)
-                || container
-                    .configs
-                    .iter()
-                    .any(|config| config.config_id == id)
-        }
-        _ => false,
-    };
-    in_container
-        || spec
-            .networks
-            .iter()
-            .chain(&task.networks)
-            .any(|network| network.target == id)
 }

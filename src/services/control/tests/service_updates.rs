@@ -171,9 +171,9 @@ async fn valid_updates_replace_the_spec() {
     ];
     for change in changes {
         let request = request(&env, &id, change);
-        let wanted = request.spec.clone();
+        let expected = request.spec.clone();
         assert_eq!(update(&env, request).await, "OK");
-        assert_eq!(env.get::<Service>(&id).unwrap().spec, wanted);
+        assert_eq!(env.get::<Service>(&id).unwrap().spec, expected);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::types::*;
 use crate::api::validate;
-use crate::services::control::cluster::DEFAULT_NAME;
+use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
 
 /// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
@@ -26,9 +26,9 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
         .annotations
         .as_ref()
         .map_or("", |annotations| &annotations.name);
-    if name != DEFAULT_NAME {
+    if name != DEFAULT_CLUSTER {
         return Err(ControlError::InvalidArgument(format!(
-            "modification of cluster name is not allowed: it must be {DEFAULT_NAME:?}"
+            "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
         )));
     }
     check_raft(spec)
@@ -90,7 +90,7 @@ mod tests {
     fn default_spec() -> ClusterSpec {
         ClusterSpec {
             annotations: Some(Annotations {
-                name: DEFAULT_NAME.into(),
+                name: DEFAULT_CLUSTER.into(),
                 ..Default::default()
             }),
             ..Default::default()

@@ -1,0 +1,66 @@
+//! Lookups shared by the handlers of several object kinds.
+
+use std::sync::Arc;
+
+use super::error::{ControlError, ControlResult};
+use crate::api::time;
+use crate::api::types::{Cluster, Service, ServiceSpec, task_spec};
+use crate::identity::pki::root_ca::RootCa;
+use crate::services::orchestrator::updater;
+use crate::storage::{By, Tx};
+
+pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
+    let stored = cluster
+        .root_ca
+        .as_ref()
+        .map_or(&[][..], |root_ca| &root_ca.ca_cert);
+    RootCa::from_roots(stored, time::system()).map_err(|error| {
+        ControlError::Internal(format!(
+            "cannot load the cluster's root certificate: {error}"
+        ))
+    })
+}
+
+/// Returns the services that use the secret, config or network `id`, or that would use it if their
+/// unfinished update were rolled back. `index` selects the current users.
+pub(super) fn services_using(
+    tx: &Tx,
+    index: fn(String) -> By,
+    id: &str,
+) -> ControlResult<Vec<Arc<Service>>> {
+    let mut users = tx.find::<Service>(index(id.to_owned()))?;
+    for service in tx.find::<Service>(By::All)? {
+        if references(service.previous_spec.as_ref(), id)
+            && !references(service.spec.as_ref(), id)
+            && updater::may_roll_back(tx, &service)?
+        {
+            users.push(service);
+        }
+    }
+    Ok(users)
+}
+
+fn references(spec: Option<&ServiceSpec>, id: &str) -> bool {
+    let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_ref()?))) else {
+        return false;
+    };
+    let in_container = match &task.runtime {
+        Some(task_spec::Runtime::Container(container)) => {
+            container
+                .secrets
+                .iter()
+                .any(|secret| secret.secret_id == id)
+                || container
+                    .configs
+                    .iter()
+                    .any(|config| config.config_id == id)
+        }
+        _ => false,
+    };
+    in_container
+        || spec
+            .networks
+            .iter()
+            .chain(&task.networks)
+            .any(|network| network.target == id)
+}
