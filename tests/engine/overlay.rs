@@ -116,6 +116,7 @@ fn rendezvous_connects_engines() {
 }
 
 #[test]
+#[ignore = "slow; run by make test-compat"]
 fn engine_on_the_managers_host_gets_the_gossip_port() {
     if !engine_available("engine_on_the_managers_host_gets_the_gossip_port") {
         return;
@@ -140,6 +141,7 @@ fn engine_on_the_managers_host_gets_the_gossip_port() {
 
 #[cfg(feature = "failpoints")]
 #[test]
+#[ignore = "slow; run by make test-compat"]
 fn traffic_survives_leader_kill_and_key_rotations() {
     use crate::harness::members::wait_converged;
 

@@ -21,6 +21,7 @@ fn engine_cannot_be_promoted() {
 }
 
 #[test]
+#[ignore = "slow; run by make test-compat"]
 fn joining_engine_managers_requires_the_flag() {
     if !engine_available("joining_engine_managers_requires_the_flag") {
         return;
