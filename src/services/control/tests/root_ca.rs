@@ -163,7 +163,7 @@ async fn invalid_roots_are_rejected() {
             &one,
             &[],
             &unreachable,
-            "https://localhost:1/: no connection",
+            "https://localhost:1/: cannot connect",
         ),
         (
             &same_key,
