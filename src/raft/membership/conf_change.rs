@@ -118,6 +118,11 @@ impl ConfChanges {
         false
     }
 
+    /// Returns whether a removal is waiting for the voters' responses.
+    pub fn is_probing(&self) -> bool {
+        matches!(self.current, Some((_, Stage::Probing { .. })))
+    }
+
     /// Records a message of the current term.
     pub fn observe(&mut self, message: &Message) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};

@@ -336,7 +336,10 @@ impl<L: LogStore> Node<L> {
             return;
         }
         if self.is_leader() && message.term == self.raw.raft.term {
-            self.conf_changes.observe(&message);
+            // A response may have been in flight when its sender died.
+            if self.conf_changes.is_probing() && self.outbox.is_active(from) != Some(false) {
+                self.conf_changes.observe(&message);
+            }
             if self.learners.observe(&message, now) {
                 self.change_learner(ChangeKind::Add, from, now);
             }

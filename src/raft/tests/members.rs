@@ -62,7 +62,7 @@ fn removal_requires_a_remaining_quorum() {
 
     // With one follower down, the other cannot be removed.
     let left = lab.crash(others[0]);
-    // The leader has not noticed the crash yet.
+    // Its last responses may still be in flight.
     let refused = block_on(leader.remove_member(others[1]));
     assert_eq!(refused, Err(RaftError::CannotRemoveMember));
     assert_eq!(ids(&leader).len(), 3);

@@ -184,7 +184,7 @@ fn seed_replays_exactly() {
 }
 
 fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
-    (0..SEEDS).filter_map(move |seed| run(seed, Some(mechanism)).0.err())
+    (0..10 * SEEDS).filter_map(move |seed| run(seed, Some(mechanism)).0.err())
 }
 
 #[test]
