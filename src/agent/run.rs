@@ -592,6 +592,8 @@ mod tests {
         fixture.manager.set_period(7);
         let agent = fixture.start().await;
         agent.ready().await.unwrap();
+        // The paused clock advances while the database thread works, so heartbeats may be queued.
+        while fixture.calls.try_recv().is_ok() {}
         fixture.next(heartbeat).await;
         let started_at = Instant::now();
         for _ in 0..3 {

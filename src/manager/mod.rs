@@ -99,7 +99,7 @@ impl Manager {
         let checkpoints = match Checkpoints::open(&config.state_dir) {
             Ok(checkpoints) => Arc::new(checkpoints),
             Err(error) => {
-                member.stop().await;
+                let _ = member.stop().await;
                 store.close();
                 return Err(OpenError::from(error).into());
             }
