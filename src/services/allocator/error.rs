@@ -38,7 +38,9 @@ pub enum AllocError {
     },
     #[error("network {network}: 0 of {capacity} addresses free")]
     AddressesExhausted { network: String, capacity: u128 },
-    #[error("network {network}: 0 of {capacity} addresses free ({held} held back for nodes)")]
+    #[error(
+        "network {network}: 0 of {capacity} addresses free (and {held} reserved for nodes that may attach)"
+    )]
     AddressesHeldBack {
         network: String,
         capacity: u128,
@@ -84,7 +86,8 @@ impl AllocError {
 pub fn remedy(error: &str) -> &'static str {
     if error.contains("addresses free") {
         "scale down services on this network, or recreate it with a larger --subnet; each task, \
-         service and node uses one address (swarmctl network ls)"
+         service and node uses one address, and a start-first update needs a spare one \
+         (swarmctl network ls)"
     } else if error.starts_with("port ") || error.contains("ports free") {
         "publish a different port (swarmctl service update --publish)"
     } else if error == AllocError::IngressMissing.to_string() {

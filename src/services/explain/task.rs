@@ -142,7 +142,7 @@ fn explain_failures(
         ));
         explanation
             .help
-            .push(format!("swarmctl service logs {}", last.id));
+            .push(format!("swarmctl service logs {}", task.service_id));
     }
     Ok(())
 }
