@@ -303,7 +303,7 @@ fn down_node_is_flagged_and_pruned() {
     assert!(hint.contains("1 down nodes share"), "{hint}");
     let found = manager.ctl_json(&["node", "inspect", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
-    let wrong = manager.ctl_output(&["node", "rm", "twinn"]);
+    let wrong = manager.ctl_output(&["node", "rm", "duplicatee"]);
     let text = String::from_utf8_lossy(&wrong.stderr).into_owned();
     for id in [&id, &alive_id] {
         assert!(text.contains(id.as_str()), "{text}");

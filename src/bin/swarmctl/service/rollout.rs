@@ -141,7 +141,7 @@ pub async fn until_complete(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
     let mut progress = Progress::new("up to date");
-    let mut cause = String::new();
+
     loop {
         let service = resolve::service(context, service_id).await?;
         let rollout = Rollout::load(context, &service).await?;
@@ -151,11 +151,12 @@ pub async fn until_complete(
             Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
                 bail!("{}", rollout.summary());
             }
-            Some(UpdateState::RollbackStarted) if !rolls_back => cause = rollout.summary(),
+
             Some(UpdateState::RollbackCompleted) if !rolls_back => {
-                if cause.is_empty() {
-                    cause = rollout.summary();
-                }
+                // The rollback has overwritten the status message that named the failed task.
+                let cause = super::updates::last_failure(context, service_id)
+                    .await?
+                    .unwrap_or(rollout.message);
                 bail!("the update was rolled back: {cause}");
             }
             Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}

@@ -21,19 +21,24 @@ struct UpdateRow {
     error: String,
 }
 
+impl UpdateRow {
+    fn reason(&self) -> String {
+        match self.task.as_str() {
+            "" => self.message.clone(),
+            task => format!("task {task} on node {}: {}", self.node, self.error),
+        }
+    }
+}
+
 impl Row for UpdateRow {
     const COLUMNS: &'static [&'static str] = &["ENDED", "OUTCOME", "FROM", "TO", "REASON"];
     fn cells(&self) -> Vec<String> {
-        let reason = match self.task.as_str() {
-            "" => self.message.clone(),
-            task => format!("task {task} on node {}: {}", self.node, self.error),
-        };
         vec![
             self.ended.clone(),
             self.outcome.clone(),
             self.from_image.clone(),
             self.to_image.clone(),
-            reason,
+            self.reason(),
         ]
     }
 }
@@ -59,12 +64,35 @@ impl From<UpdateRecord> for UpdateRow {
 
 pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let service = resolve::service(context, reference).await?;
-    let request = ListUpdatesRequest {
-        service_id: service.id,
-    };
-    let updates = context.orchestration.list_updates(request).await?;
-    let updates = updates.into_inner().updates.into_iter().rev();
-    let rows: Vec<UpdateRow> = updates.map(UpdateRow::from).collect();
+    let rows = history(context, &service.id).await?;
     print_rows(context.format, &rows)?;
     Ok(())
+}
+
+/// Describes the task whose failure triggered the rollback that has just completed.
+pub async fn last_failure(
+    context: &mut Context,
+    service_id: &str,
+) -> anyhow::Result<Option<String>> {
+    // The newest record is the rollback itself.
+    let rows = history(context, service_id).await?;
+    Ok(rows
+        .get(1)
+        .filter(|row| !row.task.is_empty())
+        .map(UpdateRow::reason))
+}
+
+/// Returns the recorded updates, newest first.
+async fn history(context: &mut Context, service_id: &str) -> anyhow::Result<Vec<UpdateRow>> {
+    let request = ListUpdatesRequest {
+        service_id: service_id.to_owned(),
+    };
+    let response = context.orchestration.list_updates(request).await?;
+    Ok(response
+        .into_inner()
+        .updates
+        .into_iter()
+        .rev()
+        .map(UpdateRow::from)
+        .collect())
 }
