@@ -149,3 +149,28 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
         expect(&names[1]);
     }
 }
+
+#[test]
+fn logs_skip_unscheduled_tasks_with_a_note() {
+    let manager = Swarmd::start(&[]);
+    manager.ctl(&[
+        "service",
+        "create",
+        "--name=web",
+        "--image=host",
+        "--replicas=3",
+        "--replicas-max-per-node=2",
+        "--command=sh",
+        "--args=-c",
+        "--args=echo hello; exec sleep 1000",
+    ]);
+    crate::harness::wait_for("two lines and a note", crate::harness::SOON, || {
+        let output = manager.ctl_output(&["service", "logs", "--raw", "web"]);
+        let noted = output.stderr.starts_with(b"Note: 1 of the tasks");
+        if output.status.success() && noted && output.stdout == b"hello\nhello\n" {
+            Ok(())
+        } else {
+            Err(format!("{output:?}"))
+        }
+    });
+}

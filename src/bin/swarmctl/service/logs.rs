@@ -12,6 +12,7 @@ use swarm_manager::api::types::{
 };
 use swarm_manager::cli::output::Format;
 use swarm_manager::services::logbroker::LogReader;
+use swarm_manager::services::orchestrator::task::{is_placed, is_runnable};
 
 use crate::{Context, resolve};
 
@@ -57,7 +58,17 @@ fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
 pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     let mut selector = LogSelector::default();
     match resolve::service(context, &args.target).await {
-        Ok(service) => selector.service_ids.push(service.id),
+        Ok(service) => {
+            let tasks = super::wait::tasks(context, &service.id).await?;
+            let unscheduled = tasks
+                .iter()
+                .filter(|task| is_runnable(task) && !is_placed(task))
+                .count();
+            if unscheduled > 0 {
+                eprintln!("Note: {unscheduled} of the tasks are not scheduled and have no logs.");
+            }
+            selector.service_ids.push(service.id);
+        }
         Err(error) => selector.task_ids.push(
             resolve::task(context, &args.target)
                 .await
