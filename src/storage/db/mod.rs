@@ -10,6 +10,7 @@
 
 pub(super) mod active;
 mod error;
+mod lease;
 mod options;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,8 @@ use super::codec::{self, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
 use super::{files, state_dir};
 use error::{ADVICE_CORRUPT, engine_error};
-use options::{database_options, families, new_cache, open_when_free, range_options};
+use lease::PathLease;
+use options::{database_options, families, new_cache, range_options};
 
 pub use error::DbError;
 pub use options::DbOptions;
@@ -140,8 +142,10 @@ pub struct Db {
     /// Shared by all families; kept to report its use.
     cache: Cache,
     options: DbOptions,
-    /// Dropped last, when the files are closed.
+    /// Dropped after the files are closed.
     cleanup: DirCleanup,
+    /// Dropped last.
+    _lease: Option<PathLease>,
 }
 
 /// A guard that, once armed, removes the database directory on drop.
@@ -177,13 +181,14 @@ static FLUSH_LOCK: Mutex<()> = Mutex::new(());
 impl Db {
     /// Creates an empty database in `path`, which must not exist or be empty, durably.
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
+        let lease = PathLease::acquire(path);
         state_dir::create_dir(path)?;
         let cache = new_cache(path, options)?;
         let mut engine_options = database_options(path, options)?;
         engine_options.create_if_missing(true);
         engine_options.create_missing_column_families(true);
         engine_options.set_error_if_exists(true);
-        let db = open_when_free(&engine_options, path, options, &cache)
+        let db = DB::open_cf_descriptors(&engine_options, path, families(options, &cache))
             .map_err(|error| engine_error("create", path, error))?;
 
         let salt = new_salt().map_err(|error| sealed_error(path, meta::SALT, error))?;
@@ -208,6 +213,7 @@ impl Db {
             cache,
             options: *options,
             cleanup: DirCleanup::new(path),
+            _lease: lease,
         };
         let mut first = db.changes();
         first.put(ColumnFamily::Meta, meta::SALT, &salt);
@@ -220,11 +226,12 @@ impl Db {
 
     /// Opens an existing database for reading and writing.
     pub fn open(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
+        let lease = PathLease::acquire(path);
         let cache = new_cache(path, options)?;
         let engine_options = database_options(path, options)?;
-        let db = open_when_free(&engine_options, path, options, &cache)
+        let db = DB::open_cf_descriptors(&engine_options, path, families(options, &cache))
             .map_err(|error| engine_error("open", path, error))?;
-        Db::from_open(db, path, ring, cache, options, false)
+        Db::from_open(lease, db, path, ring, cache, options, false)
     }
 
     /// Opens a database without modifying its directory, even on a read-only mount. RocksDB's info
@@ -245,10 +252,11 @@ impl Db {
             false,
         )
         .map_err(|error| engine_error("open", path, error))?;
-        Db::from_open(db, path, ring, cache, options, true)
+        Db::from_open(None, db, path, ring, cache, options, true)
     }
 
     fn from_open(
+        lease: Option<PathLease>,
         db: DB,
         path: &Path,
         ring: &DekRing,
@@ -293,6 +301,7 @@ impl Db {
             cache,
             options: *options,
             cleanup: DirCleanup::new(path),
+            _lease: lease,
         })
     }
 

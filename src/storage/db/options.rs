@@ -2,10 +2,9 @@
 
 use std::ops::Bound;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Env,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Env,
     LogLevel, Options, ReadOptions,
 };
 
@@ -98,31 +97,6 @@ fn tracking_options(path: &Path) -> Result<Options, DbError> {
     let cache = Cache::new_lru_cache(0).map_err(read)?;
     let (options, _) = Options::load_latest(dir.path(), env, true, cache).map_err(read)?;
     Ok(options)
-}
-
-/// Time to wait for this process to close a previous database at the same path.
-const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Opens for writing, retrying while this process holds the path's lock. After a quick demotion and
-/// promotion, readers may briefly keep the old database open, even if it has been moved.
-pub(super) fn open_when_free(
-    engine_options: &Options,
-    path: &Path,
-    options: &DbOptions,
-    cache: &Cache,
-) -> Result<DB, rocksdb::Error> {
-    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
-    loop {
-        match DB::open_cf_descriptors(engine_options, path, families(options, cache)) {
-            Err(error)
-                if error.to_string().contains("hold by current process")
-                    && Instant::now() < deadline =>
-            {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            result => return result,
-        }
-    }
 }
 
 pub(super) fn families(options: &DbOptions, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {

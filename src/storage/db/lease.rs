@@ -1,0 +1,38 @@
+//! Exclusive use of a database path within this process.
+//!
+//! After a quick leave and join, readers may still hold the old database although its directory has
+//! been moved or erased. RocksDB deletes obsolete files by path when it closes, so a new database
+//! must not touch that path until then. RocksDB's own lock is taken too late in an open for that.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+static LEASED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static RELEASED: Condvar = Condvar::new();
+
+/// A guard that reserves a path until it is dropped.
+pub(super) struct PathLease(PathBuf);
+
+impl PathLease {
+    /// Waits for the path to be released and reserves it. Returns `None` on timeout, in which case
+    /// RocksDB's lock rejects the open.
+    pub fn acquire(path: &Path) -> Option<PathLease> {
+        let mut leased = LEASED.lock();
+        RELEASED.wait_while_for(&mut leased, |leased| leased.contains(path), RELEASE_TIMEOUT);
+        leased
+            .insert(path.to_owned())
+            .then(|| PathLease(path.to_owned()))
+    }
+}
+
+impl Drop for PathLease {
+    fn drop(&mut self) {
+        LEASED.lock().remove(&self.0);
+        RELEASED.notify_all();
+    }
+}
