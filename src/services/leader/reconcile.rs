@@ -84,8 +84,8 @@ pub trait Reconciler: Send + 'static {
         work: Self::Work,
     ) -> BoxFuture<'static, Result<Self::Outcome, StoreError>>;
 
-    /// Receives the result of the work. The changes that the work made are observed before the next
-    /// call of [`Reconciler::plan`].
+    /// Receives the result of the work. Its own changes and concurrent ones have already been
+    /// observed, so the result may be stale: a wait that it asks for must account for them.
     fn settle(&mut self, outcome: Self::Outcome, now: Now);
 }
 

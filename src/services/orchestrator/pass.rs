@@ -4,14 +4,12 @@
 //! so that replicas are counted after failed tasks have been replaced. Each change is its own
 //! transaction within a batch, and rereads the task and service it depends on.
 
-use std::time::Duration;
-
 use tracing::{debug, info};
 
 use super::mode::{Pass, PassResult, ServiceMode};
 use super::rebalance;
 use super::restart::RestartContext;
-use super::start::{self, DelayedStart, Until};
+use super::start::{self, DelayedStart};
 use super::stop::StopReason;
 use super::task::{self, REMOVE, TaskFactory};
 use crate::api::types::{Node, Service, Task};
@@ -43,7 +41,7 @@ pub async fn run<F: ServiceMode>(
             unfinished.push(service_id);
         }
     }
-    retry_unblocked(&store, &mut waiting)?;
+
     Ok(PassResult {
         history: pass.history,
         mode: pass.mode,
@@ -218,26 +216,4 @@ pub fn create_in_slot(
         start::create(tx, &service, task, &in_slot, factory.now)?;
     }
     Ok(())
-}
-
-/// Retries the starts whose blocker stopped or moved during this pass, since its event may already
-/// have been consumed. Must be the last step of a pass.
-fn retry_unblocked(store: &Store, waiting: &mut [DelayedStart]) -> Result<(), StoreError> {
-    store.view(|view| {
-        for start in waiting {
-            let Until::Changed(blockers) = start.until.clone() else {
-                continue;
-            };
-            for blocker in blockers {
-                let node = view.get::<Node>(&blocker.node_id)?;
-                let still_blocks = view.get::<Task>(&blocker.id)?.is_some_and(|task| {
-                    task.node_id == blocker.node_id && start::may_be_running(&task, node.as_deref())
-                });
-                if !still_blocks {
-                    start.until = Until::Elapsed(Duration::ZERO);
-                }
-            }
-        }
-        Ok(())
-    })
 }

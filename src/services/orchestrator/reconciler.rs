@@ -202,9 +202,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
     fn settle(&mut self, passed: PassResult<F>, now: Now) {
         self.history = passed.history;
         self.mode = passed.mode;
-        for start in passed.waiting {
-            self.delays.arm(start, now.instant);
-        }
+        self.delays.settle(passed.waiting, now.instant);
         self.updates.settle(passed.updated, now);
         self.pending.services.extend(passed.unfinished);
         self.note_pending(now);

@@ -11,7 +11,7 @@
 //!
 //! [`DelayedStarts`] decides when to try. It is bounded by the number of prepared tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -159,6 +159,9 @@ pub struct DelayedStarts {
     by_time: BTreeSet<(Instant, String)>,
     /// Pairs of an object ID and the ID of a task that is blocked on that object.
     by_blocker: BTreeSet<(String, String)>,
+    /// IDs of the objects that changed while start attempts were in flight. An attempt may have
+    /// read the earlier version, and no further event would wake it.
+    changed: Option<HashSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -213,6 +216,9 @@ impl DelayedStarts {
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.
     pub fn wake(&mut self, object_id: &str, now: Instant) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(object_id.to_owned());
+        }
         let blocked: Vec<DelayedStart> = self
             .by_blocker
             .range((object_id.to_owned(), String::new())..)
@@ -234,7 +240,8 @@ impl DelayedStarts {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes the start attempts that are due, oldest first.
+    /// Takes the start attempts that are due, oldest first. Their results go to
+    /// [`DelayedStarts::settle`].
     pub fn take_due(&mut self, now: Instant) -> Vec<Due> {
         let mut taken = Vec::new();
         while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
@@ -242,7 +249,19 @@ impl DelayedStarts {
             let restart = self.remove(&task_id).is_some_and(|waiting| waiting.restart);
             taken.push(Due { task_id, restart });
         }
+        self.changed = (!taken.is_empty()).then(HashSet::new);
         taken
+    }
+
+    /// Schedules the starts that a pass has deferred. Those whose blocker changed during the pass
+    /// are due at once.
+    pub fn settle(&mut self, deferred: Vec<DelayedStart>, now: Instant) {
+        for start in deferred {
+            self.arm(start, now);
+        }
+        for object_id in self.changed.take().unwrap_or_default() {
+            self.wake(&object_id, now);
+        }
     }
 
     fn remove(&mut self, task_id: &str) -> Option<Waiting> {
@@ -309,6 +328,19 @@ mod tests {
         delays.wake("node1", now);
         assert_eq!(due(&mut delays, now), ["second"]);
         assert!(delays.by_blocker.is_empty());
+    }
+
+    #[test]
+    fn blocker_that_changes_during_the_attempt_wakes_the_start() {
+        let now = Instant::now();
+        let mut delays = DelayedStarts::default();
+        delays.arm(DelayedStart::after("new", Duration::ZERO), now);
+        assert_eq!(due(&mut delays, now), ["new"]);
+        delays.wake("old", now);
+        delays.settle(vec![blocked("new", "old", "node")], now);
+        assert_eq!(due(&mut delays, now), ["new"]);
+        delays.settle(vec![blocked("new", "old", "node")], now);
+        assert_eq!(delays.next_due(), None);
     }
 
     #[test]

@@ -71,6 +71,8 @@ pub struct Reaper {
     failed_task_retention: Duration,
     /// Retained failed tasks, by expiry.
     kept: BTreeSet<(Instant, String)>,
+    /// A service was removed since the last pass began.
+    service_removed: bool,
     /// IDs of down nodes.
     down: BTreeSet<String>,
     left: BTreeSet<Leftovers>,
@@ -112,6 +114,7 @@ impl Default for Reaper {
             cleanup: BTreeSet::new(),
             failed_task_retention: DEFAULT_FAILED_TASK_RETENTION,
             kept: BTreeSet::new(),
+            service_removed: false,
             down: BTreeSet::new(),
             left: BTreeSet::new(),
             search: false,
@@ -188,6 +191,7 @@ impl Reconciler for Reaper {
     fn plan(&mut self, now: Now) -> Option<Pass> {
         self.next_due().filter(|due| *due <= now.instant)?;
         self.due = None;
+        self.service_removed = false;
         while self
             .kept
             .first()
@@ -213,9 +217,15 @@ impl Reconciler for Reaper {
         pass::run(store, work).boxed()
     }
 
-    fn settle(&mut self, passed: PassResult, _now: Now) {
+    fn settle(&mut self, passed: PassResult, now: Now) {
         self.overlapping = passed.overlapping;
-        self.kept.extend(passed.kept);
+        if self.service_removed {
+            self.cleanup
+                .extend(passed.kept.into_iter().map(|(_, task_id)| task_id));
+            self.schedule(now);
+        } else {
+            self.kept.extend(passed.kept);
+        }
     }
 }
 
@@ -240,6 +250,7 @@ impl Reaper {
 
     /// Rechecks retained tasks and tasks on down nodes, since a removed service keeps neither.
     fn note_removal(&mut self, service_id: &str) {
+        self.service_removed = true;
         let kept = std::mem::take(&mut self.kept).into_iter();
         self.cleanup.extend(kept.map(|(_, task_id)| task_id));
         if !self.down.is_empty() {
