@@ -4,7 +4,7 @@ CARGO ?= cargo
 # Nextest gives each test its own process and a time limit; plain `cargo test` works too.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
-.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release bundled deps deps-test
+.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release deps deps-test
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
@@ -16,7 +16,6 @@ help:
 	@echo "make lint         formatting, clippy, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
-	@echo "make bundled      optimised binaries with RocksDB built in (about 15 minutes)"
 
 deps:
 	@scripts/deps build
@@ -64,6 +63,3 @@ check-build: deps
 
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
-
-bundled: deps
-	ROCKSDB_COMPILE=1 ROCKSDB_INCLUDE_DIR=rocksdb/include CXX=clang++ $(CARGO) build --locked --release --features bundled

@@ -1,6 +1,6 @@
 //! Wire types for every gRPC message and service, and the pure functions that interpret them.
 //!
-//! `build.rs` generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and [`raftpb`],
+//! The build script generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and [`raftpb`],
 //! [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written modules hold
 //! rules that managers, agents and tools must agree on:
 //!

@@ -1,6 +1,6 @@
 //! The authorization and forwarding table for all RPCs.
 //!
-//! `build.rs` generates the table from the recorded SwarmKit schema, so the two cannot drift apart.
+//! The build script generates the table from the recorded SwarmKit schema, so the two agree.
 //! The `identity` module authenticates callers and enforces it. Unlisted methods are denied.
 
 /// A node's role, carried in the organizational unit (OU) of its certificate subject.

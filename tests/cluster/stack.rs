@@ -1,4 +1,4 @@
-//! Dependencies, linking, metrics and the threading model.
+//! Dependencies, metrics and the threading model.
 
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -60,17 +59,6 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
         let versions = packages.get(single).map_or(&[][..], Vec::as_slice);
         assert_eq!(versions.len(), 1, "{single}: {versions:?}");
     }
-}
-
-#[test]
-fn links_system_rocksdb_unless_bundled() {
-    let output = Command::new("ldd")
-        .arg(env!("CARGO_BIN_EXE_swarmd"))
-        .output()
-        .expect("ldd runs");
-    let text = String::from_utf8_lossy(&output.stdout);
-    let is_shared = text.contains("librocksdb.so.7.8");
-    assert_eq!(is_shared, !cfg!(feature = "bundled"), "{text}");
 }
 
 #[test]

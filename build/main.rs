@@ -1,10 +1,12 @@
-//! Code generation from `proto/`, using protox instead of `protoc`.
+//! The build script: selects RocksDB and generates code from `proto/` with protox.
 //!
 //! Writes to `OUT_DIR`:
 //!
 //! * one Rust file per protobuf package, with gRPC clients and servers;
 //! * `descriptors.bin`, the compiled descriptors, for JSON output and the wire tests;
 //! * `method_auth.rs`, the RPC authorization table, from `tests/data/swarmkit-wire.json`.
+
+mod rocksdb;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,7 +23,8 @@ const SCHEMA: &str = "tests/data/swarmkit-wire.json";
 const RAFTPB_PATH: &str = "crate::api::raftpb";
 
 fn main() {
-    println!("cargo:rerun-if-changed=build.rs");
+    rocksdb::link();
+
     println!("cargo:rerun-if-changed={PROTO_DIR}");
     println!("cargo:rerun-if-changed={SCHEMA}");
     let out_dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
