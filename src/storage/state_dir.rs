@@ -67,6 +67,8 @@ pub enum StateDirError {
     Missing { path: String },
     #[error("{path} {reason}; choose another state directory")]
     Unsuitable { path: String, reason: String },
+    #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
+    OtherOwner { path: String, uid: u32 },
     #[error("cannot {attempt} {path}: {error}{advice}")]
     Io {
         attempt: &'static str,
@@ -268,10 +270,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
                 reject_foreign(path)?;
             }
             if metadata.uid() != rustix::process::geteuid().as_raw() {
-                return Err(unsuitable(format!(
-                    "belongs to user {}, not to the user of this process",
-                    metadata.uid()
-                )));
+                return Err(StateDirError::OtherOwner { path: path.display().to_string(), uid: metadata.uid() });
             }
             if metadata.mode() & 0o777 != DIR_MODE {
                 fs::set_permissions(path, fs::Permissions::from_mode(DIR_MODE))
