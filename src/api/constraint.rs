@@ -89,6 +89,33 @@ pub fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
         .all(|constraint| constraint.matches(node))
 }
 
+/// Returns a warning that names the nearest valid key if the key of `expression` is unknown.
+pub fn unknown_key_warning(expression: &str) -> Option<String> {
+    if Constraint::parse(expression).ok()?.key != Key::Unknown {
+        return None;
+    }
+    // Truncated because the edit distance takes quadratic time.
+    let key = format!("{:.100}", expression.split(['=', '!']).next()?.trim());
+    let label = key.splitn(3, '.').last()?;
+    let attributes = [
+        "id",
+        "hostname",
+        "ip",
+        "role",
+        "platform.os",
+        "platform.arch",
+    ];
+    let attributes = attributes.map(|name| format!("node.{name}"));
+    let labels = [NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX].map(|prefix| format!("{prefix}{label}"));
+    let nearest = attributes
+        .into_iter()
+        .chain(labels)
+        .min_by_key(|valid| strsim::levenshtein(&key, valid))?;
+    Some(format!(
+        "unknown constraint key {key} matches no node; did you mean {nearest}?"
+    ))
+}
+
 impl Constraint {
     /// Parses an expression, splitting at the first `==` or, failing that, the first `!=`.
     /// Whitespace around the key and value is ignored.

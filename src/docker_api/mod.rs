@@ -31,6 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use error::{Error, Result};
 pub use listener::Listener;
+pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 

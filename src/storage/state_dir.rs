@@ -270,7 +270,10 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
                 reject_foreign(path)?;
             }
             if metadata.uid() != rustix::process::geteuid().as_raw() {
-                return Err(StateDirError::OtherOwner { path: path.display().to_string(), uid: metadata.uid() });
+                return Err(StateDirError::OtherOwner {
+                    path: path.display().to_string(),
+                    uid: metadata.uid(),
+                });
             }
             if metadata.mode() & 0o777 != DIR_MODE {
                 fs::set_permissions(path, fs::Permissions::from_mode(DIR_MODE))

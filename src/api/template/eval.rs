@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde_json::Value as Json;
+
 use super::parse::{Branch, Node, Operand, Pipeline, Term};
 use super::{EXPANDED_BYTES_MAX, Expander, Functions, STEP_WORK, TemplateError, WORK_MAX};
 
@@ -22,6 +24,19 @@ enum Value {
     Str(String),
     Map(Arc<BTreeMap<String, String>>),
     Struct(StructKind),
+    /// A part of a JSON document that has no other representation.
+    Json(Json),
+}
+
+impl From<&Json> for Value {
+    fn from(json: &Json) -> Value {
+        match (json, json.as_i64()) {
+            (_, Some(number)) => Value::Int(number),
+            (Json::Bool(value), _) => Value::Bool(*value),
+            (Json::String(text), _) => Value::Str(text.clone()),
+            _ => Value::Json(json.clone()),
+        }
+    }
 }
 
 /// The structs reachable from the template context.
@@ -34,12 +49,14 @@ enum StructKind {
     Task,
 }
 
-/// Expands a parsed template. Returns `None` if it uses an unsupported construct.
+/// Expands a parsed template for `document`, or else for the expander's context. Returns `None` if
+/// it uses an unsupported construct.
 pub(super) fn run(
     nodes: &[Node],
     expander: &mut Expander<'_>,
+    document: Option<&Json>,
 ) -> Result<Option<String>, TemplateError> {
-    let root = Value::Struct(StructKind::Root);
+    let root = document.map_or(Value::Struct(StructKind::Root), Value::from);
     let mut evaluation = Evaluation {
         expander,
         variables: vec![(String::new(), root.clone())],
@@ -126,25 +143,34 @@ impl Evaluation<'_, '_> {
     fn range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
-        let map = match value {
-            Value::Map(map) => map,
+        let text = |text: &String| Value::Str(text.clone());
+        let entries: Vec<(Value, Value)> = match value {
+            Value::Map(map) => {
+                self.charge(map.iter().map(|(k, v)| k.len() + v.len() + STEP_WORK).sum())?;
+                map.iter().map(|(k, v)| (text(k), text(v))).collect()
+            }
+            Value::Json(Json::Object(map)) => {
+                map.iter().map(|(k, v)| (text(k), v.into())).collect()
+            }
+            Value::Json(Json::Array(list)) => (0..)
+                .map(Value::Int)
+                .zip(list.iter().map(Value::from))
+                .collect(),
+            Value::Json(Json::Null) => Vec::new(),
             // Newer engines range over integers.
             Value::Int(_) => return Err(EvalError::Unsupported),
             other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
         };
-        if map.is_empty() {
+        if entries.is_empty() {
             self.list(&branch.otherwise, dot)?;
         }
-        for (key, value) in map.iter() {
-            self.step()?;
-            self.charge(key.len() + value.len())?;
-            let value = Value::Str(value.clone());
+        for (key, value) in entries {
             // A single variable gets the value.
             let assigned = match &branch.pipeline.variables[..] {
                 [] => vec![],
                 [one] => vec![(one, value.clone())],
                 [first, second, ..] => {
-                    vec![(first, Value::Str(key.clone())), (second, value.clone())]
+                    vec![(first, key), (second, value.clone())]
                 }
             };
             for (name, value) in assigned {
@@ -243,6 +269,7 @@ impl Evaluation<'_, '_> {
         let context = self.expander.context;
         let text = |text: &String| Ok(Value::Str(text.clone()));
         match (value, field) {
+            (Value::Json(json), key) => Ok(Value::from(&json[key])),
             (Value::Map(map), key) => match map.get(key) {
                 Some(value) => text(value),
                 None => invalid(format!("map has no entry for key {key:?}")),
@@ -344,6 +371,17 @@ fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResu
 /// Calls a built-in function that does not short-circuit.
 fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
     match (name, values) {
+        ("json", [Value::Json(json)]) => Ok(Value::Str(json.to_string())),
+        ("json", [Value::Str(text)]) => Ok(Value::Str(Json::from(text.as_str()).to_string())),
+        ("json", [other]) => format_value(other).map(Value::Str),
+        ("lower", [Value::Str(text)]) => Ok(Value::Str(text.to_lowercase())),
+        ("upper", [Value::Str(text)]) => Ok(Value::Str(text.to_uppercase())),
+        ("len", [Value::Json(json)]) => Ok(length(elements(json)?.len())),
+        ("join", [Value::Json(json), Value::Str(separator)]) => {
+            Ok(Value::Str(elements(json)?.join(separator)))
+        }
+        ("index", [Value::Json(json), Value::Str(key)]) => Ok(Value::from(&json[key])),
+        ("index", [Value::Json(json), Value::Int(at)]) => Ok(Value::from(&json[*at as usize])),
         ("not", [value]) => Ok(Value::Bool(!is_true(value))),
         ("len", [Value::Str(text)]) => Ok(length(text.len())),
         ("len", [Value::Map(map)]) => Ok(length(map.len())),
@@ -371,6 +409,19 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
             format!("wrong number of arguments for {name}: {}", values.len()),
         ),
         _ => Err(EvalError::Unsupported),
+    }
+}
+
+/// Formats each element of an array or member of an object.
+fn elements(json: &Json) -> EvalResult<Vec<String>> {
+    let text = |value: &Json| format_value(&value.into());
+    match json {
+        Json::Array(list) => list.iter().map(text).collect(),
+        Json::Object(map) => map
+            .iter()
+            .map(|(key, value)| Ok(format!("{key}:{}", text(value)?)))
+            .collect(),
+        _ => Ok(Vec::new()),
     }
 }
 
@@ -452,6 +503,8 @@ fn is_true(value: &Value) -> bool {
         Value::Str(text) => !text.is_empty(),
         Value::Map(map) => !map.is_empty(),
         Value::Struct(_) => true,
+        Value::Json(Json::Array(list)) => !list.is_empty(),
+        Value::Json(json) => !json.is_null(),
     }
 }
 
@@ -464,6 +517,10 @@ fn format_value(value: &Value) -> EvalResult<String> {
             let entries: Vec<String> = map.iter().map(|(k, v)| format!("{k}:{v}")).collect();
             Ok(format!("map[{}]", entries.join(" ")))
         }
+        Value::Json(Json::Null) => Ok("<no value>".into()),
+        Value::Json(list @ Json::Array(_)) => Ok(format!("[{}]", elements(list)?.join(" "))),
+        Value::Json(map @ Json::Object(_)) => Ok(format!("map[{}]", elements(map)?.join(" "))),
+        Value::Json(number) => Ok(number.to_string()),
         Value::Struct(_) | Value::Nil => Err(EvalError::Unsupported),
     }
 }
@@ -475,6 +532,7 @@ fn type_name(value: &Value) -> &'static str {
         Value::Int(_) => "number",
         Value::Str(_) => "string",
         Value::Map(_) => "map",
+        Value::Json(_) => "JSON value",
         Value::Struct(StructKind::Root) => "context",
         Value::Struct(StructKind::Service) => "service",
         Value::Struct(StructKind::Node) => "node",

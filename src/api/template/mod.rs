@@ -119,8 +119,17 @@ impl<'a> Expander<'a> {
         }
         let custom = self.functions.map_or(&[][..], Functions::names);
         let nodes = parse::parse(text, custom)?;
-        eval::run(&nodes, self)
+        eval::run(&nodes, self, None)
     }
+}
+
+/// Expands a `--format` template for a JSON document, with the Docker CLI's functions `json`,
+/// `join`, `lower` and `upper`. A missing member is false and prints as `<no value>`.
+pub fn render(text: &str, document: &serde_json::Value) -> Result<String, TemplateError> {
+    let nodes = parse::parse(text, &["json", "lower", "upper"])?;
+    let context = Context::default();
+    eval::run(&nodes, &mut Expander::new(&context), Some(document))?
+        .ok_or_else(|| TemplateError("unsupported construct; use the docker CLI".into()))
 }
 
 /// Replaces each templated field of a container spec with the result of `f`: environment values,

@@ -295,7 +295,7 @@ async fn each_stage_is_explained() {
         (
             "web1",
             "scheduling",
-            "swarmctl node update worker-1 --label zone=a",
+            "swarmctl node update --label-add zone=a worker-1",
         ),
         ("web2", "node", "node worker-1 has not accepted it yet"),
         (
@@ -322,28 +322,4 @@ async fn each_stage_is_explained() {
     };
     let error = fixture.explainer.task(missing).await.unwrap_err();
     assert_eq!(error.to_string(), "task ghost not found");
-}
-
-/// `node update --label` replaces all labels, so the suggestion must repeat the existing ones.
-#[tokio::test]
-async fn label_suggestion_keeps_existing_labels() {
-    let mut labelled = node("worker-1", 0);
-    let spec = labelled.spec.get_or_insert_default();
-    let annotations = spec.annotations.get_or_insert_default();
-    annotations
-        .labels
-        .insert("disk".to_owned(), "big one".to_owned());
-    let mut web = service("web", 1, 0);
-    let spec = web.spec.get_or_insert_default();
-    let placement = spec
-        .task
-        .get_or_insert_default()
-        .placement
-        .get_or_insert_default();
-    placement.constraints.push("node.labels.zone==a".to_owned());
-    let tasks = vec![task(&web, 1, TaskState::Pending, "")];
-    let fixture = Fixture::new(vec![labelled], vec![web], tasks).await;
-    let output = fixture.task("web1").await;
-    let advice = "swarmctl node update worker-1 --label 'disk=big one' --label zone=a)";
-    assert!(output.contains(advice), "{output}");
 }

@@ -89,7 +89,7 @@ pub fn remedy(error: &str) -> &'static str {
          service and node uses one address, and a start-first update needs a spare one \
          (swarmctl network ls)"
     } else if error.starts_with("port ") || error.contains("ports free") {
-        "publish a different port (swarmctl service update --publish)"
+        "publish a different port (swarmctl service update --publish-rm, --publish-add)"
     } else if error == AllocError::IngressMissing.to_string() {
         "create an ingress network (swarmctl network create --ingress ingress)"
     } else if error.contains(": address ") {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tonic::Response;
+use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
@@ -89,9 +89,10 @@ impl ControlService {
 
     pub(super) async fn list_configs(
         &self,
-        request: ListConfigsRequest,
+        request: Request<ListConfigsRequest>,
     ) -> ControlResult<Response<ListConfigsResponse>> {
-        let filters = request.filters.unwrap_or_default();
+        let omit_data = request.metadata().contains_key(super::METADATA_OMIT_DATA);
+        let filters = request.into_inner().filters.unwrap_or_default();
         let mut found = self.collector();
         self.list(move |tx: &ReadTx| {
             let names =
@@ -99,7 +100,11 @@ impl ControlService {
             for config in tx.find::<Config>(names.union())? {
                 let annotations = config.spec.as_ref().and_then(|s| s.annotations.as_ref());
                 if labels_match(&filters.labels, annotations.map(|a| &a.labels)) {
-                    found.push(Arc::unwrap_or_clone(config))?;
+                    let mut config = Arc::unwrap_or_clone(config);
+                    if omit_data {
+                        config.spec.get_or_insert_default().data = Vec::new();
+                    }
+                    found.push(config)?;
                 }
             }
             Ok(ListConfigsResponse {

@@ -54,6 +54,8 @@ pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 /// Request metadata, with any value, that skips a safety check: the quorum check of a demotion in
 /// `UpdateNode`, or the Engine version check of a root rotation in `UpdateCluster`.
 pub const METADATA_FORCE: &str = "swarm-force";
+/// Request metadata of `ListConfigs`, with any value, that leaves the data out of the response.
+pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 
 /// Request metadata of `UpdateCluster`, with any value, that cancels a root rotation. SwarmKit's
 /// API can express this only with the current root key, which clients do not have.

@@ -68,7 +68,6 @@ control_service! {
     remove_secret(RemoveSecretRequest) -> RemoveSecretResponse;
     get_config(GetConfigRequest) -> GetConfigResponse;
     update_config(UpdateConfigRequest) -> UpdateConfigResponse;
-    list_configs(ListConfigsRequest) -> ListConfigsResponse;
     create_config(CreateConfigRequest) -> CreateConfigResponse;
     remove_config(RemoveConfigRequest) -> RemoveConfigResponse;
     get_extension(GetExtensionRequest) -> GetExtensionResponse;
@@ -85,6 +84,7 @@ control_service! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
+    list_configs(ListConfigsRequest) -> ListConfigsResponse;
     get_node(GetNodeRequest) -> GetNodeResponse;
     list_nodes(ListNodesRequest) -> ListNodesResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;

@@ -2,9 +2,8 @@
 //!
 //! Unlike the scheduler's texts in `status.err`, these need not match SwarmKit.
 
-use std::collections::BTreeMap;
-
 use crate::api::admin::{Refusal, RejectedNode, Shortage as ShortageInfo};
+use crate::api::constraint::unknown_key_warning;
 use crate::api::naming;
 use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
@@ -128,7 +127,7 @@ fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
             "let a swarmd node join (--executor process), or take a container image".to_owned()
         }
         Reason::Executor(false) => {
-            "let a Docker Engine join, or run a process of the host (--image host)".to_owned()
+            "let a Docker Engine join, or run a process of the host (image `host`)".to_owned()
         }
         Reason::Resources(_) => {
             let needs = needs(refusals);
@@ -140,13 +139,14 @@ fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
             match constraint.split_once("==") {
                 Some((key, value)) if key.trim().starts_with("node.labels.") => {
                     let label = key.trim().trim_start_matches("node.labels.");
-                    let example = refusals.examples.first();
-                    let labels = labels(example.map(|example| &*example.node), label, value.trim());
+                    let label = shell_quote(&format!("{label}={}", value.trim()));
                     format!(
-                        "label a node (swarmctl node update {first}{labels}), or change the constraint"
+                        "label a node (swarmctl node update --label-add {label} {first}), or change the constraint"
                     )
                 }
-                _ => format!("a node that satisfies {constraint}, or another constraint"),
+                _ => unknown_key_warning(constraint).unwrap_or_else(|| {
+                    format!("a node that satisfies {constraint}, or another constraint")
+                }),
             }
         }
         Reason::Platform(..) => {
@@ -157,19 +157,6 @@ fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
             "another node, or a higher limit (--replicas-max-per-node)".to_owned()
         }
     }
-}
-
-/// Returns the `--label` arguments that add a label. They replace all labels, so the existing ones
-/// are repeated.
-fn labels(node: Option<&Node>, key: &str, value: &str) -> String {
-    let spec = node.and_then(|node| node.spec.as_ref());
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    let mut labels = annotations.map_or_else(BTreeMap::new, |present| present.labels.clone());
-    labels.insert(key.to_owned(), value.to_owned());
-    let labels = labels.iter();
-    let arguments =
-        labels.map(|(key, value)| format!(" --label {}", shell_quote(&format!("{key}={value}"))));
-    arguments.collect()
 }
 
 fn shell_quote(text: &str) -> String {
