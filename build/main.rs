@@ -4,6 +4,7 @@
 //!
 //! * one Rust file per protobuf package, with gRPC clients and servers;
 //! * `descriptors.bin`, the compiled descriptors, for JSON output and the wire tests;
+//! * `getters.rs`, accessors for the sub-messages of SwarmKit's messages;
 //! * `method_auth.rs`, the RPC authorization table, from `tests/data/swarmkit-wire.json`.
 
 mod rocksdb;
@@ -13,7 +14,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use heck::{ToSnakeCase as _, ToUpperCamelCase as _};
 use prost::Message as _;
+use protox::prost_reflect::DescriptorPool;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_DIR: &str = "proto";
@@ -39,6 +42,7 @@ fn main() {
     let mut descriptors = compiler.file_descriptor_set();
 
     write_descriptors(&out_dir, &descriptors);
+    write_getters(&out_dir, &compiler.descriptor_pool());
     write_method_auth(&out_dir, &descriptors);
 
     descriptors.file.iter_mut().for_each(clear_deprecated);
@@ -88,6 +92,54 @@ fn write_descriptors(out_dir: &Path, descriptors: &FileDescriptorSet) {
         file.source_code_info = None;
     }
     fs::write(out_dir.join("descriptors.bin"), bare.encode_to_vec()).expect("writable OUT_DIR");
+}
+
+/// Writes a getter for each singular sub-message of the objects and specs. As in protobuf's other
+/// language bindings, it returns an empty message if the field is absent.
+fn write_getters(out_dir: &Path, pool: &DescriptorPool) {
+    const PACKAGE: &str = "docker.swarmkit.v1.";
+    let rust_path = |full_name: &str| {
+        let mut parts = full_name.strip_prefix(PACKAGE)?.split('.');
+        let name = parts.next_back()?.to_upper_camel_case();
+        Some(
+            parts
+                .map(|module| module.to_snake_case() + "::")
+                .collect::<String>()
+                + &name,
+        )
+    };
+    let mut code = String::new();
+    for message in pool.all_messages() {
+        let file = message.parent_file();
+        let is_object = ["/objects.proto", "/specs.proto", "/types.proto"]
+            .iter()
+            .any(|name| file.name().ends_with(name));
+        let Some(owner) =
+            rust_path(message.full_name()).filter(|_| is_object && !message.is_map_entry())
+        else {
+            continue;
+        };
+        for field in message.fields() {
+            let is_singular =
+                !field.is_list() && !field.is_map() && field.containing_oneof().is_none();
+            if is_singular
+                && let Some(kind) = field.kind().as_message()
+                && let Some(kind) = rust_path(kind.full_name())
+            {
+                let name = field.name().to_snake_case();
+                code += &format!(
+                    "impl {owner} {{
+                        #[inline]
+                        pub fn {name}(&self) -> &{kind} {{
+                            static EMPTY: LazyLock<{kind}> = LazyLock::new(Default::default);
+                            match &self.{name} {{ Some(value) => value, None => &EMPTY }}
+                        }}
+                    }}\n"
+                );
+            }
+        }
+    }
+    fs::write(out_dir.join("getters.rs"), code).expect("writable OUT_DIR");
 }
 
 /// Clears `deprecated` options before generating Rust. Older Engines still send those fields, so a

@@ -32,10 +32,14 @@ pub mod validate;
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///
 /// Sub-messages are `Option`s. For those that are non-nullable in SwarmKit, `None` is equivalent to
-/// an empty message.
+/// an empty message. Objects and specs have a getter for each, which returns an empty message for
+/// `None`: `service.spec().annotations().name`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::nursery)]
 pub mod types {
+    use std::sync::LazyLock;
+
     tonic::include_proto!("docker.swarmkit.v1");
+    include!(concat!(env!("OUT_DIR"), "/getters.rs"));
 }
 
 /// Package `raftpb`: raft messages and log entries.

@@ -11,10 +11,7 @@ pub fn task_name(task: &Task) -> String {
     if let Some(own) = task.annotations.as_ref().filter(|own| !own.name.is_empty()) {
         return own.name.clone();
     }
-    let service = task
-        .service_annotations
-        .as_ref()
-        .map_or("", |service| service.name.as_str());
+    let service = task.service_annotations().name.as_str();
     if task.slot == 0 {
         format!("{service}.{}.{}", task.node_id, task.id)
     } else {
@@ -33,16 +30,9 @@ pub fn short_task_name(task: &Task) -> String {
 
 /// Returns the node's user-assigned name, or else its hostname.
 pub fn node_name(node: &Node) -> String {
-    let given = node
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map_or("", |annotations| &annotations.name);
+    let given = node.spec().annotations().name.as_str();
     if given.is_empty() {
-        node.description
-            .as_ref()
-            .map(|description| description.hostname.clone())
-            .unwrap_or_default()
+        node.description().hostname.clone()
     } else {
         given.to_string()
     }
@@ -63,9 +53,7 @@ pub fn lower(name: &str) -> String {
 
 /// Reports whether a node has registered as a Docker Engine rather than as `swarmd`.
 pub fn is_docker_engine(node: &Node) -> bool {
-    let description = node.description.as_ref();
-    let engine = description.and_then(|description| description.engine.as_ref());
-    let version = engine.map_or("", |engine| &engine.engine_version);
+    let version = node.description().engine().engine_version.as_str();
     !version.is_empty() && !version.starts_with("swarmd/")
 }
 

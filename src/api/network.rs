@@ -112,8 +112,7 @@ pub fn name(network: &Network) -> &str {
 
 /// Returns the name of the network's driver.
 pub fn driver(network: &Network) -> &str {
-    let spec = network.spec.as_ref();
-    match spec.and_then(|spec| spec.driver_config.as_ref()) {
+    match network.spec().driver_config.as_ref() {
         Some(driver) if !driver.name.is_empty() => &driver.name,
         _ => OVERLAY_DRIVER,
     }
@@ -121,7 +120,7 @@ pub fn driver(network: &Network) -> &str {
 
 /// Returns whether the network carries the routing mesh.
 pub fn is_ingress(network: &Network) -> bool {
-    network.spec.as_ref().is_some_and(|spec| spec.ingress)
+    network.spec().ingress
         || (name(network) == INGRESS_NAME && label(network, LEGACY_INGRESS_LABEL).is_some())
 }
 
@@ -133,8 +132,7 @@ pub fn is_predefined(network: &Network) -> bool {
 /// Returns whether the network is allocated. Engines crash on an attachment whose network lacks
 /// one of these fields.
 pub fn is_allocated(network: &Network) -> bool {
-    let ipam = network.ipam.as_ref();
-    network.driver_state.is_some() && ipam.is_some_and(|ipam| ipam.driver.is_some())
+    network.driver_state.is_some() && network.ipam().driver.is_some()
 }
 
 /// Returns whether the port is published through the routing mesh.

@@ -89,7 +89,7 @@ impl SecretDrivers {
         secret: &SecretSpec,
         task: &Task,
     ) -> Result<SecretValue, DriverError> {
-        let socket = self.resolve(secret.driver.as_ref().map_or("", |driver| &driver.name))?;
+        let socket = self.resolve(secret.driver().name.as_str())?;
         let call = tokio::time::timeout(REQUEST_TIMEOUT, post(socket, request_body(secret, task)));
         let response = call.await.map_err(|_| DriverError::Timeout)??;
         let data = data_encoding::BASE64
@@ -110,28 +110,24 @@ impl SecretDrivers {
 fn request_body(secret: &SecretSpec, task: &Task) -> String {
     let secret = secret.annotations.clone().unwrap_or_default();
     let service = task.service_annotations.clone().unwrap_or_default();
-    let (hostname, image) = match task.spec.as_ref().and_then(|spec| spec.runtime.as_ref()) {
+    let (hostname, image) = match task.spec().runtime.as_ref() {
         Some(Runtime::Container(container)) => {
             (container.hostname.as_str(), container.image.as_str())
         }
         _ => ("", ""),
     };
-    let endpoint = task
-        .endpoint
-        .as_ref()
-        .and_then(|endpoint| endpoint.spec.as_ref())
-        .map(|spec| {
-            let ports = spec.ports.iter().map(|port| {
-                json!({
-                    "Name": port.name,
-                    "Protocol": port.protocol,
-                    "TargetPort": port.target_port,
-                    "PublishedPort": port.published_port,
-                    "PublishMode": port.publish_mode,
-                })
-            });
-            json!({ "Mode": spec.mode, "Ports": ports.collect::<Vec<_>>() })
+    let endpoint = task.endpoint().spec.as_ref().map(|spec| {
+        let ports = spec.ports.iter().map(|port| {
+            json!({
+                "Name": port.name,
+                "Protocol": port.protocol,
+                "TargetPort": port.target_port,
+                "PublishedPort": port.published_port,
+                "PublishMode": port.publish_mode,
+            })
         });
+        json!({ "Mode": spec.mode, "Ports": ports.collect::<Vec<_>>() })
+    });
     json!({
         "SecretName": secret.name,
         "SecretLabels": secret.labels,

@@ -133,7 +133,7 @@ impl TaskDependencies {
     }
 
     fn container(&self) -> Option<&crate::api::types::ContainerSpec> {
-        match self.task.spec.as_ref()?.runtime.as_ref()? {
+        match self.task.spec().runtime.as_ref()? {
             Runtime::Container(spec) => Some(spec),
             _ => None,
         }

@@ -148,7 +148,7 @@ fn policy(store: &Store) -> Policy {
     let Ok(Some(cluster)) = store.view(default_cluster) else {
         return Policy::default();
     };
-    let raft = cluster.spec.as_ref().and_then(|spec| spec.raft.as_ref());
+    let raft = cluster.spec().raft.as_ref();
     raft.map(Policy::from).unwrap_or_default()
 }
 

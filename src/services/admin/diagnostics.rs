@@ -27,8 +27,7 @@ impl Diagnostics {
         let cluster = self.store.view(default_cluster).ok()??;
         Some(
             cluster
-                .spec
-                .as_ref()?
+                .spec()
                 .encryption_config
                 .as_ref()?
                 .auto_lock_managers,

@@ -65,11 +65,7 @@ fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Clai
 
 fn service_claims(service: &Service) -> Vec<Claim> {
     let mut claims = Vec::new();
-    if let Some(spec) = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.endpoint.as_ref())
-    {
+    if let Some(spec) = service.spec().endpoint.as_ref() {
         let ports = spec.ports.iter().map(published);
         claims.extend(ports.map(|port| Claim::Port { port, owner: None }));
     }

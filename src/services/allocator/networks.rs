@@ -313,10 +313,7 @@ fn vxlan_ids(network: &Network) -> Result<Vec<u32>, AllocError> {
 }
 
 fn ipam_driver(network: &Network) -> Result<Driver, AllocError> {
-    let ipam = network.spec.as_ref().and_then(|spec| spec.ipam.as_ref());
-    let Driver { name, options } = ipam
-        .and_then(|ipam| ipam.driver.clone())
-        .unwrap_or_default();
+    let Driver { name, options } = network.spec().ipam().driver.clone().unwrap_or_default();
     if !name.is_empty() && !name.eq_ignore_ascii_case(IPAM_DRIVER) {
         return Err(AllocError::InvalidSpec(format!(
             "IPAM driver {name} not found; only {IPAM_DRIVER} is supported"

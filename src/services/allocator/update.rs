@@ -26,9 +26,8 @@ pub(super) struct ServiceInput {
 
 impl ServiceInput {
     pub fn of(service: &Service) -> ServiceInput {
-        let spec = service.spec.as_ref();
-        let legacy_networks = spec.map(|spec| spec.networks.clone()).unwrap_or_default();
-        let networks = match spec.and_then(|spec| spec.task.as_ref()) {
+        let legacy_networks = service.spec().networks.clone();
+        let networks = match service.spec().task.as_ref() {
             Some(task) if !task.networks.is_empty() => &task.networks,
             _ => &legacy_networks,
         };
@@ -39,7 +38,7 @@ impl ServiceInput {
                 .map(|config| config.target.clone())
                 .collect(),
             legacy_networks,
-            spec: spec.and_then(|spec| spec.endpoint.clone()),
+            spec: service.spec().endpoint.clone(),
             endpoint: service.endpoint.clone(),
         }
     }
@@ -59,11 +58,7 @@ impl TaskInput {
     pub fn of(task: &Task) -> Option<TaskInput> {
         needs_allocation(task).then(|| TaskInput {
             service_id: task.service_id.clone(),
-            networks: task
-                .spec
-                .as_ref()
-                .map(|spec| spec.networks.clone())
-                .unwrap_or_default(),
+            networks: task.spec().networks.clone(),
             recorded: task.networks.clone(),
         })
     }

@@ -111,7 +111,7 @@ fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError
         status: status(State::Renew),
         certificate: Vec::new(),
     });
-    let membership = node.spec.as_ref().map_or(0, |spec| spec.membership);
+    let membership = node.spec().membership;
     tx.update(node)?;
     Ok(membership)
 }
@@ -178,7 +178,7 @@ fn admit(
 
 /// Returns the role that a cluster token grants. Compares both tokens to avoid a timing leak.
 fn role_of_token(cluster: &Cluster, token: &str) -> Option<NodeRole> {
-    let tokens = cluster.root_ca.as_ref()?.join_tokens.as_ref()?;
+    let tokens = cluster.root_ca().join_tokens.as_ref()?;
     let manager = same_token(token, &tokens.manager);
     let worker = same_token(token, &tokens.worker);
     if manager {

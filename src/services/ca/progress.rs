@@ -49,10 +49,9 @@ pub fn lacks_rotation_support(node: &Node) -> bool {
 
 impl PendingNode {
     fn new(node: &Node) -> PendingNode {
-        let description = node.description.as_ref();
         PendingNode {
             node_id: node.id.clone(),
-            hostname: description.map_or_else(String::new, |found| found.hostname.clone()),
+            hostname: node.description().hostname.clone(),
             reason: reason(node),
         }
     }

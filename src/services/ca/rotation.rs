@@ -72,7 +72,7 @@ impl Issuer {
 
     /// Returns the issuer that the node reports, if any.
     pub fn of(node: &Node) -> Option<Issuer> {
-        let info = node.description.as_ref()?.tls_info.as_ref()?;
+        let info = node.description().tls_info.as_ref()?;
         let (subject, key) = (&info.cert_issuer_subject, &info.cert_issuer_public_key);
         Some(Issuer::new(subject, key))
     }
@@ -305,8 +305,7 @@ fn expiry_of(roots: &[u8]) -> Option<i64> {
 
 /// Returns whether the node is not already renewing or asked to renew.
 fn is_idle(node: &Node) -> bool {
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
+    let status = node.certificate().status.as_ref();
     !matches!(
         status.map(IssuanceStatus::state),
         Some(State::Renew | State::Pending | State::Rotate)

@@ -41,14 +41,10 @@ pub struct SignerConfig {
 
 impl SignerConfig {
     pub fn of(cluster: &Cluster) -> SignerConfig {
-        let spec = cluster.spec.as_ref();
-        let config = spec.and_then(|spec| spec.ca_config.as_ref());
         SignerConfig {
             root: without_tokens(cluster.root_ca.as_ref()),
-            node_lifetime: to_std_or_zero(
-                config.and_then(|config| config.node_cert_expiry.as_ref()),
-            ),
-            external: config.map_or_else(Vec::new, |config| config.external_cas.clone()),
+            node_lifetime: to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref()),
+            external: cluster.spec().ca_config().external_cas.clone(),
         }
     }
 }

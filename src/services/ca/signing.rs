@@ -248,12 +248,8 @@ impl Reconciler for SigningLoop {
 }
 
 fn needs_certificate(node: &Node) -> bool {
-    let accepted = node
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.membership() == Membership::Accepted);
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
+    let accepted = node.spec().membership() == Membership::Accepted;
+    let status = node.certificate().status.as_ref();
     match status.map(IssuanceStatus::state) {
         Some(State::Renew) => true,
         Some(State::Pending) => accepted,

@@ -118,8 +118,7 @@ pub fn payload(stored: &StoredJoinToken) -> Option<Any> {
 
 /// Returns the root CA hash that tokens are bound to.
 pub fn root_of(cluster: &Cluster) -> &str {
-    let root = cluster.root_ca.as_ref();
-    root.map_or("", |root| &root.ca_cert_hash)
+    cluster.root_ca().ca_cert_hash.as_str()
 }
 
 /// A presented token that is currently valid.

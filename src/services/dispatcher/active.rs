@@ -50,11 +50,10 @@ pub struct ClusterInfo {
 
 impl ClusterInfo {
     fn of(cluster: &Cluster) -> ClusterInfo {
-        let root_ca = cluster.root_ca.as_ref();
         ClusterInfo {
             heartbeat_period: heartbeat_period(cluster),
             network_keys: cluster.network_bootstrap_keys.clone(),
-            root_ca: root_ca.map_or_else(Vec::new, |root_ca| root_ca.ca_cert.clone()),
+            root_ca: cluster.root_ca().ca_cert.clone(),
         }
     }
 }
@@ -219,7 +218,7 @@ impl ActiveTerm {
     /// Returns the time until a down node's tasks are orphaned. It counts from the node's last
     /// write, so leadership changes do not reset it.
     fn down_time_left(&self, node: &Node) -> Duration {
-        let written = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
+        let written = node.meta().updated_at.as_ref();
         let down_for = written
             .and_then(time::to_system)
             .and_then(|written| time::system().duration_since(written).ok())

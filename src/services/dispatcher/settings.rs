@@ -91,11 +91,7 @@ impl Default for Settings {
 
 /// Returns the cluster's heartbeat period, clamped to the supported range.
 pub fn heartbeat_period(cluster: &Cluster) -> Duration {
-    let configured = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.dispatcher.as_ref())
-        .and_then(|dispatcher| dispatcher.heartbeat_period.as_ref());
+    let configured = cluster.spec().dispatcher().heartbeat_period.as_ref();
     let period = time::to_std_or_zero(configured);
     if period.is_zero() {
         return HEARTBEAT_PERIOD;
@@ -106,8 +102,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
 pub fn extra_grace(node: &Node) -> Duration {
-    let spec = node.spec.as_ref();
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+    let annotations = node.spec().annotations.as_ref();
     time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 

@@ -124,9 +124,7 @@ pub fn entry(key: &UnlockKey) -> EncryptionKey {
 
 /// Returns whether autolock is enabled.
 pub fn is_locked(cluster: &Cluster) -> bool {
-    let spec = cluster.spec.as_ref();
-    let config = spec.and_then(|spec| spec.encryption_config.as_ref());
-    config.is_some_and(|config| config.auto_lock_managers)
+    cluster.spec().encryption_config().auto_lock_managers
 }
 
 /// Returns the cluster's unlock key if autolock is enabled.

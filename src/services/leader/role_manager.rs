@@ -199,7 +199,7 @@ impl Reconciler for Roles {
 }
 
 fn desired(node: &Node) -> Option<NodeRole> {
-    let desired = node.spec.as_ref().map_or(0, |spec| spec.desired_role);
+    let desired = node.spec().desired_role;
     NodeRole::try_from(desired).ok()
 }
 

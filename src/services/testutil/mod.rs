@@ -133,7 +133,7 @@ pub fn task_outcome(task: &Task) -> TaskOutcome {
 
 /// Returns a task's image, or `None` for the default image.
 pub fn image(task: &Task) -> Option<&str> {
-    match task.spec.as_ref()?.runtime.as_ref()? {
+    match task.spec().runtime.as_ref()? {
         TaskRuntime::Container(container) if container.image != "image" => Some(&container.image),
         _ => None,
     }

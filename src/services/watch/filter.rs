@@ -120,7 +120,7 @@ fn holds(condition: &By, object: &AnyObject) -> bool {
         (By::Kind(kind), AnyObject::Resource(resource)) => resource.kind == *kind,
         (By::Role(role), AnyObject::Node(node)) => node.role == *role,
         (By::Membership(membership), AnyObject::Node(node)) => {
-            node.spec.as_ref().map_or(0, |spec| spec.membership) == *membership
+            node.spec().membership == *membership
         }
         (By::ServiceId(id), AnyObject::Task(task)) => task.service_id == *id,
         (By::NodeId(id), AnyObject::Task(task)) => task.node_id == *id,

@@ -434,7 +434,7 @@ fn detail(object: &AnyObject) -> String {
             format!("{role} {state} {address}").trim_end().to_owned()
         }
         AnyObject::Task(task) => {
-            let observed = task.status.as_ref().map_or(0, |status| status.state);
+            let observed = task.status().state;
             let name =
                 |state| enum_name(TaskState::try_from(state).map(|state| state.as_str_name()));
             let node = match task.node_id.as_str() {
@@ -448,7 +448,7 @@ fn detail(object: &AnyObject) -> String {
             )
         }
         AnyObject::Service(service) => {
-            let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
+            let mode = service.spec().mode.as_ref();
             mode.map_or_else(String::new, service_mode)
         }
         AnyObject::Secret(secret) => {
@@ -460,10 +460,7 @@ fn detail(object: &AnyObject) -> String {
             format!("{} bytes", spec.map_or(0, |spec| spec.data.len()))
         }
         AnyObject::Resource(resource) => resource.kind.clone(),
-        AnyObject::Network(network) => network
-            .driver_state
-            .as_ref()
-            .map_or_else(String::new, |driver| driver.name.clone()),
+        AnyObject::Network(network) => network.driver_state().name.clone(),
         AnyObject::Cluster(_) | AnyObject::Extension(_) | AnyObject::Volume(_) => String::new(),
     }
 }

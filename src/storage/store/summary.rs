@@ -313,7 +313,7 @@ fn as_task(object: Option<&AnyObject>) -> Option<&Task> {
 
 /// Returns true if a task update does not affect the summary.
 fn same_summary(old: &Task, new: &Task) -> bool {
-    let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
+    let state = |task: &Task| task.status().state;
     old.desired_state == new.desired_state
         && state(old) == state(new)
         && old.service_id == new.service_id

@@ -37,13 +37,13 @@ impl Record for TaskDigest {
 
 impl TaskDigest {
     pub fn of(task: &Task) -> TaskDigest {
-        let version = task.meta.as_ref().and_then(|meta| meta.version.as_ref());
+        let version = task.meta().version.as_ref();
         TaskDigest {
             service_id: task.service_id.clone(),
             node_id: task.node_id.clone(),
             slot: task.slot,
             desired_state: task.desired_state,
-            state: task.status.as_ref().map_or(0, |status| status.state),
+            state: task.status().state,
             version: version.map_or(0, |version| version.index),
             job_iteration: task.job_iteration.as_ref().map(|version| version.index),
         }
@@ -116,7 +116,7 @@ impl TaskCounts {
 }
 
 fn states(task: &Task) -> (i32, i32) {
-    let observed = task.status.as_ref().map_or(0, |status| status.state);
+    let observed = task.status().state;
     (task.desired_state, observed)
 }
 

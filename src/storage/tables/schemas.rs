@@ -185,11 +185,7 @@ impl Schema for Task {
 pub fn service_name(task: &Task) -> Option<&str> {
     match &task.annotations {
         Some(own) if !own.name.is_empty() => None,
-        _ => Some(
-            task.service_annotations
-                .as_ref()
-                .map_or("", |service| service.name.as_str()),
-        ),
+        _ => Some(task.service_annotations().name.as_str()),
     }
 }
 

@@ -232,8 +232,7 @@ async fn round(seed: u64, transactions: u64) {
             effective.push(index);
             written.extend(tags(&data));
             for object in model.0.values() {
-                let stamp = object.meta.as_ref().and_then(|meta| meta.version.as_ref());
-                let stamp = stamp.map_or(0, |version| version.index);
+                let stamp = object.meta().version().index;
                 assert!(stamp < index, "seed {seed}: version exceeds entry index");
                 let before = stamps.insert(object.id.clone(), stamp).unwrap_or(0);
                 assert!(

@@ -90,8 +90,7 @@ pub(crate) fn plan(
     node: &NodeDescription,
     strictness: Strictness,
 ) -> Result<Plan, TaskError> {
-    let spec = task.spec.as_ref();
-    let Some(Runtime::Container(container)) = spec.and_then(|spec| spec.runtime.as_ref()) else {
+    let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
         return Err(rejected("only container specs can run on this node"));
     };
     if container.image != HOST_IMAGE {
@@ -111,7 +110,7 @@ pub(crate) fn plan(
     let mut warnings = Vec::new();
     reject_unsupported(task, &container)?;
     check_mounts(&container, strictness, &mut warnings)?;
-    let resources = spec.and_then(|spec| spec.resources.as_ref());
+    let resources = task.spec().resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     if resources.is_some_and(|r| r.swap_bytes.is_some() || r.memory_swappiness.is_some()) {
         let reason = "swap limits are not enforced";
@@ -206,9 +205,7 @@ fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
         return Err(rejected(format!("host processes do not support {what}")));
     }
     let overlay = task.networks.iter().find(|attachment| {
-        let network = attachment.network.as_ref();
-        let spec = network.and_then(|network| network.spec.as_ref());
-        let name = spec.and_then(|spec| spec.annotations.as_ref());
+        let name = attachment.network().spec().annotations.as_ref();
         name.is_none_or(|annotations| annotations.name != "host")
     });
     match overlay {

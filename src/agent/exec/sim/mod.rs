@@ -110,9 +110,7 @@ impl SimExecutor {
 
 /// Applies a task's `sim.*` labels to the node's plan.
 pub(crate) fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
-    let Some(Runtime::Container(container)) =
-        task.spec.as_ref().and_then(|spec| spec.runtime.as_ref())
-    else {
+    let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
         return Ok(base.clone());
     };
     let mut plan = base.clone();

@@ -377,7 +377,7 @@ async fn token_rotation_takes_effect_atomically() {
         let cluster = cluster.unwrap().unwrap();
         let update = UpdateClusterRequest {
             cluster_id: id,
-            cluster_version: cluster.meta.as_ref().and_then(|meta| meta.version),
+            cluster_version: cluster.meta().version,
             spec: cluster.spec.clone(),
             rotation: Some(KeyRotation {
                 worker_join_token: true,

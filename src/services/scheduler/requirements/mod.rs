@@ -254,8 +254,7 @@ impl Requirements {
     }
 
     fn has_platform(&self, node: &Node) -> bool {
-        let description = node.description.as_ref();
-        let Some(actual) = description.and_then(|node| node.platform.as_ref()) else {
+        let Some(actual) = node.description().platform.as_ref() else {
             return false;
         };
         let actual = normalized(actual);
@@ -270,20 +269,8 @@ impl SpreadLabel {
     /// Returns the label's value on a node, or the empty string if it is missing.
     pub fn value<'a>(&self, node: &'a Node) -> &'a str {
         match self {
-            SpreadLabel::Node(key) => {
-                let annotations = node
-                    .spec
-                    .as_ref()
-                    .and_then(|spec| spec.annotations.as_ref());
-                annotations.and_then(|annotations| annotations.labels.get(key))
-            }
-            SpreadLabel::Engine(key) => {
-                let engine = node
-                    .description
-                    .as_ref()
-                    .and_then(|node| node.engine.as_ref());
-                engine.and_then(|engine| engine.labels.get(key))
-            }
+            SpreadLabel::Node(key) => node.spec().annotations().labels.get(key),
+            SpreadLabel::Engine(key) => node.description().engine().labels.get(key),
         }
         .map_or("", String::as_str)
     }
@@ -347,8 +334,7 @@ fn after_prefix(text: &str, prefix: &str) -> Option<String> {
 fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
     for mount in container.iter().flat_map(|container| &container.mounts) {
-        let options = mount.volume_options.as_ref();
-        let driver = options.and_then(|options| options.driver_config.as_ref());
+        let driver = mount.volume_options().driver_config.as_ref();
         if let Some(driver) = driver
             && mount.r#type == MountType::Volume as i32
             && !matches!(driver.name.as_str(), "" | "local")
@@ -357,8 +343,7 @@ fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> V
         }
     }
     for attachment in &task.networks {
-        let network = attachment.network.as_ref();
-        if let Some(driver) = network.and_then(|network| network.driver_state.as_ref())
+        if let Some(driver) = attachment.network().driver_state.as_ref()
             && !driver.name.is_empty()
         {
             needed.push(("Network", driver.name.clone()));
@@ -375,11 +360,7 @@ fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> V
 /// Returns whether a node has a plugin. A node without an engine description passes, as does one
 /// that lists no log plugins when a log driver is needed.
 fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
-    let Some(engine) = node
-        .description
-        .as_ref()
-        .and_then(|node| node.engine.as_ref())
-    else {
+    let Some(engine) = node.description().engine.as_ref() else {
         return true;
     };
     let mut of_kind = engine

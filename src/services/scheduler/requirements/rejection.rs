@@ -74,8 +74,7 @@ impl Requirements {
                 Reason::Constraint(failed.unwrap_or_default())
             }
             Filter::Platform => {
-                let description = node.description.as_ref();
-                let platform = description.and_then(|node| node.platform.clone());
+                let platform = node.description().platform.clone();
                 let Platform { architecture, os } = platform.unwrap_or_default();
                 Reason::Platform(os, architecture)
             }

@@ -316,8 +316,7 @@ fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
     };
     let mut nodes: BTreeMap<String, (i64, i64)> = BTreeMap::new();
     for (id, node) in &world.nodes {
-        let description = node.description.as_ref();
-        let capacity = cpus(description.and_then(|description| description.resources.as_ref()));
+        let capacity = cpus(node.description().resources.as_ref());
         nodes.insert(id.clone(), (0, capacity));
     }
     for task in world.tasks.values() {
