@@ -125,7 +125,7 @@ async fn worker_behind_forwarded_port_reconnects() {
     tokio::task::block_in_place(|| {
         manager.restart();
         wait_for("the worker is back", SOON, || {
-            let record = manager.ctl_json(&["node", "inspect", &id]);
+            let record = manager.ctl_json(&["node", "inspect", "--raw", &id]);
             if record["status"]["state"] == "READY" {
                 Ok(())
             } else {

@@ -9,18 +9,16 @@ fn create(node: &Swarmd, name: &str, script: &str) {
     node.ctl(&[
         "service",
         "create",
+        "-d",
         "--name",
         name,
-        "--image",
-        "host",
         "--replicas",
         "1",
         "--restart-condition",
         "none",
-        "--command",
+        "host",
         "sh",
-        "--args=-c",
-        "--args",
+        "-c",
         script,
     ]);
 }
@@ -28,7 +26,7 @@ fn create(node: &Swarmd, name: &str, script: &str) {
 /// Waits until the service's only task reaches `state`, and returns the task.
 fn wait_state(node: &Swarmd, name: &str, state: &str) -> serde_json::Value {
     wait_for(&format!("{name} is {state}"), SOON, || {
-        let tasks = node.ctl_json(&["service", "ps", "--all", name]);
+        let tasks = node.ctl_json(&["service", "ps", name]);
         if tasks[0]["state"] == state {
             Ok(tasks[0].clone())
         } else {

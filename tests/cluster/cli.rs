@@ -47,11 +47,7 @@ fn unknown_objects_and_invalid_specs() {
         ),
         (vec!["service", "scale", "web"], "is not SERVICE=REPLICAS"),
         (
-            vec!["service", "create", "--name", "web"],
-            "--name and --image are needed",
-        ),
-        (
-            vec!["service", "create", "--name=-bad-", "--image", "host"],
+            vec!["service", "create", "-d", "--name=-bad-", "host"],
             "name",
         ),
     ] {
@@ -62,31 +58,21 @@ fn unknown_objects_and_invalid_specs() {
     node.ctl(&[
         "service",
         "create",
+        "-d",
         "--name",
         "web",
-        "--image",
-        "host",
         "--replicas",
         "0",
-        "--command",
-        "true",
-    ]);
-    let again = node.ctl_output(&[
-        "service",
-        "create",
-        "--name",
-        "web",
-        "--image",
         "host",
-        "--command",
         "true",
     ]);
+    let again = node.ctl_output(&["service", "create", "-d", "--name", "web", "host", "true"]);
     assert_one_line(&again, "name conflicts");
     // Requesting the current state succeeds.
     node.ctl(&["service", "update", "web"]);
     node.ctl(&["node", "activate", "self"]);
 
-    let scale = |target| node.ctl_output(&["service", "scale", target]);
+    let scale = |target| node.ctl_output(&["service", "scale", "-d", target]);
     assert_one_line(&scale("web=4294967295"), "limit of 100000");
     node.ctl(&["cluster", "update", "--max-replicas", "2"]);
     assert_one_line(&scale("web=3"), "limit of 2 ");
@@ -97,13 +83,16 @@ fn unknown_objects_and_invalid_specs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_retries_on_version_conflict() {
     let node = Swarmd::start(&["--executor", "none"]);
-    let create = ["service", "create", "--name", "web", "--image", "host"];
-    node.ctl(&[&create[..], &["--replicas", "0", "--command", "true"]].concat());
+    let create = ["service", "create", "--name", "web"];
+    node.ctl(&[&create[..], &["--replicas", "0", "host", "true"]].concat());
     let socket = node.socket();
     let changes = tokio::task::spawn_blocking(move || {
         for number in 0..scaled(1000) {
             let label = format!("number={number}");
-            let output = swarmctl(&socket, &["service", "update", "web", "--label", &label]);
+            let output = swarmctl(
+                &socket,
+                &["service", "update", "web", "--label-add", &label],
+            );
             assert!(output.status.success(), "{number}: {output:?}");
         }
     });

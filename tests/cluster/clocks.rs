@@ -65,7 +65,7 @@ async fn clock_jumps_cause_no_disruption() {
         node.set_clock(0);
     }
     let leader = group.wait_leader().await;
-    group.nodes[leader].ctl(&["cluster", "update", "--heartbeatperiod", "1s"]);
+    group.nodes[leader].ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let follower = (leader + 1) % 3;
     let mut workers = Vec::new();
     for (case, offset_secs) in [

@@ -93,7 +93,7 @@ fn removed_worker_is_readmitted() {
     let manager = Swarmd::start(IDLE);
     let mut worker = join(&manager, IDLE);
     let id = id_of(&worker);
-    manager.ctl(&["node", "update", &id, "--label", "zone=a"]);
+    manager.ctl(&["node", "update", &id, "--label-add", "zone=a"]);
     manager.ctl(&["node", "rm", "--force", &id]);
     worker.wait_line("was removed from swarm");
     let removed = &manager.ctl_json(&["node", "removed"])[0];
@@ -103,7 +103,7 @@ fn removed_worker_is_readmitted() {
     );
     follow("restore-node", &manager, &[("NODE", id.clone())]);
     wait_state(&manager, &id, "READY");
-    let node = manager.ctl_json(&["node", "inspect", &id]);
+    let node = manager.ctl_json(&["node", "inspect", "--raw", &id]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
     assert_eq!(
         manager.ctl_json(&["node", "removed"]),
@@ -137,7 +137,7 @@ async fn cluster_restarts_after_a_year() {
     let ids: Vec<String> = group.nodes.iter().map(id_of).collect();
     let mut workers = [0, 1].map(|at| worker(&group.nodes[at], &before.1, 0));
     let old = id_of(&workers[0]);
-    group.nodes[0].ctl(&["node", "update", &old, "--label", "zone=a"]);
+    group.nodes[0].ctl(&["node", "update", &old, "--label-add", "zone=a"]);
     for node in group.nodes.iter_mut().chain(&mut workers) {
         node.stop();
         node.set_clock(OFF);
@@ -162,7 +162,7 @@ async fn cluster_restarts_after_a_year() {
     let new = id_of(&again[0]);
     let both = [("FORMER", old.clone()), ("NODE", new.clone())];
     follow("replace-worker", &group.nodes[1], &both);
-    let node = group.nodes[0].ctl_json(&["node", "inspect", &new]);
+    let node = group.nodes[0].ctl_json(&["node", "inspect", "--raw", &new]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
     assert!(!group.nodes[0].ctl(&["node", "ls", "-q"]).contains(&old));
 }

@@ -11,8 +11,16 @@ fn any_manager_explains_pending_tasks() {
         .iter()
         .find(|node| status(node)["isLeader"] != true);
     let follower = follower.expect("a follower");
-    let spec = ["--image", "host", "--command", "sleep", "--args", "1000"];
-    let create = ["service", "create", "--name", "web", "--replicas", "2"];
+    let spec = ["host", "sleep", "1000"];
+    let create = [
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "web",
+        "--replicas",
+        "2",
+    ];
     follower.ctl(&[&create[..], &spec].concat());
     let report = wait_for("the task needs a node", SOON, || {
         let report = follower.ctl_json(&["task", "explain", "web.1"]);

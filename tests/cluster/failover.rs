@@ -271,7 +271,7 @@ fn quorum_loss_error_lists_missing_members() {
     }
     assert!(text.contains("--force-new-cluster"), "{text}");
     // Stale reads still work.
-    assert!(survivor.ctl(&["node", "ls", "--stale"]).contains("READY"));
+    assert!(survivor.ctl(&["node", "ls", "--stale"]).contains("Ready"));
     assert!(
         survivor
             .ctl(&["cluster", "status"])
@@ -301,7 +301,7 @@ async fn last_survivor_forces_new_cluster() {
     }
     let worker = join(&nodes[leader], &[]);
     sleepers(&nodes[leader], "3");
-    let tasks = ["service", "ps", "web", "--all", "--quiet"];
+    let tasks = ["service", "ps", "web", "--quiet"];
     let before = nodes[leader].ctl(&tasks);
     // The other two form a quorum, so the survivor may lag.
     wait_acknowledged(&nodes);

@@ -35,14 +35,7 @@ async fn create_secret(control: &mut ControlClient<Channel>, name: &str) {
 }
 
 fn create_service(node: &Swarmd, name: &str) {
-    node.ctl(&[
-        "service",
-        "create",
-        "--name",
-        name,
-        "--image",
-        "nowhere/image",
-    ]);
+    node.ctl(&["service", "create", "-d", "--name", name, "nowhere/image"]);
 }
 
 /// Counts services, secrets and configs.

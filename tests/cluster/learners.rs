@@ -28,7 +28,6 @@ fn fill(node: &Swarmd, count: usize) {
             "config",
             "create",
             &format!("c{number}"),
-            "--file",
             path.to_str().unwrap(),
         ]);
     }

@@ -38,8 +38,14 @@ fn a_worker_leaves_with_its_tasks() {
     let mut worker = Swarmd::start(&flags);
     let pid_file = worker.dir.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 100000", pid_file.display());
-    let create = ["service", "create", "--name", "task", "--image", "host"];
-    let command = ["--command", "sh", "--args=-c", "--args", &script, "--wait"];
+    let create = [
+        "service",
+        "create",
+        "--name",
+        "task",
+        "--update-monitor=1ms",
+    ];
+    let command = ["host", "sh", "-c", &script];
     manager.ctl(&[&create[..], &["--replicas", "1"], &command].concat());
     let pid = written(&pid_file);
 

@@ -43,7 +43,7 @@ fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
         let mut managers = BTreeSet::new();
         for node in query(by, &["node", "ls"])?.as_array().into_iter().flatten() {
             let id = node["id"].as_str().unwrap_or_default();
-            let record = query(by, &["node", "inspect", id])?;
+            let record = query(by, &["node", "inspect", "--raw", id])?;
             let is_manager = record["role"] == "MANAGER";
             let status = if is_manager { "REACHABLE" } else { "" };
             let is_desired = record["spec"]["desiredRole"] == "MANAGER";

@@ -10,9 +10,8 @@ use std::collections::BTreeSet;
 fn global_services_and_jobs_from_the_command_line() {
     let node = Swarmd::start(&[]);
     let create = |name: &str, more: &[&str]| {
-        let mut args = vec!["service", "create", "--name", name, "--image", "host"];
+        let mut args = vec!["service", "create", "--name", name, "--update-monitor=1ms"];
         args.extend_from_slice(more);
-        args.extend_from_slice(&["--wait", "--wait-timeout", "30s"]);
         node.ctl_output(&args)
     };
     let listed = |name: &str| {
@@ -22,7 +21,7 @@ fn global_services_and_jobs_from_the_command_line() {
         found.expect("the service").clone()
     };
 
-    let args = ["--mode", "global", "--command", "sleep", "--args", "100000"];
+    let args = ["--mode", "global", "host", "sleep", "100000"];
     assert!(create("agent", &args).status.success());
     let agent = listed("agent");
     assert_eq!(
@@ -30,10 +29,10 @@ fn global_services_and_jobs_from_the_command_line() {
         (&1.into(), &1.into())
     );
 
-    let args = ["--mode", "replicated-job", "--completions", "4"];
+    let args = ["--mode", "replicated-job", "--replicas", "4"];
     let import = create(
         "import",
-        &[&args[..], &["--max-concurrent", "2", "--command", "true"]].concat(),
+        &[&args[..], &["--max-concurrent", "2", "host", "true"]].concat(),
     );
     assert!(import.status.success(), "{import:?}");
     let import = listed("import");
@@ -50,16 +49,16 @@ fn global_services_and_jobs_from_the_command_line() {
 
     // The CLI does not wait for a job that can never complete.
     let args = ["--mode", "global-job", "--restart-condition", "none"];
-    let check = create("check", &[&args[..], &["--command", "false"]].concat());
+    let check = create("check", &[&args[..], &["host", "false"]].concat());
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
-    assert!(report.contains("no task is going to run"), "{report}");
+    assert!(report.contains("no more will start"), "{report}");
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/2 (4/4 completed)"), "{table}");
 
     // Flags for another mode are rejected, and nothing is created.
     let args = ["--replicas", "2", "--max-concurrent", "1"];
-    let refused = create("web", &[&args[..], &["--command", "true"]].concat());
+    let refused = create("web", &[&args[..], &["host", "true"]].concat());
     assert!(!refused.status.success());
     assert!(!node.ctl(&["service", "ls"]).contains("web"));
 }
@@ -80,7 +79,14 @@ fn rebalance_moves_tasks_to_new_node() {
     assert_eq!(plan["underWay"].as_u64().unwrap_or(0), 0, "{plan}");
 
     manager.ctl(&["service", "rebalance", "--max-parallel", "2"]);
-    let tasks = manager.ctl_json(&["service", "ps", "web", "--no-resolve"]);
+    let tasks = manager.ctl_json(&[
+        "service",
+        "ps",
+        "web",
+        "--no-resolve",
+        "-f",
+        "desired-state=running",
+    ]);
     let tasks = tasks.as_array().expect("a list");
     let nodes = tasks.iter().map(|task| task["node"].to_string());
     let nodes: BTreeSet<String> = nodes.collect();
@@ -96,7 +102,6 @@ fn rebalance_moves_tasks_to_new_node() {
         "--force",
         "--update-parallelism",
         "0",
-        "--wait",
     ]);
     let updates = manager.ctl_json(&["service", "updates", "web"]);
     assert_eq!(updates[0]["outcome"], "completed", "{updates}");

@@ -29,7 +29,7 @@ fn wait_json(manager: &Swarmd, command: &str, pointer: &str, expected: impl Into
 fn wait_used(manager: &Swarmd, network: &str, used: u64) -> Value {
     wait_json(
         manager,
-        &format!("network inspect {network}"),
+        &format!("network inspect --raw {network}"),
         "/status/subnets/0/used",
         used,
     )
@@ -43,12 +43,12 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     ));
     manager.ctl(&words("network create app"));
     manager.ctl(&words(
-        "service create --name web --image x --network app -p 80 --wait",
+        "service create --name web --network app -p 80 --update-monitor=1ms x",
     ));
     // Network, broadcast, gateway, VIP, task and node addresses.
     wait_used(&manager, "app", 6);
     let state = |manager: &Swarmd| {
-        let endpoint = manager.ctl_json(&words("service inspect web"))["endpoint"].take();
+        let endpoint = manager.ctl_json(&words("service inspect --raw web"))["endpoint"].take();
         (endpoint, manager.ctl_json(&words("network ls")))
     };
     let (endpoint, networks) = state(&manager);
@@ -56,7 +56,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     assert_eq!(endpoint["virtualIps"][0]["addr"], "172.31.0.3/20");
     assert_eq!(endpoint["virtualIps"][1]["addr"], "172.30.0.2/26");
     assert_eq!(networks[0]["free"], 58);
-    wait_json(&manager, "node inspect self", "/VXLANUDPPort", 7789);
+    wait_json(&manager, "node inspect --raw self", "/VXLANUDPPort", 7789);
 
     manager.kill();
     manager.restart();
@@ -76,8 +76,8 @@ fn task_explain_reports_exhausted_network() {
     let manager = Swarmd::start(&words("--executor sim"));
     let ctl = |command: &str| manager.ctl(&words(command));
     ctl("network create --subnet 10.7.0.0/29 small");
-    ctl("service create --name a --image x --network small --replicas 3 --wait");
-    ctl("service create --name b --image x --network small");
+    ctl("service create --name a --network small --replicas 3 --update-monitor=1ms x");
+    ctl("service create -d --name b --network small x");
     let summary = "allocation failed: network small: 0 of 5 addresses free";
     wait_json(&manager, "task explain b.1", "/summary", summary);
     assert!(ctl("service explain b").contains("larger --subnet"));
@@ -152,19 +152,19 @@ fn v0_1_state_directory_gets_working_ingress() {
     manager.extra = vec!["--executor=sim".into()];
     manager.restart();
     manager.ctl(&words(
-        "service create --name api --image x -p 8080:80 --wait",
+        "service create --name api -p 8080:80 --update-monitor=1ms x",
     ));
     let ingress = wait_used(&manager, "ingress", 6);
     assert_eq!(ingress["ipam"]["configs"][0]["gateway"], "10.0.0.1");
     wait_json(
         &manager,
-        "node inspect self",
+        "node inspect --raw self",
         "/attachments/0/addresses/0",
         "10.0.0.2/24",
     );
     wait_json(
         &manager,
-        "network inspect host",
+        "network inspect --raw host",
         "/driverState/name",
         "host",
     );

@@ -67,14 +67,14 @@ pub fn join(manager: &Swarmd, extra: &[&str]) -> Swarmd {
 
 /// Creates a service of sleeping processes.
 pub fn sleepers(manager: &Swarmd, replicas: &str) {
-    let create = ["service", "create", "--name", "web", "--image", "host"];
-    let command = ["--command", "sleep", "--args", "100000", "--wait"];
+    let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
+    let command = ["host", "sleep", "100000"];
     manager.ctl(&[&create[..], &["--replicas", replicas], &command].concat());
 }
 
 /// Lists the service's tasks through the CLI.
 fn tasks(manager: &Swarmd) -> Vec<Value> {
-    let tasks = manager.ctl_json(&["service", "ps", "web", "--all"]);
+    let tasks = manager.ctl_json(&["service", "ps", "web"]);
     tasks.as_array().expect("a list").clone()
 }
 
@@ -199,11 +199,11 @@ fn a_worker_outlives_the_manager_it_joined_through() {
 #[test]
 fn frozen_leader_marks_no_node_down() {
     let mut managers = group(3);
-    let cluster = ["cluster", "update", "--heartbeatperiod", "1s"];
+    let cluster = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
     managers[0].ctl(&cluster);
     let workers = [join(&managers[1], &[]), join(&managers[2], IDLE)];
     sleepers(&managers[0], "5");
-    let all = ["service", "ps", "web", "--all", "--quiet"];
+    let all = ["service", "ps", "web", "--quiet"];
     let before = managers[0].ctl(&all);
     let ids: Vec<String> = workers.iter().map(id_of).collect();
     let assert_up = |manager: &Swarmd| {
@@ -257,7 +257,7 @@ fn frozen_leader_marks_no_node_down() {
 #[test]
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(IDLE);
-    manager.ctl(&["cluster", "update", "--heartbeatperiod", "1s"]);
+    manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let host = ["--hostname", "duplicate"];
     let mut dead = join(&manager, &host);
     let id = id_of(&dead);
@@ -287,8 +287,8 @@ fn down_node_is_flagged_and_pruned() {
         assert_eq!(task["desired_state"], "SHUTDOWN", "{task}");
         assert_eq!(task["state"], "RUNNING", "{task}");
     }
-    let text = manager.ctl(&["service", "ps", "web", "--all"]);
-    assert_eq!(text.matches("RUNNING (stale)").count(), 3, "{text}");
+    let text = manager.ctl(&["service", "ps", "web"]);
+    assert_eq!(text.matches("(node down)").count(), 3, "{text}");
     let service = manager.ctl_json(&["service", "ls"]);
     assert_eq!(
         (&service[0]["running"], &service[0]["desired"]),
@@ -296,12 +296,12 @@ fn down_node_is_flagged_and_pruned() {
     );
 
     // The CLI does not wait for tasks on a down node.
-    manager.ctl(&["service", "scale", "web=4", "--wait"]);
+    manager.ctl(&["service", "scale", "web=4"]);
 
     let listed = manager.ctl_output(&["node", "ls"]);
     let hint = String::from_utf8_lossy(&listed.stderr).into_owned();
     assert!(hint.contains("1 down nodes share"), "{hint}");
-    let found = manager.ctl_json(&["node", "inspect", &id[..8]]);
+    let found = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
     let wrong = manager.ctl_output(&["node", "rm", "duplicatee"]);
     let text = String::from_utf8_lossy(&wrong.stderr).into_owned();
@@ -311,7 +311,7 @@ fn down_node_is_flagged_and_pruned() {
     assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
 
     // The name is ambiguous until one node gets an alias.
-    let label = ["--label", "alias=alpha"];
+    let label = ["--label-add", "alias=alpha"];
     manager.ctl(
         &[
             &["node", "update", &alive_id, "--name", "alpha"],
@@ -320,12 +320,18 @@ fn down_node_is_flagged_and_pruned() {
         .concat(),
     );
     assert_eq!(
-        manager.ctl_json(&["node", "inspect", "alpha"])["id"],
+        manager.ctl_json(&["node", "inspect", "--raw", "alpha"])["id"],
         alive_id.as_str()
     );
     assert!(manager.ctl(&["node", "ls"]).contains("alpha"));
-    let create = ["service", "create", "--name", "there", "--image", "host"];
-    let command = ["--command", "sleep", "--args", "100000", "--wait"];
+    let create = [
+        "service",
+        "create",
+        "--name",
+        "there",
+        "--update-monitor=1ms",
+    ];
+    let command = ["host", "sleep", "100000"];
     let constraint = ["--constraint", "node.labels.alias==alpha"];
     manager.ctl(&[&create[..], &constraint, &command].concat());
 
@@ -357,14 +363,14 @@ async fn short_outage_replaces_no_task() {
         .extra
         .extend(["--advertise-remote-api".to_owned(), passed_on.clone()]);
     tokio::task::block_in_place(|| manager.restart());
-    manager.ctl(&["cluster", "update", "--heartbeatperiod", "2s"]);
+    manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
     let mut worker = Swarmd::prepare(&["--join-addr", &passed_on, "--join-token", &token]);
     let own = worker.remote().parse().expect("an address");
     network.add(&worker.state_dir(), own);
     tokio::task::block_in_place(|| worker.restart());
     sleepers(&manager, "3");
-    let before = manager.ctl(&["service", "ps", "web", "--all", "--quiet"]);
+    let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);
     for _ in 0..scaled(20) {
         network.between(0, 1, Link::Lost);
@@ -376,7 +382,7 @@ async fn short_outage_replaces_no_task() {
             assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let after = manager.ctl(&["service", "ps", "web", "--all", "--quiet"]);
+        let after = manager.ctl(&["service", "ps", "web", "--quiet"]);
         assert_eq!(after, before, "a task was replaced");
     }
 }

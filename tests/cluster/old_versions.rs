@@ -45,7 +45,7 @@ async fn assert_serves_fixture(node: &mut Swarmd) {
         ids,
         ["5vfpls3zdr3xcqeyi51daxsqr", "t1dm9ni72rmvbdf27b87x2iiu"]
     );
-    let secret = node.ctl_json(&["secret", "inspect", "password"]);
+    let secret = node.ctl_json(&["secret", "inspect", "--raw", "password"]);
     assert_eq!(secret["id"], "hme4egucocdlr6h0r99nahp2v");
 
     let mut control = node.control().await;

@@ -125,16 +125,16 @@ fn simulated_nodes_join_and_leave() {
     let service = [
         "service",
         "create",
+        "-d",
         "--name",
         "load",
         "--mode",
         "global",
-        "--image",
         "any-image",
     ];
     manager.ctl(&service);
     wait_for("tasks on all nodes", SOON, || {
-        let tasks = manager.ctl_json(&["service", "ps", "--all", "load"]);
+        let tasks = manager.ctl_json(&["service", "ps", "load"]);
         let states: Vec<_> = tasks
             .as_array()
             .unwrap()

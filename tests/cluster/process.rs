@@ -14,15 +14,12 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
         "create",
         "--name",
         "web",
-        "--image",
-        "host",
         "--replicas",
         "2",
-        "--command",
+        "--update-monitor=1ms",
+        "host",
         "sleep",
-        "--args",
         "100000",
-        "--wait",
     ]);
     let before = node.ctl(&["service", "ps", "web", "--quiet"]);
     let (status, took) = node.stop();
@@ -45,7 +42,7 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
 fn node_advertises_generic_resources() {
     let flag = "--generic-node-resources";
     let node = Swarmd::start(&[flag, "fpga=2,gpu=one,gpu=two"]);
-    let shown = node.ctl_json(&["node", "inspect", "self"]);
+    let shown = node.ctl_json(&["node", "inspect", "--raw", "self"]);
     let offered = &shown["description"]["resources"]["generic"];
     assert_eq!(offered[0]["discreteResourceSpec"]["value"], 2, "{shown}");
     assert_eq!(offered[2]["namedResourceSpec"]["value"], "two", "{shown}");
@@ -104,22 +101,20 @@ fn exited_task_is_replaced_after_restart_delay() {
     node.ctl(&[
         "service",
         "create",
+        "-d",
         "--name",
         "brief",
-        "--image",
-        "host",
         "--replicas",
         "1",
         "--restart-delay",
         "100ms",
-        "--command",
+        "host",
         "sh",
-        "--args=-c",
-        "--args",
+        "-c",
         "exit 3",
     ]);
     wait_for("failed tasks of one slot are replaced", SOON, || {
-        let tasks = node.ctl_json(&["service", "ps", "--all", "brief"]);
+        let tasks = node.ctl_json(&["service", "ps", "brief"]);
         let failed = tasks.as_array().map_or(0, |tasks| {
             tasks
                 .iter()
@@ -132,7 +127,7 @@ fn exited_task_is_replaced_after_restart_delay() {
             Err(tasks.to_string())
         }
     });
-    let tasks = node.ctl_json(&["service", "ps", "--all", "brief"]);
+    let tasks = node.ctl_json(&["service", "ps", "brief"]);
     assert!(tasks.to_string().contains("non-zero exit (3)"), "{tasks}");
 }
 
@@ -142,12 +137,12 @@ fn a_container_image_is_not_run_by_the_process_executor() {
     node.ctl(&[
         "service",
         "create",
+        "-d",
         "--name",
         "web",
-        "--image",
-        "nginx:1",
         "--replicas",
         "1",
+        "nginx:1",
     ]);
     wait_for("the task says what it needs", SOON, || {
         let tasks = node.ctl_json(&["service", "ps", "web"]);

@@ -46,7 +46,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     assert_eq!(members, Some(3));
     // The node list shows pending promotions.
     let listed = voters[0].ctl(&["node", "ls"]);
-    assert_eq!(listed.matches("UNKNOWN").count(), 2, "{listed}");
+    assert_eq!(listed.matches("Unknown").count(), 2, "{listed}");
     // A single manager with a pending unreachable node still accepts writes.
     for node in &voters[1..] {
         let id = id_of(node);

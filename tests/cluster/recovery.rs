@@ -413,14 +413,14 @@ fn deny_list_entry_outlives_replaced_certificates() {
     let worker = join(&manager, "worker");
     let id = id_of(&worker);
     let expiry = || {
-        let text = manager.ctl(&["node", "inspect", &id]);
+        let text = manager.ctl(&["node", "inspect", "--pretty", &id]);
         let line = text
             .lines()
             .find_map(|line| line.strip_prefix("Certificate expires: "))?;
         humantime::parse_rfc3339(line).ok()
     };
     let long = expiry().unwrap();
-    manager.ctl(&["cluster", "update", "--certexpiry", "24h"]);
+    manager.ctl(&["cluster", "update", "--cert-expiry", "24h"]);
     wait_for("a shorter certificate", SOON, || {
         let shorter = expiry().filter(|expiry| *expiry < long);
         shorter.ok_or_else(|| manager.ctl(&["node", "renew", &id]))
@@ -439,13 +439,12 @@ fn task_with_the_reserved_user_id_is_rejected() {
     node.ctl(&[
         "service",
         "create",
+        "-d",
         "--name",
         "u",
-        "--image",
-        "host",
         "--user",
         "4294967295",
-        "--command",
+        "host",
         "true",
     ]);
     wait_output(
@@ -464,7 +463,7 @@ fn create_large(node: &Swarmd, name: &str) {
         .unwrap();
     let file = node.dir.path().join("data");
     std::fs::write(&file, data).unwrap();
-    node.ctl(&["config", "create", name, "--file", file.to_str().unwrap()]);
+    node.ctl(&["config", "create", name, file.to_str().unwrap()]);
 }
 
 #[test]

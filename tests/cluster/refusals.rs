@@ -84,15 +84,12 @@ fn a_worker_joins_runs_tasks_and_is_seen() {
         "create",
         "--name",
         "web",
-        "--image",
-        "host",
         "--replicas",
         "2",
-        "--command",
+        "--update-monitor=1ms",
+        "host",
         "sleep",
-        "--args",
         "100000",
-        "--wait",
     ]);
     let nodes = manager.ctl_json(&["node", "ls"]);
     assert_eq!(nodes.as_array().map(Vec::len), Some(2));

@@ -126,8 +126,8 @@ async fn managers_join_and_forward_calls() {
     }
     // Tokens and writes through a follower's control socket.
     assert_eq!(third.token("worker"), first.token("worker"));
-    let create = ["service", "create", "--name", "web", "--image", "host"];
-    second.ctl(&[&create[..], &["--replicas", "0", "--command", "true"]].concat());
+    let create = ["service", "create", "--name", "web"];
+    second.ctl(&[&create[..], &["--replicas", "0", "host", "true"]].concat());
     assert!(third.ctl(&["service", "ls"]).contains("web"));
     let stale = second.ctl_output(&["node", "ls", "--stale"]);
     assert!(stale.status.success());
@@ -183,8 +183,14 @@ fn promotion_and_demotion_leave_tasks_alone() {
     let id = id_of(&worker);
     let pid_file = worker.dir.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 100000", pid_file.display());
-    let create = ["service", "create", "--name", "task", "--image", "host"];
-    let command = ["--command", "sh", "--args=-c", "--args", &script, "--wait"];
+    let create = [
+        "service",
+        "create",
+        "--name",
+        "task",
+        "--update-monitor=1ms",
+    ];
+    let command = ["host", "sh", "-c", &script];
     first.ctl(&[&create[..], &["--replicas", "1"], &command].concat());
     let task = first.ctl(&["service", "ps", "task", "--quiet"]);
     let pid = written(&pid_file);
@@ -194,8 +200,8 @@ fn promotion_and_demotion_leave_tasks_alone() {
         wait_managers(&worker, 3);
         assert!(worker.state_dir().join("raft").exists());
         // The new manager accepts writes.
-        worker.ctl(&["node", "update", &id, "--label", "a=1"]);
-        worker.ctl(&["node", "update", &id, "--label", "a=2"]);
+        worker.ctl(&["node", "update", &id, "--label-add", "a=1"]);
+        worker.ctl(&["node", "update", &id, "--label-add", "a=2"]);
 
         first.ctl(&["node", "demote", "--wait", &id]);
         wait_for("the manager is gone", SOON, || {

@@ -46,19 +46,16 @@ async fn state_directory_contains_no_plaintext() {
         "create",
         "--name",
         "needle-service",
-        "--image",
-        "host",
         "--label",
         "needle-key=needle-value",
         "--env",
         "NEEDLE=needle-env",
         "--secret",
         "needle-secret-name",
-        "--command",
+        "--update-monitor=1ms",
+        "host",
         "sleep",
-        "--args",
         "100000",
-        "--wait",
     ]);
     let clusters = node
         .control()

@@ -27,12 +27,11 @@ fn run_everywhere(manager: &Swarmd, script: &str) {
         "service",
         "create",
         "--name=web",
-        "--image=host",
         "--mode=global",
-        "--wait",
-        "--command=sh",
-        "--args=-c",
-        "--args",
+        "--update-monitor=1ms",
+        "host",
+        "sh",
+        "-c",
         script,
     ]);
 }
@@ -125,7 +124,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
         wait_converged(&managers);
         let leader = leader(&managers);
         let create = |manager: &Swarmd, name: &str| {
-            manager.ctl(&["secret", "create", "--file", file.to_str().unwrap(), name]);
+            manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
         };
         let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
         create(&managers[leader], &names[0]);
@@ -156,13 +155,14 @@ fn logs_skip_unscheduled_tasks_with_a_note() {
     manager.ctl(&[
         "service",
         "create",
+        "-d",
         "--name=web",
-        "--image=host",
         "--replicas=3",
         "--replicas-max-per-node=2",
-        "--command=sh",
-        "--args=-c",
-        "--args=echo hello; exec sleep 1000",
+        "host",
+        "sh",
+        "-c",
+        "echo hello; exec sleep 1000",
     ]);
     crate::harness::wait_for("two lines and a note", crate::harness::SOON, || {
         let output = manager.ctl_output(&["service", "logs", "--raw", "web"]);

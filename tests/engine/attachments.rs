@@ -41,7 +41,7 @@ fn worker_uses_attachable_and_predefined_networks() {
 
     docker("rm -f fixed");
     wait_for("the attachments are released", SOON, || {
-        let status = manager.ctl_json(&words("network inspect open"))["status"].take();
+        let status = manager.ctl_json(&words("network inspect --raw open"))["status"].take();
         let tasks = ctl("task ls --all --quiet");
         if status["subnets"][0]["free"] == 253 && tasks.trim().is_empty() {
             Ok(())
@@ -53,8 +53,8 @@ fn worker_uses_attachable_and_predefined_networks() {
 
     for network in ["bridge", "host"] {
         ctl(&format!(
-            "service create --name on-{network} --network {network} --image {IMAGE} \
-             --command sleep --args 1000 --wait"
+            "service create --name on-{network} --network {network} --update-monitor=1ms \
+             {IMAGE} sleep 1000"
         ));
         let filter = format!("name=on-{network}");
         assert_eq!(

@@ -126,7 +126,7 @@ pub fn wait_ready(manager: &Swarmd, id: &str) {
 
 /// Returns a node's version, which changes with its state.
 pub fn version(manager: &Swarmd, id: &str) -> Result<u64, String> {
-    let output = manager.ctl_output(&["--format", "json", "node", "inspect", id]);
+    let output = manager.ctl_output(&["--format", "json", "node", "inspect", "--raw", id]);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     let node: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|_| error)?;
     let index = &node["meta"]["version"]["index"];
@@ -158,7 +158,7 @@ pub fn leader_of(managers: &[Swarmd]) -> usize {
 }
 
 pub fn scale(manager: &Swarmd, replicas: usize) {
-    manager.ctl(&["service", "scale", &format!("web={replicas}"), "--wait"]);
+    manager.ctl(&["service", "scale", &format!("web={replicas}")]);
 }
 
 #[test]
@@ -173,8 +173,8 @@ fn engine_survives_manager_failover() {
     let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
     let token = managers[token_source].token("worker");
     let id = join(&engine, &token, &managers[join_target]);
-    let create = ["service", "create", "--name", "web", "--image", IMAGE];
-    let command = ["--command", "sleep", "--args", "100000", "--wait"];
+    let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
+    let command = [IMAGE, "sleep", "100000"];
     managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
     engine.wait_running(3, SOON);
     let before = containers(&engine);

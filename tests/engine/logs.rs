@@ -13,21 +13,22 @@ fn container_logs_reach_the_client() {
     let host = Lan::new().host();
     let (manager, engine) = (Swarmd::start_on(&host, &[]), Engine::start_on(&host));
     engine.join(&manager);
-    let script = "--args=seq 1000; exec sleep 100000";
+    let script = "seq 1000; exec sleep 100000";
     manager.ctl(&[
         "service",
         "create",
+        "-d",
         "--name=web",
-        "--image",
-        IMAGE,
-        "--command=sh",
-        "--args=-c",
-        script,
         "--stop-grace-period=1ms",
+        "--update-monitor=1ms",
+        IMAGE,
+        "sh",
+        "-c",
+        script,
     ]);
     let lines = manager.ctl_lines(&["service", "logs", "--follow", "--raw", "web"]);
     (1..=1000).for_each(|n| assert_eq!(lines.next(), n.to_string()));
-    manager.ctl(&["service", "scale", "web=1", "--wait"]);
+    manager.ctl(&["service", "scale", "web=1"]);
     for _ in 0..scaled(200) {
         assert_eq!(
             manager.ctl(&["service", "logs", "--tail=2", "--raw", "web"]),

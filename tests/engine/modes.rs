@@ -31,19 +31,19 @@ fn global_services_and_jobs_run_on_every_engine() {
         }
     });
     let create = |name: &str, more: &[&str]| {
-        let mut args = vec!["service", "create", "--name", name, "--image", IMAGE];
+        let mut args = vec!["service", "create", "--name", name, "--update-monitor=1ms"];
         args.extend_from_slice(more);
-        manager.ctl(&[&args[..], &["--wait", "--wait-timeout", "60s"]].concat());
+        manager.ctl(&args);
     };
 
-    let forever = ["--command", "sleep", "--args", "100000"];
+    let forever = [IMAGE, "sleep", "100000"];
     create("agent", &[&["--mode", "global"], &forever[..]].concat());
     let agents = engines
         .each_ref()
         .map(|engine| engine.wait_running(1, SOON));
 
-    let job = ["--mode", "replicated-job", "--completions", "4"];
-    let work = ["--max-concurrent", "2", "--command", "sleep", "--args", "1"];
+    let job = ["--mode", "replicated-job", "--replicas", "4"];
+    let work = ["--max-concurrent", "2", IMAGE, "sleep", "1"];
     create("import", &[&job[..], &work].concat());
     let services = manager.ctl_json(&["service", "ls"]);
     let mut services = services.as_array().into_iter().flatten();

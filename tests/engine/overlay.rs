@@ -26,12 +26,12 @@ fn start_engines(manager: &Swarmd, hosts: &[Host; 2]) -> [Engine; 2] {
 /// Runs a web server on `host` that responds with its name and has the alias `NAME-alias`.
 fn serve(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: &str) {
     let flags = format!(
-        "service create --wait --name={name} --image={IMAGE} --stop-grace-period=1ms \
+        "service create --name={name} --update-monitor=1ms --stop-grace-period=1ms \
          --network=name=app,alias={name}-alias --endpoint-mode={endpoint_mode} \
-         --constraint=node.hostname=={} --command=sh --args=-c",
+         --constraint=node.hostname=={} {IMAGE} sh -c",
         host.name
     );
-    let script = format!("--args=echo {name} >/index.html; exec httpd -f -h /");
+    let script = format!("echo {name} >/index.html; exec httpd -f -h /");
     manager.ctl(
         &flags
             .split(' ')

@@ -184,11 +184,17 @@ fn pairing_completes_after_a_crash() {
     }
     let lan = Lan::new();
     let leader = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
-    let create = ["service", "create", "--name", "workers", "--image", IMAGE];
+    let create = ["service", "create", "--name", "workers", "-d"];
     leader.ctl(
         &[
             &create[..],
-            &["--mode", "global", "--constraint", "node.role==worker"],
+            &[
+                "--mode",
+                "global",
+                "--constraint",
+                "node.role==worker",
+                IMAGE,
+            ],
         ]
         .concat(),
     );

@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a node's certificate and issuer.
 fn certificate(manager: &Swarmd, id: &str) -> (String, String) {
-    let node = manager.ctl_json(&["node", "inspect", id]);
+    let node = manager.ctl_json(&["node", "inspect", "--raw", id]);
     let issuer = &node["description"]["tlsInfo"]["certIssuerPublicKey"];
     let certificate = &node["certificate"]["certificate"];
     (certificate.to_string(), issuer.to_string())
@@ -43,9 +43,9 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     for (engine, own) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {
         ids.push(engine.join_from(own, &token, &manager.remote()));
     }
-    let create = ["service", "create", "--name", "web", "--image", IMAGE];
-    let command = ["--mode", "global", "--command", "sleep", "--args", "100000"];
-    manager.ctl(&[&create[..], &command, &["--wait"]].concat());
+    let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
+    let command = ["--mode", "global", IMAGE, "sleep", "100000"];
+    manager.ctl(&[&create[..], &command].concat());
     for engine in &engines {
         engine.wait_running(1, SOON);
     }

@@ -47,7 +47,7 @@ fn only_two_run(engine: &Engine) {
 
 /// Runs an update that must fail and returns its output.
 fn refused(manager: &Swarmd, flags: &[&str]) -> String {
-    let mut args = vec!["service", "update", "web", "--wait"];
+    let mut args = vec!["service", "update", "web"];
     args.extend_from_slice(flags);
     let output = manager.ctl_output(&args);
     assert!(!output.status.success(), "{flags:?} succeeded");
@@ -71,20 +71,18 @@ fn containers_are_updated_and_rolled_back() {
         "create",
         "--name=web",
         "--replicas=2",
-        "--image",
-        IMAGE,
         "--stop-grace-period=1s",
         "--restart-delay=0s",
         "--update-monitor=1s",
         "--rollback-monitor=1s",
-        "--command=sleep",
-        "--args=100000",
-        "--wait",
+        IMAGE,
+        "sleep",
+        "100000",
     ]);
 
     // The old container has stopped before the new one starts.
     let update = |flags: &[&str]| {
-        let mut args = vec!["service", "update", "web", "--wait"];
+        let mut args = vec!["service", "update", "web"];
         args.extend_from_slice(flags);
         manager.ctl(&args);
     };
@@ -102,7 +100,7 @@ fn containers_are_updated_and_rolled_back() {
     // An image that cannot be pulled triggers a rollback, and the reason is reported.
     let before = engine.running();
     let missing = "127.0.0.1:1/missing:1";
-    let flags = ["--image", missing, "--update-on-failure=rollback"];
+    let flags = ["--image", missing, "--update-failure-action=rollback"];
     let reason = refused(&manager, &flags);
     assert!(
         reason.contains("the update was rolled back") && reason.contains("missing"),
@@ -124,13 +122,13 @@ fn containers_are_updated_and_rolled_back() {
     let unhealthy = [
         "--health-cmd=exit 1",
         "--health-retries=1",
-        "--update-on-failure=pause",
+        "--update-failure-action=pause",
     ];
     let reason = refused(&manager, &unhealthy);
     assert!(
         reason.contains("update paused") && reason.contains("unhealthy"),
         "{reason}"
     );
-    manager.ctl(&["service", "rollback", "web", "--wait"]);
+    manager.ctl(&["service", "rollback", "web"]);
     only_two_run(&engine);
 }

@@ -70,22 +70,19 @@ fn a_docker_engine_joins_runs_and_leaves() {
         "create",
         "--name",
         "web",
-        "--image",
-        IMAGE,
         "--replicas",
         "3",
         "--constraint",
         "node.labels.zone==edge",
-        "--command",
+        "--update-monitor=1ms",
+        IMAGE,
         "sleep",
-        "--args",
         "100000",
-        "--wait",
     ]);
     engine.wait_running(3, SOON);
-    manager.ctl(&["service", "scale", "web=5", "--wait"]);
+    manager.ctl(&["service", "scale", "web=5"]);
     engine.wait_running(5, SOON);
-    manager.ctl(&["service", "scale", "web=1"]);
+    manager.ctl(&["service", "scale", "-d", "web=1"]);
     engine.wait_running(1, SOON);
     manager.ctl(&["service", "rm", "web"]);
     engine.wait_running(0, SOON);
@@ -107,17 +104,14 @@ fn containers_survive_the_death_of_the_manager() {
         "create",
         "--name",
         "web",
-        "--image",
-        IMAGE,
         "--replicas",
         "3",
         "--restart-delay",
         "1s",
-        "--command",
+        "--update-monitor=1ms",
+        IMAGE,
         "sleep",
-        "--args",
         "100000",
-        "--wait",
     ]);
     let before = engine.wait_running(3, SOON);
     let cluster = manager.ctl_json(&["cluster", "ls"]);

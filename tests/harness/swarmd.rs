@@ -418,6 +418,7 @@ pub fn swarmctl(socket: &Path, args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")
         .arg(socket)
+        .env("SWARM_WAIT_TIMEOUT", "3m")
         .args(args)
         .output()
         .expect("swarmctl runs")

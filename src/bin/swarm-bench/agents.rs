@@ -24,7 +24,7 @@ const EXAMPLES: &str = "\
 Examples:
   swarm-bench agents 1000
       a thousand more nodes for the manager on this machine, removed again at Ctrl-C; then, say,
-      swarmctl service create --name load --replicas 30000 --image any-image
+      swarmctl service create --name load --replicas 30000 any-image
   swarm-bench agents 500 --join-addr 10.0.0.5 --join-token SWMTKN-1-...
       the same from another machine; the nodes stay listed as down until `swarmctl node prune`
   swarm-bench agents 200 --sim 'prepare=uniform(1s,20s)' --sim 'run=exp(1h)' --sim fail.run=0.2

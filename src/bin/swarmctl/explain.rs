@@ -2,7 +2,6 @@
 
 use prost::Message as _;
 
-use crate::service::flags::SpecFlags;
 use crate::{Context, resolve};
 use swarm_manager::api::admin::{
     ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest,
@@ -11,8 +10,6 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::cli::explain;
 use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
-
-const DEFAULT_SIMULATED_NAME: &str = "simulated";
 
 pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let task = resolve::task(context, reference).await?;
@@ -41,13 +38,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<(
     print(context, "ExplainServiceResponse", &result, text)
 }
 
-pub async fn simulate(context: &mut Context, flags: &SpecFlags) -> anyhow::Result<()> {
-    let mut spec = ServiceSpec::default();
-    flags.apply(context, &mut spec).await?;
-    let name = &mut spec.annotations.get_or_insert_default().name;
-    if name.is_empty() {
-        DEFAULT_SIMULATED_NAME.clone_into(name);
-    }
+pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
     let request = SimulateServiceRequest {
         spec: spec.encode_to_vec(),
     };

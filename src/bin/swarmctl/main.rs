@@ -11,12 +11,15 @@ mod node;
 mod resolve;
 mod service;
 mod task;
+mod view;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{Parser, Subcommand};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tonic::transport::Channel;
 
 use swarm_manager::api::admin::admin_client::AdminClient;
@@ -37,10 +40,10 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 const EXAMPLES: &str = "\
 Examples:
-  swarmctl service create --name web --image host --replicas 3 --command sleep --args 1000 --wait
+  swarmctl service create --name web --replicas 3 host sleep 1000
   swarmctl service ls
-  swarmctl service scale web=5 --wait
-  swarmctl service update web --image registry/web:2 --wait
+  swarmctl service scale web=5
+  swarmctl service update --env-add LOG=debug web
   swarmctl service ps web
   swarmctl task explain web.3
   swarmctl node drain worker-1 --wait
@@ -59,16 +62,17 @@ const NO_LEADER_CODE: u8 = 3;
 
 #[derive(Parser)]
 #[command(name = "swarmctl", version, about = "Runs a Swarm cluster from the command line", after_help = EXAMPLES)]
+#[command(args_override_self = true)]
 struct Cli {
     /// Control socket of a manager
     #[arg(short, long, global = true, env = "SWARM_SOCKET", default_value = DEFAULT_SOCKET)]
     socket: PathBuf,
     /// Show IDs instead of looking up names
-    #[arg(short, long, global = true)]
+    #[arg(long, global = true)]
     no_resolve: bool,
-    /// How to print lists and objects
-    #[arg(long, global = true, value_enum, default_value_t)]
-    format: Format,
+    /// `table`, `json` or, for ls, ps and inspect, a Go template such as '{{.ID}}'
+    #[arg(long, global = true, default_value = "table")]
+    format: String,
     #[command(subcommand)]
     command: Command,
 }
@@ -96,12 +100,12 @@ enum Command {
     /// Networks: create, list, inspect, remove
     #[command(subcommand)]
     Network(network::Command),
-    /// Secrets
+    /// Secrets: create, rotate, list, remove
     #[command(subcommand)]
-    Secret(data::SecretCommand),
-    /// Configs
+    Secret(data::Command),
+    /// Configs: create, rotate, list, remove
     #[command(subcommand)]
-    Config(data::ConfigCommand),
+    Config(data::Command),
     /// Print changes to the cluster as they are committed
     #[command(after_help = "Example:\n  swarmctl events --filter type=service")]
     Events(events::Args),
@@ -134,12 +138,14 @@ pub struct Context {
     pub tokens: JoinTokensClient<Channel>,
     pub nodes: NodesClient<Channel>,
     pub format: Format,
+    /// The value of `--format` if it is a template.
+    pub template: Option<String>,
     pub no_resolve: bool,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = parse().unwrap_or_else(|error| error.exit());
     match run(cli).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -154,12 +160,48 @@ async fn main() -> ExitCode {
     }
 }
 
+fn parse() -> Result<Cli, clap::Error> {
+    let mut command = Cli::command();
+    let matches = command
+        .try_get_matches_from_mut(std::env::args_os())
+        .map_err(|mut error| {
+            if error.kind() == ErrorKind::UnknownArgument {
+                // Replaces clap's advice to pass the flag as a value.
+                let tip = "for Docker flags that --help does not list, use the docker CLI with \
+                       `swarmd --listen-docker-api`";
+                error.insert(
+                    ContextKind::Suggested,
+                    ContextValue::StyledStrs(vec![tip.into()]),
+                );
+            }
+            error
+        })?;
+    let cli = Cli::from_arg_matches(&matches)?;
+    let takes_template = matches.subcommand().is_some_and(|(object, matches)| {
+        ["service", "task", "node", "network", "secret", "config"].contains(&object)
+            && matches!(matches.subcommand_name(), Some("ls" | "ps" | "inspect"))
+    });
+    match cli.format.as_str() {
+        "table" | "json" => Ok(cli),
+        template if takes_template && template.contains("{{") => Ok(cli),
+        other => Err(command.error(
+            ErrorKind::InvalidValue,
+            format!("invalid --format {other:?} for this command: try table or json"),
+        )),
+    }
+}
+
 async fn run(cli: Cli) -> anyhow::Result<()> {
+    let format = if cli.format == "json" {
+        Format::Json
+    } else {
+        Format::Table
+    };
     if let Command::Completion { shell } = cli.command {
         return Ok(output::print_completion::<Cli>(shell, "swarmctl")?);
     }
     if let Command::Backup(command) = &cli.command
-        && command.run_locally(cli.format)?
+        && command.run_locally(format)?
     {
         return Ok(());
     }
@@ -173,7 +215,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         tokens: JoinTokensClient::new(channel.clone()),
         nodes: NodesClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
         admin: AdminClient::new(channel),
-        format: cli.format,
+        format,
+        template: Some(cli.format).filter(|text| text.contains("{{")),
         no_resolve: cli.no_resolve,
     };
     match cli.command {
@@ -184,8 +227,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Service(command) => service::run(&mut context, command).await,
         Command::Task(command) => task::run(&mut context, command).await,
         Command::Network(command) => network::run(&mut context, command).await,
-        Command::Secret(command) => data::run_secret(&mut context, command).await,
-        Command::Config(command) => data::run_config(&mut context, command).await,
+        Command::Secret(command) => data::run(&mut context, data::Kind::Secret, command).await,
+        Command::Config(command) => data::run(&mut context, data::Kind::Config, command).await,
         Command::Events(args) => events::run(&mut context, args).await,
         Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
         Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
@@ -221,8 +264,25 @@ fn status_text(status: &tonic::Status) -> String {
     }
 }
 
-/// Number of attempts on version conflicts, which the managers' own status updates can cause.
-const ATTEMPTS: usize = 10;
+/// The number of version conflicts that a read-modify-write loop has met.
+#[derive(Default)]
+struct Conflicts(u64);
+
+impl Conflicts {
+    /// Each conflict means that another write succeeded, so this many clients can write at once.
+    const MAX: u64 = 100;
+
+    /// Sleeps for a random time before the next attempt. Returns `status` if it is not a version
+    /// conflict, or if there were too many.
+    async fn back_off(&mut self, status: tonic::Status) -> tonic::Result<()> {
+        self.0 += 1;
+        if self.0 > Self::MAX || stale_update(&status).is_none() {
+            return Err(status);
+        }
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..10 * self.0))).await;
+        Ok(())
+    }
+}
 
 /// Returns the sent and stored versions if the status is a version conflict.
 fn stale_update(status: &tonic::Status) -> Option<(&str, &str)> {

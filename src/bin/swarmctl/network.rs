@@ -1,15 +1,18 @@
 //! The `swarmctl network` commands.
 
 use crate::service::flags::pairs;
+use crate::view::{InspectArgs, ListArgs, Listed};
 use crate::{Context, resolve};
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use swarm_manager::api::admin::SubnetStatus;
 use swarm_manager::api::network;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::output::{Row, print_text};
+use swarm_manager::docker_api::{ApiVersion, NetworkResource};
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -19,13 +22,10 @@ pub enum Command {
   swarmctl network create --attachable --subnet 10.50.0.0/20 --opt encrypted data")]
     Create(Box<Create>),
     /// List networks with their used and free addresses
-    Ls {
-        /// Print only IDs
-        #[arg(short, long)]
-        quiet: bool,
-    },
+    #[command(alias = "list")]
+    Ls(ListArgs),
     /// Show a network and the address usage of each subnet
-    Inspect { network: String },
+    Inspect(InspectArgs),
     /// Remove networks that are not in use
     #[command(visible_alias = "remove")]
     Rm {
@@ -147,6 +147,8 @@ struct NetworkRow {
     id: String,
     name: String,
     driver: String,
+    scope: &'static str,
+    labels: BTreeMap<String, String>,
     subnets: Vec<String>,
     /// IPv4 addresses; `None` for node-local and unallocated networks.
     used: Option<u64>,
@@ -155,8 +157,16 @@ struct NetworkRow {
 }
 
 impl Row for NetworkRow {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "DRIVER", "SUBNETS", "USED", "FREE", "STATUS"];
+    const COLUMNS: &'static [&'static str] = &[
+        "NETWORK ID",
+        "NAME",
+        "DRIVER",
+        "SCOPE",
+        "SUBNETS",
+        "USED",
+        "FREE",
+        "STATUS",
+    ];
 
     fn cells(&self) -> Vec<String> {
         let count = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
@@ -164,11 +174,23 @@ impl Row for NetworkRow {
             self.id.clone(),
             self.name.clone(),
             self.driver.clone(),
+            self.scope.to_owned(),
             self.subnets.join(","),
             count(self.used),
             count(self.free),
             self.status.clone(),
         ]
+    }
+}
+
+impl Listed for NetworkRow {
+    const FILTERS: &'static [(&'static str, &'static str)] = &[
+        ("driver", "driver"),
+        ("label", "labels"),
+        ("scope", "scope"),
+    ];
+    fn id(&self) -> &str {
+        &self.id
     }
 }
 
@@ -187,6 +209,13 @@ impl NetworkRow {
             id: network.id.clone(),
             name: network::name(network).to_owned(),
             driver: network::driver(network).to_owned(),
+            scope: "swarm",
+            labels: network
+                .spec
+                .clone()
+                .and_then(|spec| spec.annotations)
+                .unwrap_or_default()
+                .labels,
             subnets: configs.map(|config| config.subnet.clone()).collect(),
             used: total(|subnet| subnet.in_use),
             free: total(|subnet| subnet.available),
@@ -208,33 +237,29 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let response = context.control.create_network(request).await?.into_inner();
             print_text(&format!("{}\n", response.network.unwrap_or_default().id))?;
         }
-        Command::Ls { quiet } => {
+        Command::Ls(args) => {
             let networks = resolve::networks(context).await?;
             let mut rows: Vec<_> = networks.iter().map(NetworkRow::of).collect();
             rows.sort_by(|a, b| a.name.cmp(&b.name));
-            if quiet {
-                print_text(
-                    &rows
-                        .into_iter()
-                        .map(|row| row.id + "\n")
-                        .collect::<String>(),
-                )?;
-            } else {
-                print_rows(context.format, &rows)?;
-            }
+            args.print(context, rows)?;
         }
-        Command::Inspect { network } => {
-            let mut network = resolve::network(context, &network).await?;
-            let status = network::status(&network).unwrap_or_default();
-            network.extra = None;
-            let subnets = status.subnets.iter().map(|status| {
-                let (subnet, used, free) = (&status.subnet, status.in_use, status.available);
-                serde_json::json!({ "subnet": subnet, "used": used, "free": free })
-            });
-            let mut json = message_json("docker.swarmkit.v1.Network", &network)?;
-            json["status"]["subnets"] = subnets.collect();
-            json["status"]["error"] = status.error.into();
-            print_json(&json)?;
+        Command::Inspect(args) => {
+            let mut documents = Vec::new();
+            for reference in &args.references {
+                let mut network = resolve::network(context, reference).await?;
+                let status = network::status(&network).unwrap_or_default();
+                network.extra = None;
+                let subnets = status.subnets.iter().map(|status| {
+                    let (subnet, used, free) = (&status.subnet, status.in_use, status.available);
+                    serde_json::json!({ "subnet": subnet, "used": used, "free": free })
+                });
+                let resource = NetworkResource(network.clone(), ApiVersion::MAX);
+                let mut json = args.document("Network", &network, &resource)?;
+                json["status"]["subnets"] = subnets.collect();
+                json["status"]["error"] = status.error.into();
+                documents.push(json);
+            }
+            args.print(context, &documents)?;
         }
         Command::Rm { networks } => {
             for name in networks {

@@ -57,6 +57,15 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
         .await?
         .into_inner()
         .services;
+    let has_prefix =
+        |service: &Service| reference.len() >= PREFIX_MIN && service.id.starts_with(reference);
+    if all.iter().any(has_prefix) {
+        return one(
+            "service",
+            reference,
+            all.into_iter().filter(has_prefix).collect(),
+        );
+    }
     let candidates = all.iter().map(|service| {
         let name = service_name(service).to_string();
         (vec![name.to_lowercase(), service.id.clone()], name)
@@ -92,27 +101,38 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
         .into_inner()
         .nodes;
     if !found.is_empty() {
-        return one("node", reference, found);
+        return one_node(reference, found);
     }
     let all = context.control.list_nodes(ListNodesRequest::default());
-    let mut all = all.await?.into_inner().nodes;
+    let all = all.await?.into_inner().nodes;
     // The name filter only matches hostnames, not assigned names.
     let called = all.iter().filter(|node| node_name(node) == reference);
     let called: Vec<Node> = called.cloned().collect();
     if !called.is_empty() {
-        return one("node", reference, called);
+        return one_node(reference, called);
     }
-    let by_prefix = all.iter().filter(|node| node.id.starts_with(reference));
-    match by_prefix.count() {
-        1 if reference.len() >= PREFIX_MIN => {
-            all.retain(|node| node.id.starts_with(reference));
-            one("node", reference, all)
-        }
-        count if count > 1 && reference.len() >= PREFIX_MIN => {
-            bail!("node {reference} is ambiguous ({count} matches found)")
-        }
-        _ => Err(no_node(reference, &all)),
+    let has_prefix = |node: &Node| reference.len() >= PREFIX_MIN && node.id.starts_with(reference);
+    if all.iter().any(has_prefix) {
+        return one_node(reference, all.into_iter().filter(has_prefix).collect());
     }
+    Err(no_node(reference, &all))
+}
+
+/// Returns the only match. The live node is not preferred, since `node rm` would then remove it.
+fn one_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
+    if found.len() > 1 {
+        let matches: Vec<_> = found.iter().map(describe_node).collect();
+        bail!(
+            "node {reference} is ambiguous; use an ID: {}",
+            matches.join(", ")
+        );
+    }
+    one("node", reference, found)
+}
+
+fn describe_node(node: &Node) -> String {
+    let state = node.status.clone().unwrap_or_default().state();
+    format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
 /// Minimum length of an ID prefix.
@@ -125,11 +145,10 @@ const SIMILARITY_MIN: usize = 3;
 /// Returns a "not found" error that suggests similar nodes.
 fn no_node(reference: &str, all: &[Node]) -> anyhow::Error {
     let candidates = all.iter().map(|node| {
-        let name = node_name(node);
-        let status = node.status.clone().unwrap_or_default();
-        let state = status.state().as_str_name();
-        let shown = format!("{name} ({}, {state})", node.id);
-        (vec![name.to_lowercase(), node.id.clone()], shown)
+        (
+            vec![node_name(node).to_lowercase(), node.id.clone()],
+            describe_node(node),
+        )
     });
     no_such("node", reference, candidates)
 }

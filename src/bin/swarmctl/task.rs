@@ -1,14 +1,20 @@
 //! `swarmctl task`: list, inspect, explain, remove.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 
 use crate::Context;
 use crate::resolve::{self, Names};
+use crate::view::{self, InspectArgs, ListArgs, Listed, capitalize};
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::output::{Row, print_text};
 use swarm_manager::cli::units::age;
+use swarm_manager::docker_api::container_of;
+use swarm_manager::services::orchestrator::task::sequence;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -17,12 +23,11 @@ pub enum Command {
         /// Also tasks that should no longer run
         #[arg(short, long)]
         all: bool,
-        /// Only IDs
-        #[arg(short, long)]
-        quiet: bool,
+        #[command(flatten)]
+        args: ListArgs,
     },
-    /// Show one task
-    Inspect { task: String },
+    /// Show tasks
+    Inspect(InspectArgs),
     /// Explain what a task is waiting for and suggest fixes
     #[command(
         after_help = "Examples:\n  swarmctl task explain web.3\n  swarmctl task explain 7aujwhxx --format json"
@@ -40,7 +45,7 @@ pub enum Command {
 }
 
 #[derive(serde::Serialize)]
-struct TaskRow {
+struct TaskRow<'a> {
     id: String,
     name: String,
     service: String,
@@ -51,48 +56,83 @@ struct TaskRow {
     /// The time at which the task's node went down; empty if the state is current.
     stale_since: String,
     node: String,
+    node_id: String,
+    image: String,
+    ports: String,
+    labels: BTreeMap<String, String>,
     message: String,
     error: String,
     #[serde(skip)]
     age: String,
+    /// Whether the slot has a newer task.
+    #[serde(skip)]
+    is_history: bool,
+    #[serde(skip)]
+    args: &'a ListArgs,
 }
 
-impl Row for TaskRow {
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "DESIRED", "STATE", "SINCE", "NODE", "ERROR"];
+impl Row for TaskRow<'_> {
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "NAME",
+        "IMAGE",
+        "NODE",
+        "DESIRED STATE",
+        "CURRENT STATE",
+        "ERROR",
+        "PORTS",
+    ];
     fn cells(&self) -> Vec<String> {
+        let indent = if self.is_history { r" \_ " } else { "" };
+        let stale = if self.stale_since.is_empty() {
+            ""
+        } else {
+            " (node down)"
+        };
         vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.desired_state.clone(),
-            if self.stale_since.is_empty() {
-                self.state.clone()
-            } else {
-                format!("{} (stale)", self.state)
-            },
-            self.age.clone(),
+            self.args.short_id(&self.id),
+            format!("{indent}{}", self.name),
+            self.args.short_image(&self.image),
             self.node.clone(),
+            capitalize(&self.desired_state),
+            format!("{} {}{stale}", capitalize(&self.state), self.age),
             self.error.clone(),
+            self.ports.clone(),
         ]
+    }
+}
+
+impl Listed for TaskRow<'_> {
+    const FILTERS: &'static [(&'static str, &'static str)] = &[
+        ("desired-state", "desired_state"),
+        ("label", "labels"),
+        ("node", "node_id"),
+    ];
+    fn id(&self) -> &str {
+        &self.id
+    }
+    fn extend_fields(&self, fields: &mut serde_json::Value) {
+        fields["Name"] = self.name.as_str().into();
     }
 }
 
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Ls { all, quiet } => {
-            let tasks = context
-                .control
-                .list_tasks(ListTasksRequest::default())
-                .await?
-                .into_inner()
-                .tasks;
-            let names = Names::load(context).await?;
-            print(context, &names, tasks, all, quiet)
+        Command::Ls { all, args } => {
+            let mut filters = list_tasks_request::Filters::default();
+            if !all {
+                let states = [TaskState::Ready, TaskState::Running, TaskState::Complete];
+                filters.desired_states = states.map(i32::from).into();
+            }
+            list(context, filters, args).await
         }
-        Command::Inspect { task } => {
-            let task = resolve::task(context, &task).await?;
-            print_json(&message_json("docker.swarmkit.v1.Task", &task)?)?;
-            Ok(())
+        Command::Inspect(args) => {
+            let mut documents = Vec::new();
+            for reference in &args.references {
+                let task = resolve::task(context, reference).await?;
+                documents.push(args.document("Task", &task, &task)?);
+            }
+            args.print(context, &documents)
         }
         Command::Explain { task } => crate::explain::task(context, &task).await,
         Command::Rm { tasks } => {
@@ -110,41 +150,43 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 }
 
 /// Prints tasks by service and slot, the newest of a slot first.
-pub fn print(
-    context: &Context,
-    names: &Names,
-    mut tasks: Vec<Task>,
-    all: bool,
-    quiet: bool,
+pub async fn list(
+    context: &mut Context,
+    filters: list_tasks_request::Filters,
+    mut args: ListArgs,
 ) -> anyhow::Result<()> {
-    if !all {
-        // This keeps completed job tasks.
-        tasks.retain(|task| task.desired_state <= TaskState::Complete as i32);
+    for (key, value) in &mut args.filter {
+        if key == "node" {
+            *value = resolve::node(context, value).await?.id;
+        } else if key == "desired-state"
+            && TaskState::from_str_name(&value.to_uppercase()).is_none()
+        {
+            anyhow::bail!(
+                "invalid desired-state {value:?}: expected ready, running, complete or shutdown"
+            );
+        }
     }
-    let created = |task: &Task| {
-        let stamp = task.meta.as_ref().and_then(|meta| meta.created_at);
-        stamp.map_or((0, 0), |stamp| (-stamp.seconds, -stamp.nanos))
-    };
-    tasks.sort_by(|a, b| {
-        (&a.service_id, a.slot, &a.node_id, created(a)).cmp(&(
-            &b.service_id,
-            b.slot,
-            &b.node_id,
-            created(b),
-        ))
+    let mut tasks = resolve::tasks(context, filters).await?;
+    let names = Names::load(context).await?;
+    tasks.sort_by_cached_key(|task| {
+        (
+            names.service(&task.service_id),
+            task.slot,
+            short_task_name(task),
+            Reverse(sequence(task)),
+        )
     });
-    if quiet {
-        let ids: String = tasks.iter().map(|task| format!("{}\n", task.id)).collect();
-        print_text(&ids)?;
-        return Ok(());
+    let mut rows: Vec<TaskRow> = Vec::with_capacity(tasks.len());
+    for task in &tasks {
+        let mut row = row(&names, task, &args);
+        row.is_history =
+            args.filter.is_empty() && rows.last().is_some_and(|newer| newer.name == row.name);
+        rows.push(row);
     }
-    let now = time::now();
-    let rows: Vec<TaskRow> = tasks.iter().map(|task| row(names, task, &now)).collect();
-    print_rows(context.format, &rows)?;
-    Ok(())
+    args.print(context, rows)
 }
 
-fn row(names: &Names, task: &Task, now: &prost_types::Timestamp) -> TaskRow {
+fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
     let status = task.status.clone().unwrap_or_default();
     let is_open = status.state() <= TaskState::Running;
     let stale_since = names.down_since(&task.node_id).filter(|_| is_open);
@@ -164,6 +206,14 @@ fn row(names: &Names, task: &Task, now: &prost_types::Timestamp) -> TaskRow {
         node: names.node(&task.node_id),
         message: status.message.clone(),
         error: status.err.clone(),
-        age: age(status.timestamp.as_ref(), now),
+        age: age(status.timestamp.as_ref(), &time::now()),
+        node_id: task.node_id.clone(),
+        image: container_of(task.spec.as_ref())
+            .map_or("", |container| &container.image)
+            .to_owned(),
+        ports: view::ports(status.port_status.iter().flat_map(|status| &status.ports)),
+        labels: task.service_annotations.clone().unwrap_or_default().labels,
+        is_history: false,
+        args,
     }
 }

@@ -77,7 +77,7 @@ async fn print_welcome(node: LocalNode, address: &str, socket: &Path) -> anyhow:
          Try next:\n  \
            export SWARM_SOCKET={socket}\n  \
            swarmctl node ls\n  \
-           swarmctl service create --name web --image host --replicas 3 --command sleep --args 1000 --wait\n  \
+           swarmctl service create --name web --replicas 3 host sleep 1000\n  \
            swarmctl service ps web",
         worker = tokens.worker,
         manager = tokens.manager,

@@ -24,7 +24,7 @@ use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 
-#[derive(Subcommand)]
+#[derive(Clone, Subcommand)]
 pub enum Command {
     /// Show the leader, members, raft log and store, as seen by this manager
     Status,
@@ -53,14 +53,14 @@ pub enum Command {
     RotateKek,
     /// Change settings
     #[command(
-        after_help = "Examples:\n  swarmctl cluster update --taskhistory 10\n  swarmctl cluster update --rotate-join-token worker\n  swarmctl cluster update --autolock=true"
+        after_help = "Examples:\n  swarmctl cluster update --task-history-limit 10\n  swarmctl cluster update --rotate-join-token worker\n  swarmctl cluster update --autolock=true"
     )]
     Update {
         #[arg(default_value = "default")]
         cluster: String,
         /// Finished tasks kept per slot (-1 keeps all)
         #[arg(long, allow_negative_numbers = true)]
-        taskhistory: Option<i64>,
+        task_history_limit: Option<i64>,
         /// Maximum replica count or job concurrency of a service (default 100000)
         #[arg(long)]
         max_replicas: Option<u64>,
@@ -72,10 +72,10 @@ pub enum Command {
         down_node_retention: Option<std::time::Duration>,
         /// Validity period of node certificates, such as 2160h
         #[arg(long, value_parser = parse_duration)]
-        certexpiry: Option<prost_types::Duration>,
+        cert_expiry: Option<prost_types::Duration>,
         /// Heartbeat period of the nodes
         #[arg(long, value_parser = parse_duration)]
-        heartbeatperiod: Option<prost_types::Duration>,
+        dispatcher_heartbeat: Option<prost_types::Duration>,
         /// Log entries between two compactions of the raft log, and between two checkpoints
         #[arg(long)]
         snapshot_interval: Option<u64>,
@@ -146,7 +146,13 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Tokens => tokens(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
-        update @ Command::Update { .. } => self::update(context, update).await,
+        update @ Command::Update { .. } => {
+            let mut conflicts = crate::Conflicts::default();
+            while let Err(error) = self::update(context, update.clone()).await {
+                conflicts.back_off(error.downcast()?).await?;
+            }
+            Ok(())
+        }
     }
 }
 
@@ -514,12 +520,12 @@ async fn tokens(context: &mut Context) -> anyhow::Result<()> {
 async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
     let Command::Update {
         cluster,
-        taskhistory,
+        task_history_limit,
         max_replicas,
         failed_task_retention,
         down_node_retention,
-        certexpiry,
-        heartbeatperiod,
+        cert_expiry,
+        dispatcher_heartbeat,
         snapshot_interval,
         max_snapshots,
         log_driver,
@@ -547,15 +553,15 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         labels.insert(MAX_REPLICAS_LABEL.to_owned(), limit.to_string());
     }
-    if let Some(limit) = taskhistory {
+    if let Some(limit) = task_history_limit {
         spec.orchestration
             .get_or_insert_default()
             .task_history_retention_limit = limit;
     }
-    if let Some(expiry) = certexpiry {
+    if let Some(expiry) = cert_expiry {
         spec.ca_config.get_or_insert_default().node_cert_expiry = Some(expiry);
     }
-    if let Some(period) = heartbeatperiod {
+    if let Some(period) = dispatcher_heartbeat {
         spec.dispatcher.get_or_insert_default().heartbeat_period = Some(period);
     }
     if let Some(interval) = snapshot_interval {

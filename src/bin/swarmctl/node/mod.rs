@@ -5,20 +5,23 @@ mod drain;
 mod prune;
 mod removed;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
-use crate::resolve::{self, Names, node_name, version};
-use crate::{Context, task};
+use crate::resolve::{self, node_name, version};
+use crate::service::flags::{merge_map, pair};
+use crate::view::{InspectArgs, ListArgs, Listed, capitalize};
+use crate::{Conflicts, Context, task};
 use swarm_manager::api::admin::StatusRequest;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::output::{Format, Row, print_text};
 use swarm_manager::services::ca::history::certificate_not_after;
 use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_FORCE, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
@@ -26,23 +29,28 @@ use swarm_manager::services::server::proxy::READ_LOCAL;
 /// Interval for polling a node's role.
 const POLL: Duration = Duration::from_millis(200);
 
+/// Time that `node rm --force` waits for a manager to leave the raft group.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
+
 #[derive(Subcommand)]
 pub enum Command {
     /// List nodes
+    #[command(alias = "list")]
     Ls {
-        /// Only IDs
-        #[arg(short, long)]
-        quiet: bool,
+        #[command(flatten)]
+        args: ListArgs,
         /// Read this manager's possibly stale copy; works without a leader
         #[arg(long)]
         stale: bool,
     },
-    /// Show a node and its tasks (`self` is this manager's node)
-    Inspect {
-        node: String,
-        /// Also tasks that should no longer run
-        #[arg(short, long)]
-        all: bool,
+    /// Show nodes (`self` is this manager's node); --pretty adds free resources
+    Inspect(InspectArgs),
+    /// List the current and past tasks of nodes
+    Ps {
+        #[arg(default_value = "self")]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        list: ListArgs,
     },
     /// Tasks may be placed on the node
     Activate { node: String },
@@ -56,25 +64,15 @@ pub enum Command {
     Promote(RoleArgs),
     /// Make nodes workers; refused if too few managers would be left
     Demote(DemoteArgs),
-    /// Change the labels or the name of a node
-    #[command(
-        after_help = "Examples:\n  swarmctl node update 7fk2 --name db-1\n  swarmctl node update db-1 --label zone=a --label disk=ssd"
-    )]
-    Update {
-        node: String,
-        /// KEY=VALUE; all labels together replace the present ones
-        #[arg(long, required_unless_present = "name")]
-        label: Vec<String>,
-        /// Name of the node; empty to use its hostname
-        #[arg(long)]
-        name: Option<String>,
-    },
+    /// Change the availability, role, labels or name of a node
+    #[command(after_help = "Example:\n  swarmctl node update --label-add zone=a db-1")]
+    Update(UpdateArgs),
     /// Remove a node that has left
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Also a node that is not down
+        /// Also remove a node that is not down, and demote a manager first
         #[arg(short, long)]
         force: bool,
     },
@@ -107,6 +105,51 @@ pub enum Command {
 }
 
 #[derive(clap::Args)]
+pub struct UpdateArgs {
+    node: String,
+    /// Whether the node takes new tasks and keeps its current ones
+    #[arg(long, value_enum)]
+    availability: Option<AvailabilityName>,
+    /// Role of the node
+    #[arg(long, value_enum)]
+    role: Option<RoleName>,
+    /// Label to add or change
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    label_add: Vec<(String, String)>,
+    /// Label to remove
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Name of the node; empty to use its hostname
+    #[arg(long)]
+    name: Option<String>,
+}
+
+impl UpdateArgs {
+    fn apply(&self, spec: &mut NodeSpec) {
+        spec.availability = self.availability.map_or(spec.availability, |to| to as i32);
+        spec.desired_role = self.role.map_or(spec.desired_role, |to| to as i32);
+        let annotations = spec.annotations.get_or_insert_default();
+        merge_map(&mut annotations.labels, &self.label_add, &self.label_rm);
+        if let Some(name) = &self.name {
+            annotations.name.clone_from(name);
+        }
+    }
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum AvailabilityName {
+    Active = Availability::Active as isize,
+    Pause = Availability::Pause as isize,
+    Drain = Availability::Drain as isize,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum RoleName {
+    Worker = NodeRole::Worker as isize,
+    Manager = NodeRole::Manager as isize,
+}
+
+#[derive(clap::Args)]
 pub struct RoleArgs {
     #[arg(required = true)]
     nodes: Vec<String>,
@@ -136,6 +179,12 @@ struct NodeRow {
     availability: String,
     manager_status: String,
     leader: bool,
+    /// Whether this is the manager that swarmctl is connected to.
+    #[serde(rename = "self")]
+    is_self: bool,
+    role: &'static str,
+    labels: BTreeMap<String, String>,
+    engine_labels: BTreeMap<String, String>,
     address: String,
     engine: String,
     certificate_expires: Option<String>,
@@ -145,58 +194,63 @@ struct NodeRow {
 impl Row for NodeRow {
     const COLUMNS: &'static [&'static str] = &[
         "ID",
-        "NAME",
-        "MEMBERSHIP",
+        "HOSTNAME",
         "STATUS",
         "AVAILABILITY",
         "MANAGER STATUS",
-        "ENGINE",
-        "CERT EXPIRES",
+        "ENGINE VERSION",
     ];
     fn cells(&self) -> Vec<String> {
         vec![
-            self.id.clone(),
+            format!("{}{}", self.id, if self.is_self { " *" } else { "" }),
             self.name.clone(),
-            self.membership.clone(),
-            self.status.clone(),
-            self.availability.clone(),
-            format!(
-                "{}{}",
-                self.manager_status,
-                if self.leader { " *" } else { "" }
-            ),
+            capitalize(&self.status),
+            capitalize(&self.availability),
+            capitalize(if self.leader {
+                "leader"
+            } else {
+                &self.manager_status
+            }),
             self.engine.clone(),
-            self.certificate_expires
-                .as_deref()
-                .and_then(|time| time.split('T').next())
-                .unwrap_or_default()
-                .to_owned(),
         ]
+    }
+}
+
+impl Listed for NodeRow {
+    const FILTERS: &'static [(&'static str, &'static str)] = &[
+        ("label", "engine_labels"),
+        ("membership", "membership"),
+        ("node.label", "labels"),
+        ("role", "role"),
+    ];
+    fn id(&self) -> &str {
+        &self.id
+    }
+    fn extend_fields(&self, fields: &mut serde_json::Value) {
+        fields["ID"] = self.id().into();
+        fields["Self"] = self.is_self.into();
     }
 }
 
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Ls { quiet, stale } => list(context, quiet, stale).await,
-        Command::Inspect { node, all } => inspect(context, &node, all).await,
+        Command::Ls { args, stale } => list(context, &args, stale).await,
+        Command::Inspect(args) => inspect(context, &args).await,
+        Command::Ps { nodes, list } => {
+            let mut filters = list_tasks_request::Filters::default();
+            for name in nodes {
+                filters
+                    .node_ids
+                    .push(resolve::node(context, &name).await?.id);
+            }
+            task::list(context, filters, list).await
+        }
         Command::Activate { node } => availability(context, &node, Availability::Active).await,
         Command::Pause { node } => availability(context, &node, Availability::Pause).await,
         Command::Drain(args) => drain::run(context, args).await,
         Command::Promote(args) => roles(context, args, NodeRole::Manager, false).await,
         Command::Demote(args) => roles(context, args.roles, NodeRole::Worker, args.force).await,
-        Command::Update { node, label, name } => {
-            let labels = crate::service::flags::pairs(&label)?;
-            change(context, &node, |spec| {
-                let annotations = spec.annotations.get_or_insert_default();
-                if !label.is_empty() {
-                    annotations.labels = labels.clone();
-                }
-                if let Some(name) = &name {
-                    annotations.name.clone_from(name);
-                }
-            })
-            .await
-        }
+        Command::Update(args) => change(context, &args.node, |spec| args.apply(spec)).await,
         Command::Rm { nodes, force } => remove(context, &nodes, force).await,
         Command::Removed => removed::list(context).await,
         Command::Restore { nodes } => removed::restore(context, &nodes).await,
@@ -206,14 +260,14 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result<()> {
+async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Result<()> {
     let mut request = tonic::Request::new(ListNodesRequest::default());
     if stale {
         let local = MetadataValue::from_static(READ_LOCAL);
         request.metadata_mut().insert(METADATA_READ, local);
     }
     let response = context.control.list_nodes(request).await?;
-    if stale && !quiet {
+    if stale && !args.quiet {
         let applied = response.metadata().get(METADATA_APPLIED_INDEX);
         let applied = applied.and_then(|index| index.to_str().ok());
         eprintln!(
@@ -222,13 +276,13 @@ async fn list(context: &mut Context, quiet: bool, stale: bool) -> anyhow::Result
         );
     }
     let nodes = response.into_inner().nodes;
-    if quiet {
-        let ids: String = nodes.iter().map(|node| format!("{}\n", node.id)).collect();
-        print_text(&ids)?;
+    let own_id = own_id(context).await?;
+    let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &own_id)).collect();
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    args.print(context, rows)?;
+    if args.quiet {
         return Ok(());
     }
-    let rows: Vec<NodeRow> = nodes.iter().map(row).collect();
-    print_rows(context.format, &rows)?;
     let down = nodes.iter().filter(|node| {
         node.status
             .as_ref()
@@ -259,7 +313,11 @@ pub fn first_expiry<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String>
     Some(format!("{} ({name})", rfc3339_secs(expiry)))
 }
 
-fn row(node: &Node) -> NodeRow {
+fn row(node: &Node, own_id: &str) -> NodeRow {
+    let description = node.description.as_ref();
+    let engine = description
+        .and_then(|description| description.engine.clone())
+        .unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone();
@@ -277,38 +335,37 @@ fn row(node: &Node) -> NodeRow {
         },
         leader: manager.as_ref().is_some_and(|manager| manager.leader),
         address: status.addr,
-        engine: node
-            .description
-            .as_ref()
-            .and_then(|description| description.engine.as_ref())
-            .map(|engine| engine.engine_version.clone())
-            .unwrap_or_default(),
+        is_self: node.id == own_id,
+        role: spec.desired_role().as_str_name(),
+        labels: spec.annotations.unwrap_or_default().labels,
+        engine_labels: engine.labels,
+        engine: engine.engine_version,
         message: status.message,
         certificate_expires: certificate_not_after(node).map(rfc3339_secs),
     }
 }
 
-async fn inspect(context: &mut Context, reference: &str, all: bool) -> anyhow::Result<()> {
-    let node = resolve::node(context, reference).await?;
-    let json = message_json("docker.swarmkit.v1.Node", &node)?;
-    print_json(&json)?;
-    if context.format == Format::Table {
+async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()> {
+    let mut documents = Vec::new();
+    for reference in &args.references {
+        let node = resolve::node(context, reference).await?;
+        let document = args.document("Node", &node, &node)?;
+        if !args.pretty {
+            documents.push(document);
+            continue;
+        }
+        args.print(context, &[document])?;
+        if let Some(expiry) = certificate_not_after(&node) {
+            print_text(&format!("Certificate expires: {}\n", rfc3339_secs(expiry)))?;
+        }
         let filters = list_tasks_request::Filters {
             node_ids: vec![node.id.clone()],
             ..Default::default()
         };
         let tasks = resolve::tasks(context, filters).await?;
-        let names = Names::load(context).await?;
-        if let Some(expiry) = certificate_not_after(&node) {
-            print_text(&format!(
-                "\nCertificate expires: {}\n",
-                rfc3339_secs(expiry)
-            ))?;
-        }
-        print_text(&format!("\n{}\n", capacity::text(&node, &tasks)))?;
-        task::print(context, &names, tasks, all, false)?;
+        print_text(&capacity::text(&node, &tasks))?;
     }
-    Ok(())
+    args.print(context, &documents)
 }
 
 pub async fn availability(
@@ -328,7 +385,8 @@ async fn roles(
     let mut alive = Vec::new();
     for node in &args.nodes {
         alive.push(is_alive(&resolve::node(context, node).await?));
-        update_spec(context, node, force, |spec| spec.set_desired_role(to)).await?;
+        let id = update_spec(context, node, force, |spec| spec.set_desired_role(to)).await?;
+        print_text(&format!("{id}\n"))?;
     }
     if args.wait {
         let deadline = Instant::now() + args.timeout;
@@ -348,8 +406,7 @@ async fn await_role(
     to: NodeRole,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let status = context.admin.status(StatusRequest::default()).await?;
-    let own_id = status.into_inner().node_id;
+    let own_id = own_id(context).await?;
     let mut is_own = reference == "self";
     loop {
         let node = match resolve::node(context, reference).await {
@@ -382,6 +439,11 @@ async fn await_role(
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+async fn own_id(context: &mut Context) -> anyhow::Result<String> {
+    let status = context.admin.status(StatusRequest::default()).await?;
+    Ok(status.into_inner().node_id)
 }
 
 /// Describes the step that a role change is waiting for.
@@ -429,24 +491,25 @@ pub async fn change(
     reference: &str,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<()> {
-    update_spec(context, reference, false, edit).await
+    let id = update_spec(context, reference, false, edit).await?;
+    Ok(print_text(&format!("{id}\n"))?)
 }
 
-/// Like [`change`]. With `force`, overrides safety checks and sends even an unchanged spec.
+/// Like [`change`], but returns the ID. `force` overrides safety checks and sends even an unchanged
+/// spec.
 async fn update_spec(
     context: &mut Context,
     reference: &str,
     force: bool,
     edit: impl Fn(&mut NodeSpec),
-) -> anyhow::Result<()> {
-    let mut attempt = 0;
+) -> anyhow::Result<String> {
+    let mut conflicts = Conflicts::default();
     loop {
-        attempt += 1;
         let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
         edit(&mut spec);
         if Some(&spec) == node.spec.as_ref() && !force {
-            return Ok(print_text(&format!("{}\n", node.id))?);
+            return Ok(node.id);
         }
         let mut request = tonic::Request::new(UpdateNodeRequest {
             node_id: node.id.clone(),
@@ -458,9 +521,8 @@ async fn update_spec(
             request.metadata_mut().insert(METADATA_FORCE, yes);
         }
         match context.control.update_node(request).await {
-            Ok(_) => return Ok(print_text(&format!("{}\n", node.id))?),
-            Err(status) if attempt < crate::ATTEMPTS && crate::stale_update(&status).is_some() => {}
-            Err(status) => return Err(status.into()),
+            Ok(_) => return Ok(node.id),
+            Err(status) => conflicts.back_off(status).await?,
         }
     }
 }
@@ -472,6 +534,22 @@ pub async fn remove(
 ) -> anyhow::Result<()> {
     for name in reference {
         let node = resolve::node(context, name).await?;
+        // This manager could not complete its own removal.
+        if force && node.manager_status.is_some() && node.id != own_id(context).await? {
+            let worker = NodeRole::Worker;
+            update_spec(context, &node.id, false, |spec| {
+                spec.set_desired_role(worker)
+            })
+            .await?;
+            await_role(
+                context,
+                &node.id,
+                false,
+                worker,
+                Instant::now() + DEMOTION_TIMEOUT,
+            )
+            .await?;
+        }
         let request = RemoveNodeRequest {
             node_id: node.id.clone(),
             force,

@@ -6,13 +6,10 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::wait::{POLL, Progress};
+use super::wait::{POLL, Progress, RETRY_TIMEOUT};
 use crate::{Context, resolve};
 use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
-
-/// Time for which failed requests are retried, for example during an election.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct RebalanceArgs {
@@ -111,9 +108,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         }
         // Failed moves are planned again, so bound the number of attempts.
         if started > all * 2 {
-            bail!(
-                "{left} moves are left, and new tasks keep failing: see `swarmctl service ps --all`"
-            );
+            bail!("{left} moves are left, and new tasks keep failing: see `swarmctl service ps`");
         }
         if Instant::now() >= deadline {
             bail!("{left} moves are left; run the command again to continue");

@@ -69,17 +69,12 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Describes the task whose failure triggered the rollback that has just completed.
-pub async fn last_failure(
-    context: &mut Context,
-    service_id: &str,
-) -> anyhow::Result<Option<String>> {
-    // The newest record is the rollback itself.
-    let rows = history(context, service_id).await?;
-    Ok(rows
-        .get(1)
+/// Describes the task whose failure ended an update, skipping the `newer` most recent records.
+pub async fn failure(context: &mut Context, service_id: &str, newer: usize) -> Option<String> {
+    let rows = history(context, service_id).await.ok()?;
+    rows.get(newer)
         .filter(|row| !row.task.is_empty())
-        .map(UpdateRow::reason))
+        .map(UpdateRow::reason)
 }
 
 /// Returns the recorded updates, newest first.

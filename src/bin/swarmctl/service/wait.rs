@@ -1,6 +1,5 @@
 //! Waiting for a service to converge.
 
-use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -8,23 +7,36 @@ use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
-use super::counts::Counts;
+use super::convergence::{CRASH_LOOP_RESTARTS, Phase, Tracker, View, update_state};
+use super::flags::Switch as _;
+use super::updates;
 use crate::{Context, resolve};
-use swarm_manager::api::types::service_spec::Mode;
+use swarm_manager::api::time;
+use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
+use swarm_manager::services::orchestrator::task::is_job;
+
+pub use super::convergence::observed;
 
 /// Interval for polling the manager.
 pub const POLL: Duration = Duration::from_millis(200);
 
-/// Time without progress after which a job's tasks are checked for errors.
-const JOB_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which failed requests are retried, for example during an election.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Default limits of a wait: overall, and while no missing task can be scheduled.
+const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time that the orchestrator gets to create a task before a slot counts as abandoned.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A progress display: a bar on a terminal, plain lines otherwise.
 pub struct Progress {
     bar: Option<ProgressBar>,
     /// The label of the counter, such as `running`.
     what: &'static str,
-    shown: Option<(u64, u64)>,
+    shown: Option<(u64, u64, String)>,
 }
 
 impl Progress {
@@ -44,11 +56,12 @@ impl Progress {
     }
 
     pub fn show(&mut self, done: u64, all: u64, diagnosis: &str) {
+        let state = Some((done, all, diagnosis.to_owned()));
         if let Some(bar) = &self.bar {
             bar.set_length(all);
             bar.set_position(done);
             bar.set_message(diagnosis.to_string());
-        } else if self.shown != Some((done, all)) {
+        } else if self.shown != state {
             let diagnosis = if diagnosis.is_empty() {
                 String::new()
             } else {
@@ -56,7 +69,7 @@ impl Progress {
             };
             eprintln!("{done}/{all} {}{diagnosis}", self.what);
         }
-        self.shown = Some((done, all));
+        self.shown = state;
     }
 
     pub fn done(&self) {
@@ -66,130 +79,157 @@ impl Progress {
     }
 }
 
-/// The condition under which a service has converged.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
-    Run,
-    /// One task runs on every eligible node.
-    RunPerNode,
-    /// This many tasks have completed.
-    Complete(u64),
-    /// One task has completed on every eligible node.
-    CompletePerNode,
+#[derive(clap::Args, Default)]
+pub struct Waiting {
+    /// Exit without waiting for the service to converge
+    #[arg(short, long, switch())]
+    detach: Option<bool>,
+    /// Do not show progress
+    #[arg(short, long)]
+    quiet: bool,
+    /// Give up waiting after this time (default: 24h, or 1m if tasks cannot be scheduled)
+    #[arg(long, env = "SWARM_WAIT_TIMEOUT", value_parser = humantime::parse_duration)]
+    wait_timeout: Option<Duration>,
 }
 
-impl Goal {
-    pub fn of(service: &Service) -> Goal {
-        match service.spec.as_ref().and_then(|spec| spec.mode.as_ref()) {
-            Some(Mode::ReplicatedJob(job)) => Goal::Complete(job.total_completions),
-            Some(Mode::GlobalJob(_)) => Goal::CompletePerNode,
-            Some(Mode::Global(_)) => Goal::RunPerNode,
-            Some(Mode::Replicated(_)) | None => Goal::Run,
+impl Waiting {
+    pub fn with_timeout(wait_timeout: Option<Duration>) -> Waiting {
+        Waiting {
+            wait_timeout,
+            ..Default::default()
         }
     }
-}
 
-/// Waits until the service's tasks are running or, for a job, complete.
-pub async fn until_done(
-    context: &mut Context,
-    service: &Service,
-    limit: Duration,
-) -> anyhow::Result<()> {
-    match Goal::of(service) {
-        Goal::Run => until_running(context, &service.id, 0, limit).await,
-        Goal::RunPerNode => until_running(context, &service.id, 1, limit).await,
-        job => until_complete(context, &service.id, job, limit).await,
-    }
-}
-
-/// Waits for a job to complete. Fails early if it never can.
-async fn until_complete(
-    context: &mut Context,
-    service_id: &str,
-    job: Goal,
-    limit: Duration,
-) -> anyhow::Result<()> {
-    let deadline = Instant::now() + limit;
-    let mut progress = Progress::new("complete");
-    let mut last = (Counts::default(), Instant::now());
-    loop {
-        let down = super::counts::down_nodes(context).await?;
-        let counts = super::counts::of(context, vec![service_id.to_string()], &down).await?;
-        let counts = counts.get(service_id).copied().unwrap_or_default();
-        let (all, is_done) = match job {
-            Goal::Complete(all) => (all, counts.completed >= all),
-            // A global job has one task per eligible node.
-            _ => (
-                counts.completed + counts.desired,
-                counts.completed > 0 && counts.desired == 0,
-            ),
+    /// Waits until all tasks of the `requested` service have run for the monitor period or, in a
+    /// job, have completed. Fails with the cause once that is no longer to be expected.
+    pub async fn until_converged(
+        &self,
+        context: &mut Context,
+        requested: &Service,
+    ) -> anyhow::Result<()> {
+        if self.detach == Some(true) {
+            return Ok(());
+        }
+        let name = resolve::service_name(requested);
+        let goal = if is_job(requested) {
+            "complete"
+        } else {
+            "running"
         };
-        if counts != last.0 {
-            last = (counts, Instant::now());
-        }
-        let mut diagnosis = Diagnosis::default();
-        if !is_done && last.1.elapsed() >= JOB_STALL_TIMEOUT {
-            diagnosis = self::diagnosis(context, service_id, &down).await?;
-        }
-        progress.show(counts.completed, all, &diagnosis.text);
-        if is_done {
-            progress.done();
-            return Ok(());
-        }
-        let given_up = diagnosis.ended > 0 && diagnosis.live == 0;
-        if given_up || Instant::now() >= deadline {
-            let reason = match diagnosis.text.as_str() {
-                "" => "no task reports a reason",
-                text => text,
+        let mut progress = (!self.quiet).then(|| Progress::new(goal));
+        let mut tracker = Tracker::default();
+        let started = Instant::now();
+        let (mut last, mut changed) = (None, started);
+        loop {
+            let polled = Instant::now();
+            let view = load(context, &requested.id).await?;
+            check_update(context, requested, &view.service).await?;
+            let now = tracker.assess(&view, time::now());
+            let state = Some((now.phase, now.done, now.started));
+            if last != state {
+                (last, changed) = (state, Instant::now());
+            }
+            let detail = match (now.phase, update_state(&view.service)) {
+                (Phase::Monitoring(period), _) => format!("monitoring for {period:?}"),
+                (_, UpdateState::RollbackStarted) if now.reason.is_empty() => "rolling back".into(),
+                _ => now.reason,
             };
-            let when = if given_up {
-                "and no task is going to run".to_string()
-            } else {
-                format!("after {} s", limit.as_secs())
+            if let Some(progress) = &mut progress {
+                progress.show(now.done, now.total, &detail);
+            }
+            let unchanged = polled.saturating_duration_since(changed);
+            // Task ages come from the leader's clock, so the period is also measured here.
+            let was_monitored =
+                matches!(now.phase, Phase::Monitoring(period) if unchanged >= period);
+            if now.phase == Phase::Converged || was_monitored {
+                progress.inspect(Progress::done);
+                self.report(&view);
+                return Ok(());
+            }
+            let timed_out = match (self.wait_timeout, now.phase) {
+                (None, Phase::Blocked) => unchanged >= BLOCKED_TIMEOUT,
+                (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
             };
+            let outcome = match now.phase {
+                Phase::CrashLoop => {
+                    format!("and one keeps exiting ({CRASH_LOOP_RESTARTS} restarts)")
+                }
+                Phase::Abandoned if unchanged >= ABANDONED_TIMEOUT => {
+                    "and no more will start".into()
+                }
+                _ if timed_out => format!(
+                    "after {} s; the manager keeps trying",
+                    started.elapsed().as_secs()
+                ),
+                _ => {
+                    // A large service is polled less often, to limit the load on the leader.
+                    tokio::time::sleep(POLL.max(polled.elapsed())).await;
+                    continue;
+                }
+            };
+            let separator = if detail.is_empty() { "" } else { ": " };
             bail!(
-                "{} of {all} tasks are complete {when}: {reason}",
-                counts.completed
+                "{} of {} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl service \
+                 explain {name}`",
+                now.done,
+                now.total
             );
         }
-        tokio::time::sleep(POLL).await;
+    }
+
+    /// Prints the outcome of the update, and the nodes that it left out.
+    fn report(&self, view: &View) {
+        if let Some(status) = view.service.update_status.as_ref().filter(|_| !self.quiet) {
+            eprintln!("{}", status.message);
+        }
+        let skipped = view.skipped_nodes();
+        if !skipped.is_empty() {
+            eprintln!("Warning: skipped nodes: {}", skipped.join(", "));
+        }
     }
 }
 
-/// Waits until exactly the desired number of tasks, and at least `least`, are running.
-async fn until_running(
+/// Fails if the update has paused, or was rolled back although no rollback was requested.
+async fn check_update(
     context: &mut Context,
-    service_id: &str,
-    least: u64,
-    limit: Duration,
+    requested: &Service,
+    current: &Service,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + limit;
-    let mut progress = Progress::new("running");
+    use UpdateState::*;
+    let (outcome, newer_records) = match (update_state(requested), update_state(current)) {
+        (_, Paused) => ("update paused", 0),
+        (_, RollbackPaused) => ("rollback paused", 0),
+        (Unknown | Updating, RollbackCompleted) => ("the update was rolled back", 1),
+        _ => return Ok(()),
+    };
+    let cause = updates::failure(context, &current.id, newer_records).await;
+    let message = current.update_status.clone().unwrap_or_default().message;
+    match cause {
+        None if message.starts_with(outcome) => bail!(message),
+        cause => bail!("{outcome}: {}", cause.unwrap_or(message)),
+    }
+}
+
+/// Reads a service with its tasks and the nodes, retrying for up to [`RETRY_TIMEOUT`].
+async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
+    let started = Instant::now();
     loop {
-        let down = super::counts::down_nodes(context).await?;
-        let counts = super::counts::of(context, vec![service_id.to_string()], &down).await?;
-        let status = counts.get(service_id).copied().unwrap_or_default();
-        let diagnosis = diagnosis(context, service_id, &down).await?;
-        progress.show(status.running, status.desired, &diagnosis.text);
-        let all_run = status.running == status.desired && diagnosis.live == status.desired;
-        if all_run && status.running >= least {
-            progress.done();
-            return Ok(());
+        let read = async {
+            let nodes = context.control.list_nodes(ListNodesRequest::default());
+            let nodes = nodes.await?.into_inner().nodes.into_iter();
+            anyhow::Ok(View {
+                nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
+                tasks: tasks(context, service_id).await?,
+                // Read last, so that an update that has replaced these tasks is not missed.
+                service: resolve::service(context, service_id).await?,
+            })
+        };
+        match read.await {
+            Err(error) if error.is::<tonic::Status>() && started.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(POLL).await
+            }
+            result => return result,
         }
-        if Instant::now() >= deadline {
-            let reason = if diagnosis.text.is_empty() {
-                "no task reports a reason".to_string()
-            } else {
-                diagnosis.text
-            };
-            bail!(
-                "{} of {} tasks run after {} s: {reason}",
-                status.running,
-                status.desired,
-                limit.as_secs()
-            );
-        }
-        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -214,55 +254,6 @@ pub async fn until_gone(
         }
         tokio::time::sleep(POLL).await;
     }
-}
-
-#[derive(Default)]
-struct Diagnosis {
-    /// Number of tasks that are running or still have to run.
-    live: u64,
-    /// Number of stopped tasks.
-    ended: u64,
-    /// The most recent error of a task that is not running.
-    text: String,
-}
-
-async fn diagnosis(
-    context: &mut Context,
-    service_id: &str,
-    down: &HashSet<String>,
-) -> anyhow::Result<Diagnosis> {
-    let tasks = tasks(context, service_id).await?;
-    let live = tasks
-        .iter()
-        .filter(|task| {
-            let state = observed(task);
-            let may_run = state == TaskState::Running && !down.contains(&task.node_id);
-            let is_complete = task.job_iteration.is_some() && state == TaskState::Complete;
-            (task.desired_state <= TaskState::Complete as i32 && !is_complete) || may_run
-        })
-        .count() as u64;
-    let ended = tasks
-        .iter()
-        .filter(|task| task.desired_state == TaskState::Shutdown as i32)
-        .count() as u64;
-    let text = tasks
-        .iter()
-        .filter_map(|task| task.status.as_ref())
-        .filter(|status| !status.err.is_empty() && status.state() != TaskState::Running)
-        .max_by_key(|status| {
-            status
-                .timestamp
-                .map_or((0, 0), |stamp| (stamp.seconds, stamp.nanos))
-        })
-        .map(|status| status.err.clone())
-        .unwrap_or_default();
-    Ok(Diagnosis { live, ended, text })
-}
-
-/// Returns the task's observed state.
-pub fn observed(task: &Task) -> TaskState {
-    let status = task.status.as_ref();
-    status.map_or(TaskState::New, |status| status.state())
 }
 
 /// Returns all tasks of a service, including stopped ones.

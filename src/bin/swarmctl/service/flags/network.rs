@@ -1,69 +1,14 @@
-//! The `--network`, `--publish` and `--endpoint-mode` flags, in Docker's syntax.
+//! Parsers for `--network` and `--publish`.
 
-use crate::{Context, resolve};
 use anyhow::{Context as _, bail, ensure};
-use clap::{Args, ValueEnum};
 use std::ops::RangeInclusive;
-use swarm_manager::api::types::endpoint_spec::ResolutionMode;
 use swarm_manager::api::types::port_config::{Protocol, PublishMode};
-use swarm_manager::api::types::{NetworkAttachmentConfig, PortConfig, ServiceSpec};
+use swarm_manager::api::types::{NetworkAttachmentConfig, PortConfig};
 
-/// The flag value that clears a list.
-const NONE: &str = "none";
+/// The ports of one flag, which may give a range.
+pub type Ports = Vec<PortConfig>;
 
-#[derive(Clone, Copy, ValueEnum)]
-enum EndpointMode {
-    Vip,
-    Dnsrr,
-}
-
-#[derive(Args)]
-pub struct NetworkFlags {
-    /// Network to attach to: NAME, or name=NAME[,alias=ALIAS][,driver-opt=KEY=VALUE]. An update
-    /// replaces the list; `none` clears it
-    #[arg(long, help_heading = "Networking")]
-    network: Vec<String>,
-    /// Port to publish: [PUBLISHED:]TARGET[/PROTOCOL], or
-    /// target=80[,published=8080][,protocol=udp][,mode=host]. An update replaces the list; `none`
-    /// clears it
-    #[arg(short, long, value_name = "PORT", help_heading = "Networking")]
-    publish: Vec<String>,
-    /// Resolve the service name to a virtual IP (the default) or to the task addresses
-    #[arg(long, value_enum, help_heading = "Networking")]
-    endpoint_mode: Option<EndpointMode>,
-}
-
-impl NetworkFlags {
-    /// Writes the given flags into `spec`, resolving network names to IDs.
-    pub async fn apply(&self, context: &mut Context, spec: &mut ServiceSpec) -> anyhow::Result<()> {
-        if !self.network.is_empty() {
-            let mut networks = Vec::new();
-            for text in self.network.iter().filter(|text| *text != NONE) {
-                let mut config =
-                    attachment(text).with_context(|| format!("invalid --network {text:?}"))?;
-                config.target = resolve::network(context, &config.target).await?.id;
-                networks.push(config);
-            }
-            spec.task.get_or_insert_default().networks = networks;
-        }
-        if !self.publish.is_empty() {
-            let mut all = Vec::new();
-            for text in self.publish.iter().filter(|text| *text != NONE) {
-                all.extend(ports(text).with_context(|| format!("invalid --publish {text:?}"))?);
-            }
-            spec.endpoint.get_or_insert_default().ports = all;
-        }
-        if let Some(mode) = self.endpoint_mode {
-            spec.endpoint.get_or_insert_default().set_mode(match mode {
-                EndpointMode::Vip => ResolutionMode::Vip,
-                EndpointMode::Dnsrr => ResolutionMode::Dnsrr,
-            });
-        }
-        Ok(())
-    }
-}
-
-fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
+pub fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
     let mut config = NetworkAttachmentConfig::default();
     for field in text.split(',') {
         match field.split_once('=').unwrap_or(("name", field)) {
@@ -87,7 +32,7 @@ fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
     Ok(config)
 }
 
-fn ports(text: &str) -> anyhow::Result<Vec<PortConfig>> {
+pub fn ports(text: &str) -> anyhow::Result<Ports> {
     let (mut published, mut target, mut protocol, mut mode) = ("0", "0", "tcp", "ingress");
     if text.contains('=') {
         for field in text.split(',') {

@@ -1,148 +1,247 @@
-//! Parsers for flag values.
+//! Parsers for flag values, in Docker's syntax, and helpers that store them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 
+use swarm_manager::api::generic;
+use swarm_manager::api::image_ref::ImageRef;
+use swarm_manager::api::types::mount::bind_options::Propagation;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::units::parse_bytes;
 
-/// Default mode of secret and config files.
-const FILE_MODE: u32 = 0o444;
+/// A command line. The alias keeps clap from treating the flag as repeatable.
+pub type Words = Vec<String>;
 
-/// `KEY=VALUE` each; a key alone has an empty value.
-pub fn pairs(texts: &[String]) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut map = BTreeMap::new();
-    for text in texts {
-        let (key, value) = text.split_once('=').unwrap_or((text, ""));
-        if key.is_empty() {
-            bail!("{text:?} has no key: write KEY=VALUE");
-        }
-        map.insert(key.to_string(), value.to_string());
+/// Overwrites a field if its flag was given.
+pub fn set<T: Clone>(field: &mut impl From<T>, given: &Option<T>) {
+    if let Some(value) = given {
+        *field = value.clone().into();
     }
-    Ok(map)
 }
 
-/// `NAME=SOFT[:HARD]`.
-pub fn ulimit(text: &str) -> anyhow::Result<container_spec::Ulimit> {
-    let wrong = || format!("{text:?} is not a limit: write for example nofile=1024:2048");
-    let (name, limits) = text.split_once('=').with_context(wrong)?;
-    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    Ok(container_spec::Ulimit {
-        name: name.to_string(),
-        soft: soft.parse().with_context(wrong)?,
-        hard: hard.parse().with_context(wrong)?,
+/// Edits an optional message without creating an empty one.
+pub fn edit<T: Default + PartialEq>(field: &mut Option<T>, change: impl FnOnce(&mut T)) {
+    let was_unset = field.is_none();
+    change(field.get_or_insert_default());
+    field.take_if(|message| was_unset && *message == T::default());
+}
+
+/// Parses `KEY[=VALUE]`.
+pub fn pair(text: &str) -> Result<(String, String)> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    ensure!(!key.is_empty(), "{text:?} has no key: write KEY=VALUE");
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Parses a list of `KEY[=VALUE]`.
+pub fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>> {
+    texts.iter().map(|text| pair(text)).collect()
+}
+
+/// Parses comma-separated `KEY[=VALUE]` fields. Double quotes protect commas.
+fn fields(text: &str) -> Result<Vec<(String, String)>> {
+    let mut quoted = false;
+    let parts = text.split(|c| {
+        quoted ^= c == '"';
+        c == ',' && !quoted
+    });
+    let fields = parts.map(|part| pair(&part.replace('"', ""))).collect();
+    ensure!(!quoted, "unclosed quote");
+    fields
+}
+
+pub fn words(text: &str) -> Result<Words> {
+    shlex::split(text).context("unclosed quote")
+}
+
+/// Validates an image reference and adds the default tag.
+pub fn image(text: &str) -> Result<String> {
+    let image = ImageRef::parse(text).with_context(|| format!("invalid image {text:?}"))?;
+    let is_complete = text == "host" || image.tag.or(image.digest).is_some();
+    Ok(format!(
+        "{text}{}",
+        if is_complete { "" } else { ":latest" }
+    ))
+}
+
+/// Parses `KEY=VALUE`, or `KEY` for a variable of this process.
+pub fn env(text: &str) -> Result<String> {
+    let (key, _) = pair(text)?;
+    Ok(match std::env::var(&key) {
+        Ok(value) if key == text => format!("{key}={value}"),
+        _ => text.to_owned(),
     })
 }
 
-/// Parses `SOURCE:TARGET[:ro|rw]`. Unknown options are rejected: as part of the target, they would
-/// make the task write outside the mount.
-pub fn bind(text: &str) -> anyhow::Result<Mount> {
-    let parts: Vec<&str> = text.split(':').collect();
-    let (source, target, readonly) = match parts[..] {
-        [source, target] | [source, target, "rw"] => (source, target, false),
-        [source, target, "ro"] => (source, target, true),
-        _ => bail!("invalid bind mount {text:?}: expected SOURCE:TARGET[:ro|rw]"),
-    };
-    Ok(Mount {
-        r#type: mount::Type::Bind as i32,
-        source: source.to_string(),
-        target: target.to_string(),
-        readonly,
-        ..Default::default()
-    })
-}
-
-/// `/PATH[:size=64m,mode=0700,ro|rw,exec|noexec]`.
-pub fn tmpfs(text: &str) -> anyhow::Result<Mount> {
-    let (target, options) = text.split_once(':').unwrap_or((text, ""));
-    if !target.starts_with('/') {
-        bail!("{target:?} is not an absolute path (in --tmpfs {text:?})");
-    }
-    let mut given = mount::TmpfsOptions::default();
-    let mut readonly = false;
-    let mut flags = Vec::new();
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option.split_once('=') {
-            Some(("size", size)) => {
-                given.size_bytes = parse_bytes(size).map_err(anyhow::Error::msg)?
-            }
-            Some(("mode", mode)) => {
-                given.mode = u32::from_str_radix(mode, 8)
-                    .with_context(|| format!("{mode:?} is not an octal mode, such as 0700"))?;
-            }
-            None if option == "ro" => readonly = true,
-            None if option == "rw" => readonly = false,
-            None if option == "exec" || option == "noexec" => flags.push(option.to_string()),
-            _ => bail!(
-                "unknown tmpfs option {option:?}: size=, mode=, ro, rw, exec and noexec are known"
-            ),
-        }
-    }
-    given.options = flags.join(",");
-    Ok(Mount {
-        r#type: mount::Type::Tmpfs as i32,
-        target: target.to_string(),
-        readonly,
-        tmpfs_options: Some(given),
-        ..Default::default()
-    })
-}
-
-/// `NAME[:FILE]`; without a file the name is the file.
-pub fn name_and_file(text: &str) -> (&str, &str) {
-    text.split_once(':').unwrap_or((text, text))
-}
-
-/// A file inside the task, owned by root, readable by all.
-pub fn file_target(name: &str) -> FileTarget {
-    FileTarget {
-        name: name.to_string(),
-        uid: "0".to_string(),
-        gid: "0".to_string(),
-        mode: FILE_MODE,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tmpfs_options_are_parsed() {
-        let mount = tmpfs("/run:size=64m,mode=0700,ro,noexec").unwrap();
-        let options = mount.tmpfs_options.unwrap();
-        assert_eq!(
-            (options.size_bytes, options.mode, mount.readonly),
-            (64 << 20, 0o700, true)
+/// Reads one variable per line, skipping comments and names without a value.
+pub fn env_file(path: &Path) -> Result<Vec<String>> {
+    let failed = || format!("cannot read {}", path.display());
+    let text = std::fs::read_to_string(path).with_context(failed)?;
+    let lines = text
+        .trim_start_matches('\u{feff}')
+        .lines()
+        .map(str::trim_start);
+    let mut entries = Vec::new();
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (key, _) = pair(line).with_context(failed)?;
+        ensure!(
+            !key.contains(char::is_whitespace),
+            "{}: variable {key:?} contains whitespace",
+            failed()
         );
-        assert_eq!(options.options, "noexec");
-        for wrong in ["run", "/run:size=big", "/run:mode=9", "/run:magic"] {
-            assert!(tmpfs(wrong).is_err(), "{wrong}");
-        }
+        entries.push(env(line)?);
     }
+    entries.retain(|entry| entry.contains('='));
+    Ok(entries)
+}
 
-    #[test]
-    fn bind_mounts_are_parsed() {
-        for (text, readonly) in [("/a:/b", false), ("/a:/b:rw", false), ("/a:/b:ro", true)] {
-            let mount = bind(text).unwrap();
-            assert_eq!(
-                (mount.source.as_str(), mount.target.as_str(), mount.readonly),
-                ("/a", "/b", readonly),
-                "{text}"
-            );
-        }
-        for wrong in ["/a", "/a:/b:z", "/a:/b:ro:rw"] {
-            assert!(bind(wrong).is_err(), "{wrong}");
-        }
+/// Converts `net_admin` to `CAP_NET_ADMIN`.
+pub fn capability(text: &str) -> Result<String> {
+    match text.to_uppercase().trim_start_matches("CAP_") {
+        "" => bail!("expected a name such as NET_ADMIN"),
+        name @ ("ALL" | "RESET") => Ok(name.to_owned()),
+        name => Ok(format!("CAP_{name}")),
     }
+}
 
-    #[test]
-    fn keys_and_values() {
-        let map = pairs(&["a=1=2".to_string(), "b".to_string()]).unwrap();
-        assert_eq!((map["a"].as_str(), map["b"].as_str()), ("1=2", ""));
-        assert!(pairs(&["=x".to_string()]).is_err());
-        let limit = ulimit("nofile=10:20").unwrap();
-        assert_eq!((limit.soft, limit.hard), (10, 20));
+pub fn ip(text: &str) -> Result<String> {
+    Ok(text.parse::<IpAddr>()?.to_string())
+}
+
+/// Converts `HOST:IP` or `HOST=IP` to a line of `/etc/hosts`.
+pub fn host(text: &str) -> Result<String> {
+    match text.split_once([':', '=']).context("expected HOST:IP")? {
+        (host, "host-gateway") => Ok(format!("host-gateway {host}")),
+        (host, address) => Ok(format!("{} {host}", ip(address.trim_matches(['[', ']']))?)),
     }
+}
+
+pub fn preference(text: &str) -> Result<PlacementPreference> {
+    let label = text
+        .strip_prefix("spread=")
+        .context("expected spread=LABEL")?;
+    let spread = SpreadOver {
+        spread_descriptor: label.to_owned(),
+    };
+    Ok(PlacementPreference {
+        preference: Some(placement_preference::Preference::Spread(spread)),
+    })
+}
+
+pub fn generic_resource(text: &str) -> Result<GenericResource> {
+    let (kind, count) = pair(text)?;
+    Ok(generic::discrete(
+        kind,
+        count.parse().context("expected KIND=COUNT")?,
+    ))
+}
+
+pub fn ulimit(text: &str) -> Result<container_spec::Ulimit> {
+    let (name, limits) = pair(text)?;
+    let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
+    let number = |text: &str| text.parse().context("expected NAME=SOFT[:HARD]");
+    Ok(container_spec::Ulimit {
+        name,
+        soft: number(soft)?,
+        hard: number(hard)?,
+    })
+}
+
+pub fn mount(text: &str) -> Result<Mount> {
+    ensure!(
+        text.contains('='),
+        "expected fields such as type=bind,source=/srv,target=/data"
+    );
+    let mut mount = Mount::default();
+    mount.set_type(mount::Type::Volume);
+    for (key, value) in fields(text)? {
+        set_mount_field(&mut mount, &key.to_lowercase(), &value)
+            .with_context(|| format!("invalid or unsupported field {key}={value}"))?;
+    }
+    ensure!(!mount.target.is_empty(), "missing target");
+    for (has_options, kind) in [
+        (mount.bind_options.is_some(), mount::Type::Bind),
+        (mount.volume_options.is_some(), mount::Type::Volume),
+        (mount.tmpfs_options.is_some(), mount::Type::Tmpfs),
+    ] {
+        let name = kind.as_str_name().to_lowercase();
+        ensure!(
+            !has_options || mount.r#type() == kind,
+            "{name}-* fields need type={name}"
+        );
+    }
+    Ok(mount)
+}
+
+fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
+    let upper = value.to_uppercase();
+    let flag = match upper.as_str() {
+        "" | "1" | "TRUE" => Some(true),
+        "0" | "FALSE" => Some(false),
+        _ => None,
+    };
+    let (bind, tmpfs) = (&mut mount.bind_options, &mut mount.tmpfs_options);
+    match key {
+        "type" => mount.set_type(mount::Type::from_str_name(&upper)?),
+        "source" | "src" => mount.source = value.to_owned(),
+        "target" | "dst" | "destination" => mount.target = value.to_owned(),
+        "readonly" | "ro" => mount.readonly = flag?,
+        "consistency" => mount.set_consistency(mount::Consistency::from_str_name(&upper)?),
+        "bind-propagation" => bind
+            .get_or_insert_default()
+            .set_propagation(Propagation::from_str_name(&upper)?),
+        "bind-nonrecursive" => bind.get_or_insert_default().nonrecursive = flag?,
+        "tmpfs-size" => tmpfs.get_or_insert_default().size_bytes = parse_bytes(value).ok()?,
+        "tmpfs-mode" => tmpfs.get_or_insert_default().mode = u32::from_str_radix(value, 8).ok()?,
+        _ => {
+            let volume = mount.volume_options.get_or_insert_default();
+            let driver = &mut volume.driver_config;
+            match key {
+                "volume-nocopy" => volume.nocopy = flag?,
+                "volume-subpath" => volume.subpath = value.to_owned(),
+                "volume-label" => volume.labels.extend([pair(value).ok()?]),
+                "volume-driver" => driver.get_or_insert_default().name = value.to_owned(),
+                "volume-opt" => driver
+                    .get_or_insert_default()
+                    .options
+                    .extend([pair(value).ok()?]),
+                _ => return None,
+            }
+        }
+    }
+    Some(())
+}
+
+/// Parses the name of a secret or config and the file that holds it in the task.
+pub fn file_reference(text: &str) -> Result<(String, FileTarget)> {
+    let mut source = String::new();
+    let mut file = FileTarget {
+        name: String::new(),
+        uid: "0".to_owned(),
+        gid: "0".to_owned(),
+        mode: 0o444,
+    };
+    for (key, value) in fields(text)? {
+        match key.to_lowercase().as_str() {
+            _ if key == text && !key.contains(':') => source = key,
+            "source" | "src" => source = value,
+            "target" => file.name = value,
+            "uid" => file.uid = value,
+            "gid" => file.gid = value,
+            // As in Docker, only a leading zero makes the mode octal.
+            "mode" if value.starts_with('0') => {
+                file.mode = u32::from_str_radix(value.trim_start_matches("0o"), 8)?
+            }
+            "mode" => file.mode = value.parse()?,
+            _ => bail!("unknown field {key:?}: expected source, target, uid, gid or mode"),
+        }
+    }
+    ensure!(!source.is_empty(), "missing source");
+    if file.name.is_empty() {
+        file.name.clone_from(&source);
+    }
+    Ok((source, file))
 }

@@ -21,52 +21,43 @@ enum Order {
 }
 
 #[derive(Args)]
-pub struct UpdateFlags {
+#[command(next_help_heading = "Updates and rollbacks")]
+pub struct PolicyFlags {
     /// Tasks updated at the same time, 0 for all (1 unless given)
-    #[arg(long, help_heading = "Updates and rollbacks")]
+    #[arg(long)]
     update_parallelism: Option<u64>,
     /// Pause after each updated task
-    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_duration)]
     update_delay: Option<prost_types::Duration>,
     /// Time for which each new task is monitored for failure (default 5s)
-    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_duration)]
     update_monitor: Option<prost_types::Duration>,
     /// Share of the tasks that may fail, 0 to 1
-    #[arg(long, value_parser = parse_ratio, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_ratio)]
     update_max_failure_ratio: Option<f32>,
     /// Action when too many new tasks fail (default pause)
-    #[arg(
-        long,
-        value_enum,
-        alias = "update-failure-action",
-        help_heading = "Updates and rollbacks"
-    )]
-    update_on_failure: Option<OnFailure>,
+    #[arg(long, value_enum)]
+    update_failure_action: Option<OnFailure>,
     /// Whether the old task stops before the new one starts, or the new one runs first
-    #[arg(long, value_enum, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_enum)]
     update_order: Option<Order>,
     /// As --update-parallelism, for a rollback
-    #[arg(long, help_heading = "Updates and rollbacks")]
+    #[arg(long)]
     rollback_parallelism: Option<u64>,
     /// As --update-delay, for a rollback
-    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_duration)]
     rollback_delay: Option<prost_types::Duration>,
     /// As --update-monitor, for a rollback
-    #[arg(long, value_parser = parse_duration, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_duration)]
     rollback_monitor: Option<prost_types::Duration>,
     /// As --update-max-failure-ratio, for a rollback
-    #[arg(long, value_parser = parse_ratio, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_parser = parse_ratio)]
     rollback_max_failure_ratio: Option<f32>,
-    /// As --update-on-failure, for a rollback; one that fails is never rolled back itself
-    #[arg(
-        long,
-        value_enum,
-        alias = "rollback-failure-action",
-        help_heading = "Updates and rollbacks"
-    )]
-    rollback_on_failure: Option<OnFailure>,
+    /// As --update-failure-action, for a rollback; one that fails is never rolled back itself
+    #[arg(long, value_enum)]
+    rollback_failure_action: Option<OnFailure>,
     /// As --update-order, for a rollback
-    #[arg(long, value_enum, help_heading = "Updates and rollbacks")]
+    #[arg(long, value_enum)]
     rollback_order: Option<Order>,
 }
 
@@ -80,14 +71,14 @@ struct Overrides {
     order: Option<Order>,
 }
 
-impl UpdateFlags {
+impl PolicyFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) {
         let update = Overrides {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             monitor: self.update_monitor,
             ratio: self.update_max_failure_ratio,
-            on_failure: self.update_on_failure,
+            on_failure: self.update_failure_action,
             order: self.update_order,
         };
         update.apply(&mut spec.update);
@@ -96,7 +87,7 @@ impl UpdateFlags {
             delay: self.rollback_delay,
             monitor: self.rollback_monitor,
             ratio: self.rollback_max_failure_ratio,
-            on_failure: self.rollback_on_failure,
+            on_failure: self.rollback_failure_action,
             order: self.rollback_order,
         };
         rollback.apply(&mut spec.rollback);
@@ -147,7 +138,7 @@ mod tests {
     #[derive(Parser)]
     struct Cli {
         #[command(flatten)]
-        flags: UpdateFlags,
+        flags: PolicyFlags,
     }
 
     fn apply(spec: &mut ServiceSpec, words: &[&str]) {

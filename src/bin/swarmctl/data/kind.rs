@@ -1,0 +1,210 @@
+//! A common interface to secrets and configs.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use tonic::metadata::MetadataValue;
+
+use crate::view::Listed;
+use crate::{Context, resolve};
+use swarm_manager::api::time;
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::Row;
+use swarm_manager::cli::units::age;
+use swarm_manager::services::control::METADATA_OMIT_DATA;
+
+/// Limit on the input, above the maximum size of a secret or config.
+const READ_BYTES_MAX: u64 = 2 << 20;
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Kind {
+    Secret,
+    Config,
+}
+
+/// A secret or config without its data.
+#[derive(Clone, Default, serde::Serialize)]
+pub struct Entry {
+    pub id: String,
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    pub driver: Option<String>,
+    pub template_driver: Option<String>,
+    /// RFC 3339 times.
+    pub created: String,
+    pub updated: String,
+}
+
+impl Entry {
+    fn new(
+        id: String,
+        meta: Option<Meta>,
+        annotations: Option<Annotations>,
+        templating: Option<Driver>,
+    ) -> Entry {
+        let (meta, annotations) = (meta.unwrap_or_default(), annotations.unwrap_or_default());
+        Entry {
+            id,
+            name: annotations.name,
+            labels: annotations.labels,
+            driver: None,
+            template_driver: templating.map(|driver| driver.name),
+            created: time::rfc3339_nano(&meta.created_at.unwrap_or_default()),
+            updated: time::rfc3339_nano(&meta.updated_at.unwrap_or_default()),
+        }
+    }
+}
+
+impl Row for Entry {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "CREATED", "UPDATED"];
+    fn cells(&self) -> Vec<String> {
+        let age = |at: &str| age(at.parse().ok().as_ref(), &time::now());
+        vec![
+            self.id.clone(),
+            self.name.clone(),
+            age(&self.created),
+            age(&self.updated),
+        ]
+    }
+}
+
+impl Listed for Entry {
+    const FILTERS: &'static [(&'static str, &'static str)] = &[("label", "labels")];
+    fn id(&self) -> &str {
+        &self.id
+    }
+}
+
+/// An entry with a DRIVER column.
+#[derive(serde::Serialize)]
+pub struct SecretRow(pub Entry);
+
+impl Row for SecretRow {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "DRIVER", "CREATED", "UPDATED"];
+    fn cells(&self) -> Vec<String> {
+        let mut cells = self.0.cells();
+        cells.insert(2, self.0.driver.clone().unwrap_or_default());
+        cells
+    }
+}
+
+impl Listed for SecretRow {
+    const FILTERS: &'static [(&'static str, &'static str)] = Entry::FILTERS;
+    fn id(&self) -> &str {
+        &self.0.id
+    }
+}
+
+impl Kind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Kind::Secret => "secret",
+            Kind::Config => "config",
+        }
+    }
+
+    pub(super) async fn list(self, context: &mut Context) -> Result<Vec<Entry>> {
+        if self == Kind::Secret {
+            let response = context.control.list_secrets(ListSecretsRequest::default());
+            let entries = response
+                .await?
+                .into_inner()
+                .secrets
+                .into_iter()
+                .map(|secret| {
+                    let spec = secret.spec.unwrap_or_default();
+                    Entry {
+                        driver: spec.driver.map(|driver| driver.name),
+                        ..Entry::new(secret.id, secret.meta, spec.annotations, spec.templating)
+                    }
+                });
+            return Ok(entries.collect());
+        }
+        let mut request = tonic::Request::new(ListConfigsRequest::default());
+        request
+            .metadata_mut()
+            .insert(METADATA_OMIT_DATA, MetadataValue::from_static("true"));
+        let response = context.control.list_configs(request).await?.into_inner();
+        let entries = response.configs.into_iter().map(|config| {
+            let spec = config.spec.unwrap_or_default();
+            Entry::new(config.id, config.meta, spec.annotations, spec.templating)
+        });
+        Ok(entries.collect())
+    }
+
+    /// Creates an object and returns its ID.
+    pub(super) async fn create(
+        self,
+        context: &mut Context,
+        entry: &Entry,
+        data: Vec<u8>,
+    ) -> Result<String> {
+        let named = |name| Driver {
+            name,
+            ..Default::default()
+        };
+        let templating = entry.template_driver.clone().map(named);
+        let annotations = Some(Annotations {
+            name: entry.name.clone(),
+            labels: entry.labels.clone(),
+            ..Default::default()
+        });
+        if self == Kind::Secret {
+            let spec = Some(SecretSpec {
+                annotations,
+                data,
+                templating,
+                driver: entry.driver.clone().map(named),
+            });
+            let response = context.control.create_secret(CreateSecretRequest { spec });
+            Ok(response.await?.into_inner().secret.unwrap_or_default().id)
+        } else {
+            let spec = Some(ConfigSpec {
+                annotations,
+                data,
+                templating,
+            });
+            let response = context.control.create_config(CreateConfigRequest { spec });
+            Ok(response.await?.into_inner().config.unwrap_or_default().id)
+        }
+    }
+
+    /// Returns the ID for a name, ID or ID prefix.
+    pub(super) async fn resolve(self, context: &mut Context, reference: &str) -> Result<String> {
+        Ok(match self {
+            Kind::Secret => resolve::secret(context, reference).await?.id,
+            Kind::Config => resolve::config(context, reference).await?.id,
+        })
+    }
+
+    /// Removes an object and returns its ID.
+    pub(super) async fn remove(self, context: &mut Context, reference: &str) -> Result<String> {
+        let id = self.resolve(context, reference).await?;
+        if self == Kind::Secret {
+            let request = RemoveSecretRequest {
+                secret_id: id.clone(),
+            };
+            context.control.remove_secret(request).await?;
+        } else {
+            let request = RemoveConfigRequest {
+                config_id: id.clone(),
+            };
+            context.control.remove_config(request).await?;
+        }
+        Ok(id)
+    }
+}
+
+/// Reads a file, or standard input for `-`.
+pub fn read(path: &Path) -> Result<Vec<u8>> {
+    let mut data = Vec::new();
+    let result = if path == Path::new("-") {
+        std::io::stdin().take(READ_BYTES_MAX).read_to_end(&mut data)
+    } else {
+        std::fs::File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut data))
+    };
+    result.with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(data)
+}

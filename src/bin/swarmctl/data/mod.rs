@@ -1,0 +1,124 @@
+//! `swarmctl secret` and `swarmctl config`: named data for tasks.
+
+mod kind;
+mod rotate;
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+use clap::Subcommand;
+
+use crate::service::flags::pair;
+use crate::view::{InspectArgs, ListArgs};
+use crate::{Context, resolve};
+use kind::{Entry, read};
+use swarm_manager::cli::output::print_text;
+
+pub use kind::Kind;
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Create one from a file or standard input
+    #[command(after_help = "Examples:
+  printf s3cret | swarmctl secret create db-password -
+  swarmctl config create nginx.conf ./nginx.conf")]
+    Create {
+        name: String,
+        /// File with the data, or - for standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+        /// Label to set
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
+        label: Vec<(String, String)>,
+        /// Fetch a secret's value from this plugin instead of storing it
+        #[arg(short, long, conflicts_with = "file")]
+        driver: Option<String>,
+        /// Expand the data as a template for each task
+        #[arg(long, value_parser = ["golang"])]
+        template_driver: Option<String>,
+    },
+    /// Create a new version and switch the services to it
+    ///
+    /// The versions of NAME are called NAME-v2, NAME-v3 and so on; the path inside the tasks stays
+    /// the same. Services are updated one after another, each with its own update settings. The
+    /// first failure stops the rotation. Jobs are skipped, because an update would run them again.
+    #[command(after_help = "Examples:
+  swarmctl secret rotate db-password ./new-password
+  swarmctl config rotate --rollback nginx.conf")]
+    Rotate(rotate::Args),
+    /// List them by name
+    #[command(alias = "list")]
+    Ls(ListArgs),
+    /// Show details, but never a secret's data
+    Inspect(InspectArgs),
+    /// Remove ones that no service uses
+    #[command(visible_alias = "remove")]
+    Rm {
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+}
+
+pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Create {
+            name,
+            file,
+            label,
+            driver,
+            template_driver,
+        } => {
+            ensure!(
+                kind == Kind::Secret || driver.is_none(),
+                "--driver applies only to secrets"
+            );
+            let data = if driver.is_some() {
+                Vec::new()
+            } else {
+                read(&file)?
+            };
+            let entry = Entry {
+                name,
+                labels: label.into_iter().collect(),
+                driver,
+                template_driver,
+                ..Default::default()
+            };
+            print_text(&(kind.create(context, &entry, data).await? + "\n"))?;
+        }
+        Command::Rotate(args) => rotate::run(context, kind, args).await?,
+        Command::Ls(args) => {
+            let mut entries = kind.list(context).await?;
+            entries.sort_by(|a, b| a.name.cmp(&b.name));
+            match kind {
+                Kind::Secret => {
+                    args.print(context, entries.into_iter().map(kind::SecretRow).collect())?
+                }
+                Kind::Config => args.print(context, entries)?,
+            }
+        }
+        Command::Inspect(args) => {
+            let mut documents = Vec::new();
+            for reference in &args.references {
+                if kind == Kind::Secret {
+                    let secret = resolve::secret(context, reference).await?;
+                    documents.push(args.document("Secret", &secret, &secret)?);
+                    continue;
+                }
+                let config = resolve::config(context, reference).await?;
+                let mut document = args.document("Config", &config, &config)?;
+                if let Some(spec) = config.spec.filter(|_| args.pretty) {
+                    document["Spec"]["Data"] = String::from_utf8_lossy(&spec.data).into();
+                }
+                documents.push(document);
+            }
+            args.print(context, &documents)?;
+        }
+        Command::Rm { names } => {
+            for name in names {
+                print_text(&(kind.remove(context, &name).await? + "\n"))?;
+            }
+        }
+    }
+    Ok(())
+}

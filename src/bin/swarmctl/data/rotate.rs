@@ -1,0 +1,194 @@
+//! Rotation of secrets and configs.
+//!
+//! Their data is immutable, so each version is a separate object. All state is in the labels of
+//! these objects and in the service specs; an interrupted rotation can be resumed or rolled back
+//! from any manager.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::kind::{Entry, Kind, read};
+use crate::resolve::service_name;
+use crate::service::{self, flags::container_mut, wait::Waiting};
+use crate::{Context, one_line};
+use swarm_manager::api::types::{ListServicesRequest, Service, ServiceSpec};
+use swarm_manager::cli::output::print_text;
+use swarm_manager::services::orchestrator::task::is_job;
+
+/// Label with the name of the first version.
+const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
+/// Label with the ID of the version that was in use when this one was created.
+const REPLACES_LABEL: &str = "swarmmanager.replaces";
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Name of any version
+    name: String,
+    /// File with the new data, or - for standard input
+    #[arg(required_unless_present_any = ["rollback", "resume"], conflicts_with_all = ["rollback", "resume"])]
+    file: Option<PathBuf>,
+    /// Undo the last rotation
+    #[arg(long, conflicts_with_all = ["resume", "keep"])]
+    rollback: bool,
+    /// Continue the last rotation after a failure or an interruption
+    #[arg(long)]
+    resume: bool,
+    /// Afterwards, remove all but this many old versions (default: keep all)
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    keep: Option<u16>,
+    /// Give up waiting for a service after this time
+    #[arg(long, env = "SWARM_WAIT_TIMEOUT", value_parser = humantime::parse_duration)]
+    wait_timeout: Option<Duration>,
+}
+
+pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
+    let versions = versions(context, kind, &args.name).await?;
+    let newest = versions.last().context("all versions were removed")?;
+    let (services, in_use) = users(context, kind, &versions).await?;
+    let target = if let Some(file) = &args.file {
+        ensure!(
+            newest.driver.is_none(),
+            "cannot rotate secret {}: its value comes from a plugin",
+            args.name
+        );
+        let mut next = newest.clone();
+        next.name = format!("{}-v{}", base_name(newest), u64::from(number(newest)) + 1);
+        next.labels
+            .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
+        next.labels
+            .insert(REPLACES_LABEL.into(), in_use.unwrap_or(newest).id.clone());
+        next.id = kind.create(context, &next, read(file)?).await?;
+        next
+    } else if args.rollback {
+        let previous = versions.iter().find(|version| replaces(newest, version));
+        previous
+            .with_context(|| format!("cannot roll back {}: no previous version", newest.name))?
+            .clone()
+    } else {
+        newest.clone()
+    };
+    print_text(&format!("{}\n", target.name))?;
+
+    let waiting = Waiting::with_timeout(args.wait_timeout);
+    for (index, service) in services.iter().enumerate() {
+        let name = service_name(service);
+        eprintln!(
+            "Switching service {name} ({} of {})",
+            index + 1,
+            services.len()
+        );
+        let switch = async |_: &mut Context, spec: &mut ServiceSpec| {
+            for (id, name) in references(kind, spec) {
+                if versions.iter().any(|version| version.id == *id) {
+                    (*id, *name) = (target.id.clone(), target.name.clone());
+                }
+            }
+            Ok(())
+        };
+        let update = async {
+            let service = service::change(context, &service.id, switch).await?;
+            waiting.until_converged(context, &service).await
+        };
+        if let Err(error) = update.await {
+            bail!(
+                "stopped at service {name}, with {index} of {} switched: {}; run `swarmctl {} \
+                 rotate {}` with --resume or --rollback",
+                services.len(),
+                one_line(&error),
+                kind.name(),
+                args.name
+            );
+        }
+    }
+
+    // The version that a rollback needs is the first to be kept.
+    let old = versions
+        .iter()
+        .rev()
+        .filter(|old| old.id != target.id && !replaces(&target, old));
+    for old in old.skip(args.keep.map_or(usize::MAX, |keep| usize::from(keep) - 1)) {
+        match kind.remove(context, &old.id).await {
+            Ok(_) => eprintln!("Removed {}", old.name),
+            Err(error) => eprintln!("Warning: kept {}: {}", old.name, one_line(&error)),
+        }
+    }
+    Ok(())
+}
+
+/// Returns all versions, oldest first. The name of the first one works even after its removal.
+async fn versions(context: &mut Context, kind: Kind, reference: &str) -> Result<Vec<Entry>> {
+    let mut all = kind.list(context).await?;
+    let mut base = reference.to_owned();
+    if !all.iter().any(|entry| base_name(entry) == base) {
+        let id = kind.resolve(context, reference).await?;
+        base = all
+            .iter()
+            .find(|entry| entry.id == id)
+            .map_or(reference, base_name)
+            .to_owned();
+    }
+    all.retain(|entry| base_name(entry) == base);
+    all.sort_by_key(number);
+    Ok(all)
+}
+
+/// Returns the services to switch, by name, and the oldest version that they use. A newer one is
+/// left from a rotation that did not complete.
+async fn users<'a>(
+    context: &mut Context,
+    kind: Kind,
+    versions: &'a [Entry],
+) -> Result<(Vec<Service>, Option<&'a Entry>)> {
+    let response = context
+        .control
+        .list_services(ListServicesRequest::default());
+    let (mut services, mut oldest) = (Vec::new(), usize::MAX);
+    for mut service in response.await?.into_inner().services {
+        let used = references(kind, service.spec.get_or_insert_default());
+        let is_used = |version: &Entry| used.iter().any(|(id, _)| **id == version.id);
+        match versions.iter().position(is_used) {
+            Some(_) if is_job(&service) => eprintln!(
+                "Warning: skipping job {}: an update would run it again",
+                service_name(&service)
+            ),
+            Some(index) => {
+                oldest = oldest.min(index);
+                services.push(service);
+            }
+            None => {}
+        }
+    }
+    services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
+    Ok((services, versions.get(oldest)))
+}
+
+/// Returns the ID and name of each secret or config that the spec refers to.
+fn references(kind: Kind, spec: &mut ServiceSpec) -> Vec<(&mut String, &mut String)> {
+    let Ok(container) = container_mut(spec) else {
+        return Vec::new();
+    };
+    let (secrets, configs) = (container.secrets.iter_mut(), container.configs.iter_mut());
+    match kind {
+        Kind::Secret => secrets
+            .map(|to| (&mut to.secret_id, &mut to.secret_name))
+            .collect(),
+        Kind::Config => configs
+            .map(|to| (&mut to.config_id, &mut to.config_name))
+            .collect(),
+    }
+}
+
+fn base_name(entry: &Entry) -> &str {
+    entry.labels.get(VERSION_OF_LABEL).unwrap_or(&entry.name)
+}
+
+fn number(entry: &Entry) -> u32 {
+    let suffix = entry.name.strip_prefix(&format!("{}-v", base_name(entry)));
+    suffix.and_then(|number| number.parse().ok()).unwrap_or(1)
+}
+
+fn replaces(new: &Entry, old: &Entry) -> bool {
+    new.labels.get(REPLACES_LABEL) == Some(&old.id)
+}

@@ -1,0 +1,309 @@
+//! Repeatable flags: `--X` on `create`, `--X-add` and `--X-rm` on `update`.
+
+use std::collections::BTreeMap;
+use std::slice;
+
+use clap::{Arg, Args};
+
+use super::network::{self, Ports};
+use super::parse::{self, edit, pair};
+use crate::{Context, resolve};
+use swarm_manager::api::generic;
+use swarm_manager::api::types::*;
+
+const ADDITIONS: &str = "Entries to add (repeatable)";
+
+/// Renames a flag of [`Additions`] from `--X` to `--X-add`.
+pub fn add_suffix(arg: Arg) -> Arg {
+    match arg.get_long() {
+        Some(long) if arg.get_help_heading() == Some(ADDITIONS) => {
+            // Clap takes only static names.
+            let long: &str = format!("{long}-add").leak();
+            arg.long(long).short(None)
+        }
+        _ => arg,
+    }
+}
+
+#[derive(Args)]
+#[command(next_help_heading = ADDITIONS)]
+pub struct Additions {
+    /// Environment variable; a name alone takes its value from this shell
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::env)]
+    env: Vec<String>,
+    /// Label of the service
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
+    label: Vec<(String, String)>,
+    /// Label of the containers
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    container_label: Vec<(String, String)>,
+    /// [PUBLISHED:]TARGET[/PROTOCOL], or target=80[,published=8080][,protocol=udp][,mode=host]
+    #[arg(short, long, value_name = "PORT", value_parser = network::ports)]
+    publish: Vec<Ports>,
+    /// NAME, or name=NAME[,alias=ALIAS][,driver-opt=KEY=VALUE]
+    #[arg(long, value_parser = network::attachment)]
+    network: Vec<NetworkAttachmentConfig>,
+    /// [type=volume|bind|tmpfs,][source=SOURCE,]target=PATH[,readonly]
+    #[arg(long, value_parser = parse::mount)]
+    mount: Vec<Mount>,
+    /// NAME, or source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0444]
+    #[arg(long, value_parser = parse::file_reference)]
+    secret: Vec<(String, FileTarget)>,
+    /// NAME, or source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0444]
+    #[arg(long, value_parser = parse::file_reference)]
+    config: Vec<(String, FileTarget)>,
+    /// Placement constraint, such as node.labels.zone==a
+    #[arg(long)]
+    constraint: Vec<String>,
+    /// Placement preference, such as spread=node.labels.zone
+    #[arg(long, value_parser = parse::preference)]
+    placement_pref: Vec<PlacementPreference>,
+    /// Node resource to reserve, such as gpu=1
+    #[arg(long, value_parser = parse::generic_resource)]
+    generic_resource: Vec<GenericResource>,
+    /// DNS server
+    #[arg(long, value_name = "IP", value_parser = parse::ip)]
+    dns: Vec<String>,
+    /// DNS search domain
+    #[arg(long)]
+    dns_search: Vec<String>,
+    /// DNS resolver option
+    #[arg(long)]
+    dns_option: Vec<String>,
+    /// Entry of /etc/hosts
+    #[arg(long, value_name = "HOST:IP", value_parser = parse::host)]
+    host: Vec<String>,
+    /// Supplementary group of the user
+    #[arg(long)]
+    group: Vec<String>,
+    /// Kernel parameter
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    sysctl: Vec<(String, String)>,
+    /// Process limit, NAME=SOFT[:HARD]
+    #[arg(long, value_parser = parse::ulimit)]
+    ulimit: Vec<container_spec::Ulimit>,
+}
+
+#[derive(Args, Default)]
+#[command(next_help_heading = "Entries to remove (repeatable)")]
+pub struct Removals {
+    #[arg(long, value_name = "KEY")]
+    env_rm: Vec<String>,
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    #[arg(long, value_name = "KEY")]
+    container_label_rm: Vec<String>,
+    #[arg(long, value_name = "TARGET PORT", value_parser = network::ports)]
+    publish_rm: Vec<Ports>,
+    #[arg(long, value_name = "NAME")]
+    network_rm: Vec<String>,
+    #[arg(long, value_name = "TARGET PATH")]
+    mount_rm: Vec<String>,
+    #[arg(long, value_name = "NAME")]
+    secret_rm: Vec<String>,
+    #[arg(long, value_name = "NAME")]
+    config_rm: Vec<String>,
+    #[arg(long, value_name = "CONSTRAINT")]
+    constraint_rm: Vec<String>,
+    #[arg(long, value_name = "PREFERENCE", value_parser = parse::preference)]
+    placement_pref_rm: Vec<PlacementPreference>,
+    #[arg(long, value_name = "KIND")]
+    generic_resource_rm: Vec<String>,
+    #[arg(long, value_name = "IP")]
+    dns_rm: Vec<String>,
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search_rm: Vec<String>,
+    #[arg(long, value_name = "OPTION")]
+    dns_option_rm: Vec<String>,
+    #[arg(long, value_name = "HOST[:IP]")]
+    host_rm: Vec<String>,
+    #[arg(long, value_name = "GROUP")]
+    group_rm: Vec<String>,
+    #[arg(long, value_name = "KEY")]
+    sysctl_rm: Vec<String>,
+    #[arg(long, value_name = "NAME")]
+    ulimit_rm: Vec<String>,
+}
+
+impl Additions {
+    /// Edits the lists outside the container spec.
+    pub async fn apply_to_service(
+        &self,
+        context: &mut Context,
+        rm: &Removals,
+        spec: &mut ServiceSpec,
+    ) -> anyhow::Result<()> {
+        merge_map(
+            &mut spec.annotations.get_or_insert_default().labels,
+            &self.label,
+            &rm.label_rm,
+        );
+        edit(&mut spec.endpoint, |endpoint| {
+            let target = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
+            let removed: Vec<_> = rm.publish_rm.iter().flatten().map(target).collect();
+            endpoint
+                .ports
+                .retain(|port| !removed.contains(&target(port)));
+            merge(&mut endpoint.ports, &self.publish.concat(), &[], |port| {
+                (port.published_port, target(port))
+            });
+        });
+        let task = spec.task.get_or_insert_default();
+        edit(&mut task.placement, |placement| {
+            let compact = |text: &String| text.replace(' ', "");
+            let removed: Vec<_> = rm.constraint_rm.iter().map(compact).collect();
+            merge(
+                &mut placement.constraints,
+                &self.constraint,
+                &removed,
+                compact,
+            );
+            merge_set(
+                &mut placement.preferences,
+                &self.placement_pref,
+                &rm.placement_pref_rm,
+            );
+        });
+        edit(&mut task.resources, |resources| {
+            edit(&mut resources.reservations, |reserved| {
+                let (add, remove) = (&self.generic_resource, &rm.generic_resource_rm);
+                merge(&mut reserved.generic, add, remove, |entry| {
+                    generic::kind(entry).to_owned()
+                });
+            });
+        });
+        let (mut added, mut removed) = (self.network.clone(), rm.network_rm.clone());
+        for name in added
+            .iter_mut()
+            .map(|config| &mut config.target)
+            .chain(&mut removed)
+        {
+            *name = resolve::network(context, name).await?.id;
+        }
+        // Old clients list the networks in a deprecated field, which the task's list overrides.
+        if task.networks.is_empty() && !(added.is_empty() && removed.is_empty()) {
+            task.networks = std::mem::take(&mut spec.networks);
+        }
+        merge(&mut task.networks, &added, &removed, |config| {
+            config.target.clone()
+        });
+        Ok(())
+    }
+
+    /// Edits the lists of the container spec, except for secrets and configs.
+    pub fn apply_to_container(&self, rm: &Removals, spec: &mut ContainerSpec) {
+        merge_env(&mut spec.env, &self.env, &rm.env_rm);
+        merge_map(
+            &mut spec.labels,
+            &self.container_label,
+            &rm.container_label_rm,
+        );
+        merge_map(&mut spec.sysctls, &self.sysctl, &rm.sysctl_rm);
+        merge(&mut spec.mounts, &self.mount, &rm.mount_rm, |mount| {
+            mount.target.clone()
+        });
+        merge(&mut spec.ulimits, &self.ulimit, &rm.ulimit_rm, |limit| {
+            limit.name.clone()
+        });
+        merge_set(&mut spec.groups, &self.group, &rm.group_rm);
+        spec.hosts.retain(|entry| {
+            let (ip, host) = entry.split_once(' ').unwrap_or_default();
+            !rm.host_rm
+                .iter()
+                .any(|given| given == host || *given == format!("{host}:{ip}"))
+        });
+        merge_set(&mut spec.hosts, &self.host, &[]);
+        edit(&mut spec.dns_config, |dns| {
+            merge_set(&mut dns.nameservers, &self.dns, &rm.dns_rm);
+            merge_set(&mut dns.search, &self.dns_search, &rm.dns_search_rm);
+            merge_set(&mut dns.options, &self.dns_option, &rm.dns_option_rm);
+        });
+    }
+
+    /// Edits the secrets and configs. An added one replaces the one at the same path.
+    pub async fn apply_files(
+        &self,
+        context: &mut Context,
+        rm: &Removals,
+        spec: &mut ContainerSpec,
+    ) -> anyhow::Result<()> {
+        let (mut secrets, mut configs) = (Vec::new(), Vec::new());
+        for (name, file) in &self.secret {
+            let secret = resolve::secret(context, name).await?;
+            let annotations = secret.spec.and_then(|spec| spec.annotations);
+            secrets.push(SecretReference {
+                secret_id: secret.id,
+                secret_name: annotations.unwrap_or_default().name,
+                target: Some(secret_reference::Target::File(file.clone())),
+            });
+        }
+        for (name, file) in &self.config {
+            let config = resolve::config(context, name).await?;
+            let annotations = config.spec.and_then(|spec| spec.annotations);
+            configs.push(ConfigReference {
+                config_id: config.id,
+                config_name: annotations.unwrap_or_default().name,
+                target: Some(config_reference::Target::File(file.clone())),
+            });
+        }
+        spec.secrets
+            .retain(|old| !rm.secret_rm.contains(&old.secret_name));
+        spec.configs
+            .retain(|old| !rm.config_rm.contains(&old.config_name));
+        merge(&mut spec.secrets, &secrets, &[], |entry| {
+            match &entry.target {
+                Some(secret_reference::Target::File(file)) => Some(file.name.clone()),
+                _ => None,
+            }
+        });
+        merge(&mut spec.configs, &configs, &[], |entry| {
+            match &entry.target {
+                Some(config_reference::Target::File(file)) => Some(file.name.clone()),
+                _ => None,
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Removes entries by key, then adds entries. One with an existing key replaces that entry in
+/// place. Duplicates among the new keys are left for the manager to reject.
+fn merge<T: Clone, K: PartialEq>(
+    list: &mut Vec<T>,
+    add: &[T],
+    remove: &[K],
+    key: impl Fn(&T) -> K,
+) {
+    list.retain(|old| !remove.contains(&key(old)));
+    let existing: Vec<K> = list.iter().map(&key).collect();
+    for new in add {
+        match existing.iter().rposition(|old| *old == key(new)) {
+            Some(index) => list[index] = new.clone(),
+            None => list.push(new.clone()),
+        }
+    }
+}
+
+fn merge_set<T: Clone + PartialEq>(list: &mut Vec<T>, add: &[T], remove: &[T]) {
+    merge(list, add, remove, T::clone);
+}
+
+/// Removes and then sets variables. The last value given for a name wins.
+pub fn merge_env(env: &mut Vec<String>, add: &[String], remove: &[String]) {
+    env.retain(|old| !remove.iter().any(|given| key_of(given) == key_of(old)));
+    for entry in add {
+        merge(env, slice::from_ref(entry), &[], |entry| {
+            key_of(entry).to_owned()
+        });
+    }
+}
+
+/// Removes and then sets keys.
+pub fn merge_map(map: &mut BTreeMap<String, String>, add: &[(String, String)], remove: &[String]) {
+    map.retain(|key, _| !remove.iter().any(|given| key_of(given) == key));
+    map.extend(add.iter().cloned());
+}
+
+fn key_of(entry: &str) -> &str {
+    entry.split_once('=').map_or(entry, |(key, _)| key)
+}

@@ -1,0 +1,118 @@
+//! `swarmctl service ls`.
+
+use std::collections::BTreeMap;
+
+use super::convergence::update_state;
+use crate::Context;
+use crate::view::{self, ListArgs, Listed};
+use swarm_manager::api::network::is_ingress_port;
+use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
+use swarm_manager::api::types::service_spec::Mode;
+use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::types::*;
+use swarm_manager::cli::output::Row;
+use swarm_manager::docker_api::{container_of, mode_name};
+
+#[derive(serde::Serialize)]
+struct ServiceRow<'a> {
+    id: String,
+    name: String,
+    labels: BTreeMap<String, String>,
+    mode: String,
+    running: u64,
+    desired: u64,
+    /// Completed and required tasks of a job.
+    completed: u64,
+    completions: u64,
+    /// State of the last update.
+    update: &'static str,
+    image: String,
+    ports: String,
+    #[serde(skip)]
+    args: &'a ListArgs,
+}
+
+impl Row for ServiceRow<'_> {
+    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"];
+    fn cells(&self) -> Vec<String> {
+        let mut replicas = format!("{}/{}", self.running, self.desired);
+        if self.mode.ends_with("job") {
+            replicas += &format!(" ({}/{} completed)", self.completed, self.completions);
+        }
+        vec![
+            self.args.short_id(&self.id),
+            self.name.clone(),
+            self.mode.clone(),
+            replicas,
+            self.args.short_image(&self.image),
+            self.ports.clone(),
+        ]
+    }
+}
+
+impl Listed for ServiceRow<'_> {
+    const FILTERS: &'static [(&'static str, &'static str)] =
+        &[("label", "labels"), ("mode", "mode")];
+    fn id(&self) -> &str {
+        &self.id
+    }
+}
+
+pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
+    let response = context
+        .control
+        .list_services(ListServicesRequest::default());
+    let services = response.await?.into_inner().services;
+    let request = ListServiceStatusesRequest {
+        services: services.iter().map(|service| service.id.clone()).collect(),
+    };
+    let response = context.control.list_service_statuses(request).await?;
+    let pairs = services.into_iter().zip(response.into_inner().statuses);
+    let mut rows: Vec<_> = pairs
+        .map(|(service, status)| row(service, &status, args))
+        .collect();
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    for ServiceRow { name, update, .. } in &rows {
+        if update.ends_with("paused") && !args.quiet {
+            eprintln!(
+                "Warning: the rollout of {name} is paused; see `swarmctl service updates {name}`"
+            );
+        }
+    }
+    args.print(context, rows)
+}
+
+fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> ServiceRow<'a> {
+    let update = match update_state(&service) {
+        UpdateState::Unknown => "",
+        UpdateState::Updating => "updating",
+        UpdateState::Paused => "paused",
+        UpdateState::Completed => "completed",
+        UpdateState::RollbackStarted => "rolling back",
+        UpdateState::RollbackPaused => "rollback paused",
+        UpdateState::RollbackCompleted => "rolled back",
+    };
+    let mut spec = service.spec.unwrap_or_default();
+    let annotations = spec.annotations.take().unwrap_or_default();
+    let ports = service.endpoint.unwrap_or_default().ports;
+    ServiceRow {
+        id: service.id,
+        name: annotations.name,
+        labels: annotations.labels,
+        mode: mode_name(&spec).replace('-', " "),
+        running: status.running_tasks,
+        desired: status.desired_tasks,
+        completed: status.completed_tasks,
+        completions: match spec.mode {
+            Some(Mode::ReplicatedJob(job)) => job.total_completions,
+            Some(Mode::GlobalJob(_)) => status.completed_tasks + status.desired_tasks,
+            _ => 0,
+        },
+        update,
+        image: container_of(spec.task.as_ref())
+            .map_or("", |container| &container.image)
+            .to_owned(),
+        ports: view::ports(ports.iter().filter(|port| is_ingress_port(port))),
+        args,
+    }
+}

@@ -1,0 +1,181 @@
+//! Output of `ls`, `ps` and `inspect`: filters, templates and Docker's JSON.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+
+use crate::Context;
+use swarm_manager::api::template::render;
+use swarm_manager::api::types::PortConfig;
+use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text, table};
+use swarm_manager::docker_api::ToJson;
+
+/// A row of a list that takes [`ListArgs`].
+pub trait Listed: Row {
+    /// Filter keys besides `id` and `name`, each with the serialized field that it tests.
+    const FILTERS: &'static [(&'static str, &'static str)];
+
+    fn id(&self) -> &str;
+
+    /// Adjusts the template fields, which by default are the cells under their column titles.
+    fn extend_fields(&self, _fields: &mut Value) {}
+}
+
+#[derive(clap::Args)]
+pub struct ListArgs {
+    /// Show only matching entries, such as name=web or label=tier=front
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = crate::service::flags::pair)]
+    pub filter: Vec<(String, String)>,
+    /// Print only IDs
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Do not shorten IDs and image references
+    #[arg(long)]
+    no_trunc: bool,
+}
+
+impl ListArgs {
+    /// Returns an ID as tables show it.
+    pub fn short_id(&self, id: &str) -> String {
+        if self.no_trunc {
+            id.to_owned()
+        } else {
+            format!("{id:.12}")
+        }
+    }
+
+    /// Returns an image reference as tables show it.
+    pub fn short_image(&self, image: &str) -> String {
+        let parts = image.split_once('@').filter(|_| !self.no_trunc);
+        parts.map_or(image, |(name, _digest)| name).to_owned()
+    }
+
+    /// Prints the rows that pass the filters.
+    pub fn print<R: Listed>(&self, context: &Context, mut rows: Vec<R>) -> anyhow::Result<()> {
+        let known = [&[("id", "id"), ("name", "name")], R::FILTERS].concat();
+        let keys: Vec<_> = known.iter().map(|(key, _)| *key).collect();
+        for (key, _) in &self.filter {
+            ensure!(
+                keys.contains(&key.as_str()),
+                "invalid filter {key:?}: expected one of {}",
+                keys.join(", ")
+            );
+        }
+        for (key, field) in known {
+            let given = self.filter.iter().filter(|(given, _)| given == key);
+            let values: Vec<_> = given.map(|(_, value)| value.as_str()).collect();
+            rows.retain(|row| values.is_empty() || matches(key, &json!(row)[field], &values));
+        }
+        if self.quiet {
+            print_text(
+                &rows
+                    .iter()
+                    .flat_map(|row| [row.id(), "\n"])
+                    .collect::<String>(),
+            )?;
+        } else if let Some(template) = &context.template {
+            print_text(&render_rows(template, &rows)?)?;
+        } else {
+            print_rows(context.format, &rows)?;
+        }
+        Ok(())
+    }
+}
+
+/// Tests a field against the values of one filter key: all labels, or any other value, must match.
+fn matches(key: &str, field: &Value, values: &[&str]) -> bool {
+    let Value::String(actual) = field else {
+        return values.iter().all(|label| match label.split_once('=') {
+            Some((name, value)) => field[name] == value,
+            None => !field[label].is_null(),
+        });
+    };
+    values.iter().any(|value| match key {
+        "id" | "name" => actual.starts_with(value),
+        _ => actual.replace(' ', "-").eq_ignore_ascii_case(value),
+    })
+}
+
+/// Expands a template per row. The prefix `table` adds a header and aligns the columns at tabs.
+fn render_rows<R: Listed>(template: &str, rows: &[R]) -> anyhow::Result<String> {
+    let template = template.replace(r"\t", "\t").replace(r"\n", "\n");
+    let columns = template.strip_prefix("table ");
+    let names = R::COLUMNS.iter().map(|title| match *title {
+        "ID" | "NETWORK ID" => "ID".to_owned(),
+        "CREATED" | "UPDATED" => capitalize(title) + "At",
+        _ => title.split(' ').map(capitalize).collect(),
+    });
+    let mut text = String::new();
+    for row in rows {
+        let mut fields = names.clone().zip(row.cells()).collect();
+        row.extend_fields(&mut fields);
+        text += &(render(columns.unwrap_or(&template), &fields)? + "\n");
+    }
+    let Some(columns) = columns else {
+        return Ok(text);
+    };
+    let header = render(columns, &names.zip(R::COLUMNS.iter().copied()).collect())?;
+    let cells = text
+        .lines()
+        .map(|line| line.split('\t').map(String::from).collect());
+    Ok(table(&header.split('\t').collect::<Vec<_>>(), cells))
+}
+
+#[derive(clap::Args)]
+pub struct InspectArgs {
+    #[arg(required = true, value_name = "NAME|ID")]
+    pub references: Vec<String>,
+    /// Same as --format
+    #[arg(short = 'f', value_name = "FORMAT")]
+    template: Option<String>,
+    /// Print text instead of JSON
+    #[arg(long, conflicts_with = "template")]
+    pub pretty: bool,
+    /// Print each object as it is stored, with the fields that Docker's API omits
+    #[arg(long)]
+    raw: bool,
+}
+
+impl InspectArgs {
+    /// Converts an object of the protobuf type `kind` to JSON.
+    pub fn document(
+        &self,
+        kind: &str,
+        stored: &impl prost::Message,
+        docker: &impl ToJson,
+    ) -> anyhow::Result<Value> {
+        if self.raw {
+            message_json(&format!("docker.swarmkit.v1.{kind}"), stored)
+        } else {
+            Ok(serde_json::from_slice(&docker.to_json())?)
+        }
+    }
+
+    /// Prints the documents, by default as one JSON array.
+    pub fn print(&self, context: &Context, documents: &[Value]) -> anyhow::Result<()> {
+        let template = self.template.as_ref().filter(|format| *format != "json");
+        for document in documents {
+            match template.or(context.template.as_ref()) {
+                Some(template) => print_text(&(render(template, document)? + "\n"))?,
+                None if self.pretty => print_text(&(serde_saphyr::to_string(document)? + "\n"))?,
+                None if self.raw => print_json(document)?,
+                None => return Ok(print_json(&documents)?),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts `READY` to `Ready`.
+pub fn capitalize(word: &str) -> String {
+    let (first, rest) = word.split_at_checked(1).unwrap_or((word, ""));
+    first.to_uppercase() + &rest.to_lowercase()
+}
+
+/// Formats published ports, such as `*:8080->80/tcp`.
+pub fn ports<'a>(ports: impl Iterator<Item = &'a PortConfig>) -> String {
+    let texts = ports.map(|port| {
+        let protocol = port.protocol().as_str_name().to_lowercase();
+        format!("*:{}->{}/{protocol}", port.published_port, port.target_port)
+    });
+    texts.collect::<Vec<_>>().join(", ")
+}
