@@ -1,10 +1,10 @@
 //! `swarmctl` output and error reporting.
 
-use crate::harness::scaled;
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use std::path::Path;
-use std::process::Output;
-use swarm_manager::api::types::{ListServicesRequest, UpdateServiceRequest};
+use std::process::{Command, Output};
+use swarm_manager::api::types::ListConfigsRequest;
+use swarm_manager::services::control::METADATA_OMIT_DATA;
 
 fn assert_one_line(output: &Output, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -79,41 +79,33 @@ fn unknown_objects_and_invalid_specs() {
     assert!(scale("web=2").status.success());
 }
 
-/// Managers also write to services, which bumps the version. No-op writes simulate that here.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_retries_on_version_conflict() {
+#[tokio::test]
+async fn configs_can_be_listed_without_data() {
     let node = Swarmd::start(&["--executor", "none"]);
-    let create = ["service", "create", "--name", "web"];
-    node.ctl(&[&create[..], &["--replicas", "0", "host", "true"]].concat());
-    let socket = node.socket();
-    let changes = tokio::task::spawn_blocking(move || {
-        for number in 0..scaled(1000) {
-            let label = format!("number={number}");
-            let output = swarmctl(
-                &socket,
-                &["service", "update", "web", "--label-add", &label],
-            );
-            assert!(output.status.success(), "{number}: {output:?}");
-        }
-    });
-    let mut control = node.control().await;
-    while !changes.is_finished() {
-        let listed = control.list_services(ListServicesRequest::default()).await;
-        let service = listed.expect("a list").into_inner().services.remove(0);
-        let request = UpdateServiceRequest {
-            service_id: service.id,
-            service_version: service.meta.and_then(|meta| meta.version),
-            spec: service.spec,
-            ..Default::default()
-        };
-        // Fails if the label changed concurrently.
-        let _ = control.update_service(request).await;
-        // Write once per command duration, so that some retry fits between two writes.
-        let socket = node.socket();
-        let run_ls = move || swarmctl(&socket, &["service", "ls"]);
-        tokio::task::spawn_blocking(run_ls).await.expect("a list");
+    node.ctl(&["config", "create", "version", "/proc/version"]);
+    let mut request = tonic::Request::new(ListConfigsRequest::default());
+    request.metadata_mut().insert(METADATA_OMIT_DATA, 1.into());
+    let response = node.control().await.list_configs(request).await.unwrap();
+    assert_eq!(
+        response.into_inner().configs.remove(0).spec.unwrap().data,
+        b""
+    );
+    assert!(
+        node.ctl(&["config", "inspect", "--pretty", "version"])
+            .contains("Linux")
+    );
+}
+
+#[test]
+fn state_directory_of_another_user_names_its_owner() {
+    let mut node = Swarmd::start(&["--executor", "none"]);
+    node.kill();
+    if std::os::unix::fs::chown(node.state_dir(), Some(4242), None).is_err() {
+        return crate::harness::mounts::skip("changing the owner needs root");
     }
-    changes.await.expect("every change is made");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+    let output = command.arg("renew-certs").arg(node.state_dir()).output();
+    assert_one_line(&output.unwrap(), "sudo -u '#4242'");
 }
 
 #[test]

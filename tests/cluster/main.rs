@@ -9,6 +9,7 @@ mod authorization;
 mod autolock;
 mod backup;
 mod cli;
+mod cli_services;
 mod clocks;
 mod crash;
 mod disk_full;

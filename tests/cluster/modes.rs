@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 fn global_services_and_jobs_from_the_command_line() {
     let node = Swarmd::start(&[]);
     let create = |name: &str, more: &[&str]| {
-        let mut args = vec!["service", "create", "--name", name, "--update-monitor=1ms"];
+        let mut args = vec!["service", "create", "--name", name];
         args.extend_from_slice(more);
         node.ctl_output(&args)
     };
@@ -21,7 +21,13 @@ fn global_services_and_jobs_from_the_command_line() {
         found.expect("the service").clone()
     };
 
-    let args = ["--mode", "global", "host", "sleep", "100000"];
+    let args = [
+        "--mode=global",
+        "--update-monitor=1ms",
+        "host",
+        "sleep",
+        "100000",
+    ];
     assert!(create("agent", &args).status.success());
     let agent = listed("agent");
     assert_eq!(

@@ -303,12 +303,14 @@ fn down_node_is_flagged_and_pruned() {
     assert!(hint.contains("1 down nodes share"), "{hint}");
     let found = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
-    let wrong = manager.ctl_output(&["node", "rm", "duplicatee"]);
-    let text = String::from_utf8_lossy(&wrong.stderr).into_owned();
-    for id in [&id, &alive_id] {
-        assert!(text.contains(id.as_str()), "{text}");
+    for name in ["duplicatee", "duplicate"] {
+        let wrong = manager.ctl_output(&["node", "rm", name]);
+        let text = String::from_utf8_lossy(&wrong.stderr).into_owned();
+        for id in [&id, &alive_id] {
+            assert!(text.contains(id.as_str()), "{text}");
+        }
+        assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
     }
-    assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
 
     // The name is ambiguous until one node gets an alias.
     let label = ["--label-add", "alias=alpha"];

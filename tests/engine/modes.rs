@@ -31,13 +31,16 @@ fn global_services_and_jobs_run_on_every_engine() {
         }
     });
     let create = |name: &str, more: &[&str]| {
-        let mut args = vec!["service", "create", "--name", name, "--update-monitor=1ms"];
+        let mut args = vec!["service", "create", "--name", name];
         args.extend_from_slice(more);
         manager.ctl(&args);
     };
 
     let forever = [IMAGE, "sleep", "100000"];
-    create("agent", &[&["--mode", "global"], &forever[..]].concat());
+    create(
+        "agent",
+        &[&["--mode=global", "--update-monitor=1ms"], &forever[..]].concat(),
+    );
     let agents = engines
         .each_ref()
         .map(|engine| engine.wait_running(1, SOON));

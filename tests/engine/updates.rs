@@ -54,6 +54,48 @@ fn refused(manager: &Swarmd, flags: &[&str]) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+#[test]
+fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
+    if !engine_available("rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back") {
+        return;
+    }
+    let manager = Swarmd::start(&["--executor", "none"]);
+    let engine = Engine::start();
+    let token = manager.token("worker");
+    engine.docker(&["swarm", "join", "--token", &token, &manager.remote()]);
+    let secret = |verb: &str, value: &str| {
+        let file = manager.dir.path().join("value");
+        std::fs::write(&file, value).unwrap();
+        crate::harness::stdout(manager.ctl_output(&["secret", verb, "pw", file.to_str().unwrap()]))
+    };
+    let value = || {
+        engine.docker(&[
+            "exec",
+            &engine.wait_running(1, SOON)[0],
+            "cat",
+            "/run/secrets/pw",
+        ])
+    };
+    secret("create", "good-1").unwrap();
+    // With a health check, a task with a bad value never counts as running.
+    let create = format!(
+        "service create --name web --secret pw --update-monitor 1ms --stop-grace-period 0s \
+         --restart-delay 0s --health-interval 200ms \
+         --health-cmd 'grep good /run/secrets/pw' {IMAGE} sleep 100000"
+    );
+    let create = shlex::split(&create).unwrap();
+    manager.ctl(&create.iter().map(String::as_str).collect::<Vec<_>>());
+    secret("rotate", "good-2").unwrap();
+    assert_eq!(value(), "good-2");
+    let report = secret("rotate", "bad").unwrap_err();
+    assert!(
+        report.contains("stopped at service web") && report.contains("unhealthy"),
+        "{report}"
+    );
+    manager.ctl(&["secret", "rotate", "--rollback", "pw"]);
+    assert_eq!(value(), "good-2");
+}
+
 /// Stop-first and start-first, an image that does not exist, a health check that passes and one that does not.
 /// Takes about 40 s.
 #[test]

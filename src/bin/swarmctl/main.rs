@@ -164,18 +164,7 @@ fn parse() -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
     let matches = command
         .try_get_matches_from_mut(std::env::args_os())
-        .map_err(|mut error| {
-            if error.kind() == ErrorKind::UnknownArgument {
-                // Replaces clap's advice to pass the flag as a value.
-                let tip = "for Docker flags that --help does not list, use the docker CLI with \
-                       `swarmd --listen-docker-api`";
-                error.insert(
-                    ContextKind::Suggested,
-                    ContextValue::StyledStrs(vec![tip.into()]),
-                );
-            }
-            error
-        })?;
+        .map_err(suggest_flag)?;
     let cli = Cli::from_arg_matches(&matches)?;
     let takes_template = matches.subcommand().is_some_and(|(object, matches)| {
         ["service", "task", "node", "network", "secret", "config"].contains(&object)
@@ -189,6 +178,42 @@ fn parse() -> Result<Cli, clap::Error> {
             format!("invalid --format {other:?} for this command: try table or json"),
         )),
     }
+}
+
+/// Improves clap's tips for an unknown flag, which would suggest `--env-rm` for `--env`.
+fn suggest_flag(mut error: clap::Error) -> clap::Error {
+    let (ErrorKind::UnknownArgument, Some(flag)) =
+        (error.kind(), error.get(ContextKind::InvalidArg))
+    else {
+        return error;
+    };
+    let flag = flag.to_string();
+    let long = match flag.as_str() {
+        "-e" => "env",
+        "-l" => "label",
+        "-p" | "--ports" => "publish",
+        "-v" | "--volume" | "--tmpfs" => "mount",
+        other => other.trim_start_matches('-'),
+    };
+    let root = Cli::command();
+    let command = std::env::args_os().fold(&root, |command, word| {
+        command.find_subcommand(word).unwrap_or(command)
+    });
+    let mut known = command.get_arguments().filter_map(clap::Arg::get_long);
+    let tip = if let Some(known) = known.find(|known| known.trim_end_matches("-add") == long) {
+        error.remove(ContextKind::SuggestedArg);
+        format!("use --{known}")
+    } else if matches!(command.get_name(), "create" | "update") {
+        "for Docker flags that --help does not list, use the docker CLI".to_owned()
+    } else {
+        return error;
+    };
+    error.remove(ContextKind::Usage);
+    error.insert(
+        ContextKind::Suggested,
+        ContextValue::StyledStrs(vec![tip.into()]),
+    );
+    error
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {

@@ -108,7 +108,13 @@ fn render_rows<R: Listed>(template: &str, rows: &[R]) -> anyhow::Result<String> 
     for row in rows {
         let mut fields = names.clone().zip(row.cells()).collect();
         row.extend_fields(&mut fields);
-        text += &(render(columns.unwrap_or(&template), &fields)? + "\n");
+        let line = render(columns.unwrap_or(&template), &fields)?;
+        ensure!(
+            !line.contains("<no value>"),
+            "unknown field in --format: expected one of {}",
+            names.collect::<Vec<_>>().join(", ")
+        );
+        text += &(line + "\n");
     }
     let Some(columns) = columns else {
         return Ok(text);

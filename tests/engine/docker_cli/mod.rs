@@ -1,6 +1,7 @@
 //! The stock Docker CLI against a pair. `scripts/compat/stacks` deploys the multi-host stacks.
 
 mod differential;
+mod grammar;
 
 use crate::harness::engine::IMAGE;
 use crate::harness::engine_available;

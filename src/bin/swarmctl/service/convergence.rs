@@ -39,7 +39,7 @@ pub struct Assessment {
     /// Slots with an up-to-date running task or, in a job, a completed one.
     pub done: u64,
     pub total: u64,
-    /// Number of tasks started during the wait.
+    /// Number of tasks seen during the wait; a restart increases it.
     pub started: usize,
     /// The task that best explains why slots are not done; may be empty.
     pub reason: String,
@@ -115,6 +115,22 @@ impl View {
         observed(task) == TaskState::Running && node.is_some_and(|node| !task::is_down(node))
     }
 
+    /// Counts the running tasks of any spec, except those that a global service leaves alone.
+    fn running(&self) -> u64 {
+        let is_skipped = |task: &Task| {
+            let spec = self
+                .nodes
+                .get(&task.node_id)
+                .and_then(|node| node.spec.as_ref());
+            task::is_global(&self.service)
+                && spec.is_some_and(|spec| spec.availability() == node_spec::Availability::Pause)
+        };
+        self.tasks
+            .iter()
+            .filter(|task| self.is_running(task) && !is_skipped(task))
+            .count() as u64
+    }
+
     /// Describes a task's node, state and error.
     fn describe(&self, task: &Task) -> String {
         let mut text = format!("task {}", short_task_name(task));
@@ -134,9 +150,23 @@ impl View {
     }
 }
 
-/// The tasks seen during one wait.
+/// The latest tasks of all slots, by condition.
+#[derive(Default)]
+struct Survey<'a> {
+    done: Vec<&'a Task>,
+    pending: Vec<&'a Task>,
+    /// A task that exited and is being replaced.
+    failed: Option<&'a Task>,
+    /// A task that exited and has no replacement.
+    abandoned: Option<&'a Task>,
+    /// A task of a slot in a crash loop.
+    looping: Option<&'a Task>,
+}
+
+/// The tasks seen while waiting for one version of a spec.
 #[derive(Default)]
 pub struct Tracker {
+    spec_version: Option<Version>,
     /// Tasks that had ended before the wait; their errors are not reported as new.
     history: Option<HashSet<String>>,
     started: HashMap<Slot, HashSet<String>>,
@@ -145,96 +175,99 @@ pub struct Tracker {
 impl Tracker {
     pub fn assess(&mut self, view: &View, now: prost_types::Timestamp) -> Assessment {
         let service = &view.service;
-        let is_job = task::is_job(service);
+        let (is_job, monitor) = (task::is_job(service), monitor_period(service));
+        let is_stable = |task: &Task| {
+            task::is_done(task)
+                || (view.is_running(task) && task::time_in_state(task, now) >= monitor)
+        };
         let slots = view.slots();
         let total = match task::mode(service) {
             Some(Mode::Replicated(mode)) => mode.replicas,
             Some(Mode::ReplicatedJob(job)) => job.total_completions,
             _ => slots.len() as u64,
         };
-        let history = self.history.get_or_insert_with(|| {
-            let ended = view.tasks.iter().filter(|task| task::is_terminal(task));
-            ended.map(|task| task.id.clone()).collect()
-        });
-
-        let (mut done, mut pending) = (Vec::new(), Vec::new());
-        let (mut abandoned, mut failed, mut looping) = (None, None, None);
-        for (slot, tasks) in slots {
-            let mut recent = tasks
-                .iter()
-                .copied()
-                .filter(|task| !history.contains(&task.id));
-            let started = self.started.entry(slot).or_default();
-            started.extend(recent.clone().map(|task| task.id.clone()));
-            let exited = recent.rfind(|task| has_exited(task));
-            let is_current = |task: &&Task| task::is_runnable(task) || task::is_done(task);
-            let Some(task) = tasks.iter().copied().rfind(is_current) else {
-                abandoned = abandoned.or(tasks.last().copied().filter(|task| is_final(task)));
-                continue;
-            };
-            if task::is_done(task) || (!is_job && view.is_running(task)) {
-                done.push(task);
-            } else {
-                pending.push(task);
-                failed = failed.or(exited);
-            }
-            // A limited number of attempts is awaited to its end.
-            let is_unlimited = task::restart_attempts_max(task.spec.as_ref()) == 0;
-            let is_stable =
-                view.is_running(task) && task::time_in_state(task, now) >= monitor_period(service);
-            if started.len() > CRASH_LOOP_RESTARTS
-                && is_unlimited
-                && !is_stable
-                && !task::is_done(task)
-            {
-                // Tasks that later updates replaced have not exited by themselves.
-                looping = looping.or(exited).or((tasks.len() == 1).then_some(task));
-            }
-        }
-
-        let stopping = view
-            .tasks
-            .iter()
-            .find(|task| !task::is_runnable(task) && view.is_running(task));
+        let survey = self.survey(view, slots, is_stable);
+        let done = survey.done.len() as u64;
+        let abandoned = survey.abandoned.filter(|_| done < total);
+        let is_stopping = |task: &&Task| !task::is_runnable(task) && view.is_running(task);
+        let stopping = view.tasks.iter().find(is_stopping);
         let is_blocked =
-            |task: &Task| observed(task) < TaskState::Assigned && !error(task).is_empty();
-        let blocked = pending.iter().copied().find(|task| is_blocked(task));
-        let is_active = stopping.is_some() || !pending.iter().all(|task| is_blocked(task));
+            |task: &&Task| observed(task) < TaskState::Assigned && !error(task).is_empty();
+        let blocked = survey.pending.iter().copied().find(is_blocked);
+        let is_active = stopping.is_some() || !survey.pending.iter().all(is_blocked);
         let state = update_state(service);
         let is_updating = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
-        let monitor = monitor_period(service);
-        let phase = if looping.is_some() && !is_updating {
+        let has_no_node = total == 0 && task::is_global(service);
+
+        let phase = if survey.looping.is_some() && !is_updating {
             Phase::CrashLoop
         } else if is_active || (is_updating && blocked.is_none()) {
             Phase::Progressing
-        } else if blocked.is_some() {
-            Phase::Blocked
-        } else if done.len() as u64 != total {
-            abandoned.map_or(Phase::Blocked, |_| Phase::Abandoned)
-        } else if total == 0 && is_job && task::is_global(service) {
+        } else if blocked.is_none() && (abandoned.is_some() || (is_job && has_no_node)) {
             Phase::Abandoned
-        } else if is_job
-            || done
-                .iter()
-                .all(|task| task::time_in_state(task, now) >= monitor)
-        {
+        } else if blocked.is_some() || done < total || view.running() > total {
+            Phase::Blocked
+        } else if survey.done.into_iter().all(is_stable) {
             Phase::Converged
         } else {
             Phase::Monitoring(monitor)
         };
-        let abandoned = abandoned.filter(|_| (done.len() as u64) < total);
-        let cause = looping.or(blocked).or(failed).or(abandoned).or(stopping);
+        let causes = [survey.looping, blocked, survey.failed, abandoned, stopping];
         Assessment {
             phase,
-            done: done.len() as u64,
+            done,
             total,
             started: self.started.values().map(HashSet::len).sum(),
-            reason: match cause {
+            reason: match causes.into_iter().flatten().next() {
                 Some(task) => view.describe(task),
-                None if total == 0 && task::is_global(service) => "no node is eligible".to_owned(),
+                None if has_no_node => "no node is eligible".to_owned(),
                 None => String::new(),
             },
         }
+    }
+
+    fn survey<'a>(
+        &mut self,
+        view: &View,
+        slots: BTreeMap<Slot, Vec<&'a Task>>,
+        is_stable: impl Fn(&Task) -> bool,
+    ) -> Survey<'a> {
+        if self.spec_version != view.service.spec_version {
+            *self = Tracker {
+                spec_version: view.service.spec_version,
+                ..Default::default()
+            };
+        }
+        let history = self.history.get_or_insert_with(|| {
+            let ended = view.tasks.iter().filter(|task| task::is_terminal(task));
+            ended.map(|task| task.id.clone()).collect()
+        });
+        let mut survey = Survey::default();
+        for (slot, tasks) in slots {
+            let mut tasks = tasks.iter().copied();
+            let mut recent = tasks.clone().filter(|task| !history.contains(&task.id));
+            let started = self.started.entry(slot).or_default();
+            started.extend(recent.clone().map(|task| task.id.clone()));
+            let is_current = |task: &&Task| task::is_runnable(task) || task::is_done(task);
+            let Some(task) = tasks.clone().rfind(is_current) else {
+                let last = tasks.next_back().filter(|task| is_final(task));
+                survey.abandoned = survey.abandoned.or(last);
+                continue;
+            };
+            let exited = recent.rfind(|task| has_exited(task));
+            if task::is_done(task) || (task.job_iteration.is_none() && view.is_running(task)) {
+                survey.done.push(task);
+            } else {
+                survey.pending.push(task);
+                survey.failed = survey.failed.or(exited);
+            }
+            // A limited number of attempts is awaited to its end.
+            let is_unlimited = task::restart_attempts_max(task.spec.as_ref()) == 0;
+            if started.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
+                survey.looping.get_or_insert(exited.unwrap_or(task));
+            }
+        }
+        survey
     }
 }
 
@@ -280,4 +313,89 @@ pub fn update_state(service: &Service) -> UpdateState {
         .update_status
         .as_ref()
         .map_or(UpdateState::Unknown, UpdateStatus::state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TaskState::{Failed, Pending, Running, Shutdown};
+    use super::*;
+
+    const OLD: u64 = 1;
+    const CURRENT: u64 = 2;
+
+    /// Builds a service with one replica from the spec version, desired state and observed state of
+    /// its tasks, which have been in that state since time 0.
+    fn view(tasks: &[(u64, TaskState, TaskState)]) -> View {
+        let mut service = Service {
+            spec_version: Some(Version { index: CURRENT }),
+            ..Default::default()
+        };
+        let spec = service.spec.get_or_insert_default();
+        spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 1 }));
+        spec.task = Some(TaskSpec::default());
+        let tasks = tasks
+            .iter()
+            .enumerate()
+            .map(|(id, &(index, desired, state))| Task {
+                id: id.to_string(),
+                slot: 1,
+                spec_version: Some(Version { index }),
+                desired_state: desired.into(),
+                status: Some(TaskStatus {
+                    state: state.into(),
+                    err: if state == Running { "" } else { "cause" }.into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            });
+        View {
+            service,
+            tasks: tasks.collect(),
+            nodes: [Default::default()].into(),
+        }
+    }
+
+    fn assess(view: &View, seconds: i64) -> Assessment {
+        Tracker::default().assess(view, prost_types::Timestamp { seconds, nanos: 0 })
+    }
+
+    #[test]
+    fn start_first_counts_slots_and_waits_for_the_old_task() {
+        let blocked = assess(
+            &view(&[(OLD, Running, Running), (CURRENT, Running, Pending)]),
+            9,
+        );
+        assert_eq!(
+            (blocked.phase, blocked.done, blocked.total),
+            (Phase::Blocked, 0, 1)
+        );
+        assert!(blocked.reason.ends_with("is pending: cause"), "{blocked:?}");
+        for desired in [Running, Shutdown] {
+            let both = view(&[(OLD, desired, Running), (CURRENT, Running, Running)]);
+            assert_ne!(assess(&both, 9).phase, Phase::Converged);
+        }
+    }
+
+    #[test]
+    fn recovered_slot_converges_after_the_monitor_period_without_its_old_error() {
+        let mut tasks = vec![(CURRENT, Shutdown, Failed); 4];
+        tasks.push((CURRENT, Running, Running));
+        assert_eq!(
+            assess(&view(&tasks), 4).phase,
+            Phase::Monitoring(Duration::from_secs(5))
+        );
+        let later = assess(&view(&tasks), 5);
+        assert_eq!((later.phase, &*later.reason), (Phase::Converged, ""));
+    }
+
+    #[test]
+    fn task_on_a_down_node_is_not_running() {
+        let mut view = view(&[(CURRENT, Running, Running)]);
+        for node in view.nodes.values_mut() {
+            node.status
+                .get_or_insert_default()
+                .set_state(node_status::State::Down);
+        }
+        assert_eq!(assess(&view, 9).done, 0);
+    }
 }

@@ -92,6 +92,7 @@ impl CreateFlags {
         let mut container = ContainerSpec {
             image: parse::image(&self.words[0])?,
             args: self.words[1..].to_vec(),
+            init: Some(false),
             ..Default::default()
         };
         for path in &self.env_file {

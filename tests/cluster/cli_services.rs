@@ -1,0 +1,265 @@
+//! `swarmctl` conventions, waiting and rotation. `tests/engine` compares the flags with Docker's.
+
+use serde_json::Value;
+
+use crate::harness::members::{group, id_of};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, wait_for};
+
+/// Runs a command line that must exit with `code`. Returns standard output and standard error.
+#[track_caller]
+fn run(node: &Swarmd, line: &str, code: i32) -> (String, String) {
+    let words = shlex::split(line).unwrap();
+    let output = node.ctl_output(&words.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
+    (text(&output.stdout), text(&output.stderr))
+}
+
+#[track_caller]
+fn ok(node: &Swarmd, line: &str) -> String {
+    run(node, line, 0).0
+}
+
+#[track_caller]
+fn assert_reports(node: &Swarmd, line: &str, code: i32, expected: &str) {
+    let (_, stderr) = run(node, line, code);
+    assert!(stderr.contains(expected), "{line}: {stderr}");
+}
+
+#[test]
+fn misleading_input_is_rejected_or_warned_about() {
+    let node = Swarmd::start(&["--executor", "none"]);
+    let typo = "service create -d --name web --constraint node.label.zone==a app";
+    assert_reports(&node, typo, 0, "did you mean node.labels.zone?");
+    let typo = "service update -d --constraint-add node.hostnme==a web";
+    assert_reports(&node, typo, 0, "did you mean node.hostname?");
+    for (line, code, expected) in [
+        ("service update --env A=1 web", 2, "use --env-add"),
+        ("service update -p 80 web", 2, "use --publish-add"),
+        ("node update --label a=1 self", 2, "use --label-add"),
+        ("service create --ports 8080:80 app", 2, "unexpected"),
+        ("service create --volume data:/data app", 2, "use --mount"),
+        ("service create --isolation process app", 2, "docker CLI"),
+        ("service create --mount /a:/b app", 2, "type=bind"),
+        ("service create --mount src=a app", 2, "missing target"),
+        ("service create --mount dst=/a,ro=no app", 2, "ro=no"),
+        (
+            "service create --mount dst=/a,tmpfs-size=1 app",
+            2,
+            "type=tmpfs",
+        ),
+        ("service create --secret a:b app", 2, "expected source"),
+        ("service create --mode global --replicas 2 app", 1, "global"),
+        ("service update --rollback --force web", 1, "combined"),
+        ("service ls -f colour=red", 1, "id, name, label, mode"),
+        ("service ls --format {{.Nme}}", 1, "Name"),
+        ("service ps -f desired-state=up web", 1, "desired-state"),
+        ("cluster status --format {{.ID}}", 2, "invalid --format"),
+    ] {
+        assert_reports(&node, line, code, expected);
+    }
+    assert_eq!(ok(&node, "service ls --format {{.Name}}"), "web");
+}
+
+#[test]
+fn requests_for_the_current_state_succeed_and_keep_the_previous_spec() {
+    let node = Swarmd::start(&["--executor", "none"]);
+    ok(
+        &node,
+        "service create --name web --replicas 0 -e A=1 -e B=2 app",
+    );
+    for _ in 0..2 {
+        ok(
+            &node,
+            "service update --env-add A=2 --env-rm C --mount-add dst=/a --limit-cpu 0 web",
+        );
+        ok(&node, "service scale web=0");
+        ok(&node, "node pause self");
+        ok(&node, "cluster update --task-history-limit 2");
+    }
+    let short_id = ok(&node, "service ls --format {{.ID}}");
+    let shown: Value =
+        serde_json::from_str(&ok(&node, &format!("service inspect {short_id}"))).unwrap();
+    let env = |spec: &str| shown[0][spec]["TaskTemplate"]["ContainerSpec"]["Env"].to_string();
+    assert_eq!(env("Spec"), r#"["A=2","B=2"]"#);
+    assert_eq!(env("PreviousSpec"), r#"["A=1","B=2"]"#);
+    assert_eq!(
+        shown[0]["ID"],
+        ok(&node, "service ls --no-trunc --format {{.ID}}")
+    );
+    assert!(ok(&node, "service inspect --pretty web").contains("Name: web"));
+    serde_json::from_str::<Value>(&ok(&node, "node inspect self")).unwrap();
+}
+
+#[test]
+fn concurrent_updates_are_all_applied() {
+    let node = Swarmd::start(&["--executor", "none"]);
+    ok(&node, "service create --name web --replicas 0 app");
+    let socket = &node.socket();
+    std::thread::scope(|scope| {
+        for number in 0..20 {
+            scope.spawn(move || {
+                let label = format!("--label-add=l{number}");
+                for (kind, name) in [("service", "web"), ("node", "self")] {
+                    let output =
+                        crate::harness::swarmd::swarmctl(socket, &[kind, "update", &label, name]);
+                    assert!(output.status.success(), "{output:?}");
+                }
+            });
+        }
+    });
+    for inspect in ["service inspect web", "node inspect self"] {
+        assert_eq!(
+            ok(&node, &format!("{inspect} -f '{{{{len .Spec.Labels}}}}'")),
+            "20"
+        );
+    }
+}
+
+#[test]
+fn waiting_names_crash_loops_blocked_tasks_and_skipped_nodes() {
+    let node = Swarmd::start(&[]);
+    let create = "service create --name loop --restart-delay 0s --update-monitor 1h";
+    let (_, report) = run(
+        &node,
+        &format!("{create} host sh -c 'sleep 0.3; exit 7'"),
+        1,
+    );
+    assert!(
+        report.contains("keeps exiting") && report.contains("exit (7)"),
+        "{report}"
+    );
+    assert!(ok(&node, "service ps loop").contains("exit (7)"));
+    assert!(ok(&node, "node ps -f desired-state=shutdown").contains("loop.1"));
+    ok(&node, "service rm loop");
+
+    ok(
+        &node,
+        "service create -d --name big --reserve-cpu 9999 host true",
+    );
+    wait_for("the scheduler's reason", SOON, || {
+        let (_, report) = run(&node, "service scale --wait-timeout 0s big=1", 1);
+        report
+            .contains("insufficient resources")
+            .then_some(())
+            .ok_or(report)
+    });
+
+    ok(
+        &node,
+        "service create --name all --mode global --update-monitor 1ms host sleep 1000",
+    );
+    ok(&node, "node update --availability pause self");
+    assert_reports(&node, "service update --force all", 0, "(paused)");
+}
+
+#[test]
+fn job_is_awaited_after_update_scale_and_rollback() {
+    let node = Swarmd::start(&[]);
+    let runs = node.dir.path().join("runs");
+    let create = format!(
+        "create --name job --mode replicated-job host sh -c 'echo >>{}'",
+        runs.display()
+    );
+    for (command, total) in [
+        (&*create, 1),
+        ("update --force job", 2),
+        ("scale job=3", 5),
+        ("rollback job", 6),
+    ] {
+        ok(&node, &format!("service {command}"));
+        assert_eq!(std::fs::read(&runs).unwrap().len(), total, "{command}");
+    }
+}
+
+#[test]
+fn forced_removal_demotes_a_dead_manager() {
+    let mut managers = group(3);
+    for manager in &managers {
+        let table = ok(manager, "node ls");
+        assert!(table.contains(&format!("{} *", id_of(manager))), "{table}");
+        assert_eq!(table.matches('*').count(), 1, "{table}");
+    }
+    let id = id_of(&managers[2]);
+    managers[2].kill();
+    // An election can interrupt the command.
+    wait_for("the node is removed", SOON, || {
+        let removal = managers[0].ctl_output(&["node", "rm", "--force", &id]);
+        let nodes = crate::harness::stdout(managers[0].ctl_output(&["node", "ls", "-q"]))?;
+        (!nodes.contains(&id))
+            .then_some(())
+            .ok_or(format!("{removal:?}"))
+    });
+}
+
+#[test]
+fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
+    for (kind, list) in [("secret", "Secret"), ("config", "Config")] {
+        let node = Swarmd::start(&["--executor", "sim"]);
+        let data = node.dir.path().join("data");
+        std::fs::write(&data, "x").unwrap();
+        let rotate = format!("{kind} rotate pw {}", data.display());
+        ok(
+            &node,
+            &format!("{kind} create -l team=db pw {}", data.display()),
+        );
+        for flags in [
+            "a --update-monitor 1ms",
+            "b --replicas 0",
+            "c --update-monitor 1ms",
+            "job --mode replicated-job -d",
+        ] {
+            ok(
+                &node,
+                &format!("service create --name {flags} --{kind} pw app"),
+            );
+        }
+        let template =
+            "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XName}}:{{.File.Name}}{{end}}";
+        let inspect = format!(
+            "service inspect -f '{}' a b c job",
+            template.replace('X', list)
+        );
+        let assert_in_use = |versions: [&str; 4]| {
+            assert_eq!(
+                ok(&node, &inspect),
+                versions.map(|name| format!("{name}:pw")).join("\n")
+            )
+        };
+
+        assert_reports(
+            &node,
+            &format!("{kind} rotate --rollback pw"),
+            1,
+            "no previous version",
+        );
+        assert_reports(&node, &rotate, 0, "skipping job job");
+        assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
+
+        // Without a node, the first service cannot converge.
+        ok(&node, "node pause self");
+        assert_reports(
+            &node,
+            &format!("{rotate} --wait-timeout 0s"),
+            1,
+            "stopped at service a",
+        );
+        assert_in_use(["pw-v3", "pw-v2", "pw-v2", "pw"]);
+        ok(&node, "node activate self");
+        ok(&node, &format!("{kind} rotate --resume pw"));
+        assert_in_use(["pw-v3", "pw-v3", "pw-v3", "pw"]);
+        for _ in 0..2 {
+            ok(&node, &format!("{kind} rotate --rollback pw-v3"));
+            assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
+        }
+
+        // The version to roll back to stays, and so does the one that the job uses.
+        assert_eq!(ok(&node, &format!("{rotate} --keep 1")), "pw-v4");
+        let names = ok(
+            &node,
+            &format!("{kind} ls -f label=team=db --format {{{{.Name}}}}"),
+        );
+        assert_eq!(names, "pw\npw-v2\npw-v4");
+    }
+}

@@ -1,0 +1,187 @@
+//! Comparison of `swarmctl` with the docker CLI. Each of them drives its own manager.
+
+use serde_json::Value;
+
+use crate::harness::engine_available;
+use crate::harness::pair::{api_socket, shell, wait_output};
+use crate::harness::swarmd::Swarmd;
+
+const COMMANDS: &str = include_str!("../../data/service-commands.txt");
+
+struct Client {
+    manager: Swarmd,
+    program: &'static str,
+    /// The ID and name of each network, secret and config.
+    names: Vec<(String, &'static str)>,
+}
+
+impl Client {
+    fn start(program: &'static str) -> Client {
+        let mut manager = Swarmd::prepare(&["--executor", "none"]);
+        let listen = format!("--listen-docker-api={}", api_socket(&manager).display());
+        manager.extra.push(listen);
+        manager.restart();
+        wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
+        let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
+        write("env", "# comment\n\nFROM_FILE=a b\nUNSET\n");
+        write(
+            "config.json",
+            r#"{"auths": {"registry.example": {"auth": "dXNlcjpwYXNz"}}}"#,
+        );
+        let mut client = Client {
+            manager,
+            program,
+            names: Vec::new(),
+        };
+        for (command, names) in [
+            ("network create -d overlay NAME", ["front", "back"]),
+            ("secret create NAME - <env", ["one", "two"]),
+            ("config create NAME env", ["one", "two"]),
+        ] {
+            for name in names {
+                let id = client.run(&command.replace("NAME", name));
+                client.names.push((id, name));
+            }
+        }
+        client
+    }
+
+    fn run(&self, command: &str) -> String {
+        self.run_with(self.program, command)
+    }
+
+    fn run_with(&self, program: &str, command: &str) -> String {
+        let script = format!(
+            "cd '{}'; export DOCKER_CONFIG=. SWARM_SOCKET='{}'; '{program}' {command}",
+            self.manager.dir.path().display(),
+            self.manager.socket().display(),
+        );
+        // The docker CLI does not retry if the manager has just written the object's status.
+        let mut results = (0..20).map(|_| shell(&api_socket(&self.manager), &script));
+        let is_conflict = |error: &String| error.contains("out of sequence");
+        results
+            .find(|result| !result.as_ref().is_err_and(is_conflict))
+            .expect(&script)
+            .expect(&script)
+    }
+
+    /// Runs a line of [`COMMANDS`] and returns the resulting spec, with defaults filled in.
+    fn apply(&self, line: &str, service: &str) -> Value {
+        let (kind, rest) = line.split_once(' ').unwrap();
+        let (verb, flags) = rest.split_once(' ').unwrap();
+        let (object, extra) = match (kind, verb) {
+            ("node", _) => (self.manager.ctl(&["node", "ls", "-q"]), String::new()),
+            (_, "create") => (
+                service.into(),
+                format!("-d --no-resolve-image --name {service}"),
+            ),
+            _ if flags.starts_with("--rollback ") => (service.into(), "-d".into()),
+            _ => (service.into(), "-d --no-resolve-image".into()),
+        };
+        let object = object.trim();
+        self.run(&format!(
+            "{kind} {verb} {extra} {}",
+            flags.replace("$ID", object)
+        ));
+        let mut spec = self
+            .manager
+            .ctl(&[kind, "inspect", "-f", "{{json .Spec}}", object]);
+        for (id, name) in &self.names {
+            spec = spec.replace(id, name);
+        }
+        let mut spec = serde_json::from_str(&spec).unwrap();
+        normalize(&mut spec);
+        spec
+    }
+
+    fn registry_login(&self, service: &str) -> [Value; 3] {
+        let template = "{{.spec.task.container.pullOptions.registryAuth}}";
+        let encoded = self
+            .manager
+            .ctl(&["service", "inspect", "--raw", "-f", template, service]);
+        let decoded = data_encoding::BASE64URL
+            .decode(encoded.trim().as_bytes())
+            .unwrap();
+        let auth: Value = serde_json::from_slice(&decoded).unwrap();
+        ["username", "password", "serveraddress"].map(|key| auth[key].clone())
+    }
+}
+
+/// Drops empty objects and sorts the lists whose order has no meaning.
+fn normalize(value: &mut Value) {
+    let Value::Object(members) = value else {
+        return;
+    };
+    members.retain(|key, member| {
+        normalize(member);
+        if let Value::Array(list) = member
+            && !["Command", "Args", "Test", "Preferences"].contains(&key.as_str())
+        {
+            list.sort_by_key(Value::to_string);
+        }
+        key.starts_with("Global") || member.as_object().is_none_or(|object| !object.is_empty())
+    });
+}
+
+#[test]
+fn swarmctl_and_docker_produce_equal_specs_and_columns() {
+    if !engine_available("swarmctl_and_docker_produce_equal_specs_and_columns") {
+        return;
+    }
+    let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
+    let (mut service, mut differences) = (String::new(), String::new());
+    let lines = COMMANDS
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    for (number, line) in lines.enumerate() {
+        if line.starts_with("service create") {
+            service = format!("s{number:02}");
+        }
+        let (actual, expected) = (ours.apply(line, &service), docker.apply(line, &service));
+        if actual != expected {
+            differences += &format!("{line}\n  swarmctl: {actual}\n  docker:   {expected}\n");
+        }
+        if line.contains("--with-registry-auth") {
+            assert_eq!(
+                ours.registry_login(&service),
+                docker.registry_login(&service)
+            );
+        }
+    }
+    assert!(differences.is_empty(), "{differences}");
+
+    // Any difference in the template or the endpoint would restart the tasks.
+    for (client, other) in [(&ours, docker.program), (&docker, ours.program)] {
+        let template = "{{.spec.task}} {{.spec.endpoint}}";
+        let stored = || {
+            client
+                .manager
+                .ctl(&["service", "inspect", "--raw", "-f", template, "mixed"])
+        };
+        client.run("service create -d --no-resolve-image --name mixed --replicas 0 app");
+        let before = stored();
+        client.run_with(other, "service update -d --label-add a=b mixed");
+        assert_eq!(stored(), before, "updated by {other}");
+    }
+
+    for command in [
+        "service ls | sed 1!d",
+        "service ps s00 | sed 1!d",
+        "node ls | sed 1!d",
+        "node ps | sed 1!d",
+        "secret ls | sed 1!d",
+        "config ls | sed 1!d",
+        r"service ls --format 'table {{.Name}}\t{{.Mode}}\t{{.Image}}'",
+        "service ls -f label=a=1 -f label=b -f name=s0 -f name=x --format {{.Name}}",
+        "node ls -f role=manager --format '{{.Self}} {{.Availability}} {{lower .ManagerStatus}}'",
+        "node inspect self -f '{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}'",
+        r#"service inspect s00 -f '{{with .Spec.TaskTemplate.ContainerSpec}}{{.Args}}
+            {{len .Env}} {{join .Command ","}} {{index .Args 1 | json}}{{end}}'"#,
+    ] {
+        let [actual, expected] = [&ours, &docker].map(|client| client.run(command));
+        assert!(
+            !actual.is_empty() && actual.split_whitespace().eq(expected.split_whitespace()),
+            "{command}:\n{actual}\n{expected}"
+        );
+    }
+}
