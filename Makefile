@@ -1,10 +1,12 @@
 # `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
 
 CARGO ?= cargo
+# Demos and tests must not use the settings of an installed swarmd.
+export SWARMD_CONFIG = /dev/null
 # Nextest gives each test its own process and a time limit; plain `cargo test` works too.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
-.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release deps deps-test
+.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release dist test-dist deps deps-test
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
@@ -16,6 +18,8 @@ help:
 	@echo "make lint         formatting, clippy, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
+	@echo "make dist         a .deb and a tarball in dist/, with RocksDB linked in"
+	@echo "make test-dist    install them on Debian 12 and 13 under systemd (root; downloads both)"
 
 deps:
 	@scripts/deps build
@@ -39,7 +43,8 @@ else
 	$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1
 endif
 
-test-compat: deps-test build
+test-compat: build
+	@scripts/deps compat
 	@failed=; for script in scripts/compat/*; do \
 		[ -f $$script ] && [ -x $$script ] || continue; \
 		echo "== $$script"; $$script || failed="$$failed $$script"; \
@@ -63,3 +68,13 @@ check-build: deps
 
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
+
+dist:
+	@scripts/deps dist
+	$(CARGO) build --locked --release --features static-rocksdb
+	@scripts/dist
+
+test-dist: dist
+	@scripts/deps test-dist
+	scripts/test-dist bookworm
+	scripts/test-dist trixie

@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [ "$(id -u)" = 0 ] || { echo "$0: must run as root to start Docker Engines" >&2; exit 1; }
 PATH="$(realpath "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}"):/usr/bin:/usr/sbin:$PATH"
 work=$(mktemp -d -t swarm-hosts.XXXXXX)
-export DOCKER_CONFIG="$work/cli"
+export SWARMD_CONFIG=/dev/null DOCKER_CONFIG="$work/cli"
 unset DOCKER_HOST DOCKER_CONTEXT http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
 declare -A namespace
 

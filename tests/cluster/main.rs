@@ -55,4 +55,5 @@ mod secrecy;
 mod stack;
 #[cfg(feature = "failpoints")]
 mod streams;
+mod systemd;
 mod upgrade;

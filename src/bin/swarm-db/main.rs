@@ -11,7 +11,7 @@ mod redact;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
     backup, check, diff, export, inspect, log, objects, recover, renew_certs, restore, stats,
@@ -88,6 +88,9 @@ enum Command {
     Decrypt(export::Decrypt),
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
+    /// Write the man pages into a directory
+    #[command(hide = true)]
+    ManPages { dir: std::path::PathBuf },
 }
 
 fn main() -> ExitCode {
@@ -106,6 +109,9 @@ fn main() -> ExitCode {
         Command::Diff(arguments) => return exit_code(diff::run(&arguments)),
         Command::Export(arguments) => export::export(&arguments),
         Command::Decrypt(arguments) => export::decrypt(&arguments),
+        Command::ManPages { dir } => clap_mangen::generate_to(Cli::command(), dir)
+            .map(|()| true)
+            .map_err(anyhow::Error::from),
         Command::Completion { shell } => print_completion::<Cli>(shell, "swarm-db")
             .map(|()| true)
             .map_err(anyhow::Error::from),

@@ -31,6 +31,8 @@ Examples:
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Cli {
     #[command(flatten)]
+    config: ConfigFlag,
+    #[command(flatten)]
     pub node: NodeFlags,
     #[command(flatten)]
     pub backups: BackupFlags,
@@ -40,6 +42,14 @@ pub struct Cli {
     pub unsupported: UnsupportedFlags,
     #[command(subcommand)]
     pub command: Option<Command>,
+}
+
+#[derive(Args)]
+pub struct ConfigFlag {
+    /// TOML file whose keys are the long flags; flags override it (default:
+    /// /etc/swarmd/swarmd.toml, if it exists)
+    #[arg(long, value_name = "FILE", env = "SWARMD_CONFIG", hide_env_values = true)]
+    config: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -61,6 +71,8 @@ pub enum Command {
         after_help = "Example:\n  swarmd leave --state-dir /var/lib/swarmd\n\nRun this while swarmd is running. The node stays listed as down until `swarmctl node rm`."
     )]
     Leave {
+        #[command(flatten)]
+        config: ConfigFlag,
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
@@ -70,6 +82,9 @@ pub enum Command {
     },
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
+    /// Write the man pages into a directory
+    #[command(hide = true)]
+    ManPages { dir: PathBuf },
     /// Supervises one task process; started by the agent only
     #[command(name = "__shim", hide = true)]
     Shim {

@@ -4,11 +4,13 @@
 #![allow(rustdoc::broken_intra_doc_links)]
 
 mod args;
+mod config_file;
 #[cfg(feature = "failpoints")]
 mod crash;
 mod dev;
 mod executor;
 mod leave;
+mod notify;
 mod preview;
 
 use std::io::IsTerminal as _;
@@ -19,7 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use clap::Parser;
+use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -38,7 +40,7 @@ use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 /// Every backup is verified, which takes time.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The exit code that clap uses for usage errors.
+/// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;
 const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
      tokens` or `swarmctl token create` on a manager.";
@@ -52,7 +54,13 @@ fn main() -> ExitCode {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]
     crash::arm();
-    let cli = Cli::parse();
+    let cli = match config_file::extend_args(std::env::args_os().collect()) {
+        Ok(args) => Cli::parse_from(args),
+        Err(error) => {
+            eprintln!("Error: {error:#}");
+            return ExitCode::from(EXIT_USAGE);
+        }
+    };
     let result = match cli.unavailable() {
         Some(flag) => Err(anyhow::anyhow!("{flag} is not available yet")),
         None => dispatch(cli),
@@ -77,7 +85,11 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             print_completion::<Cli>(shell, "swarmd")?;
             Ok(ExitCode::SUCCESS)
         }
-        Some(Command::Leave { state_dir, force }) => {
+        Some(Command::ManPages { dir }) => {
+            clap_mangen::generate_to(Cli::command(), dir)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Some(Command::Leave { state_dir, force, .. }) => {
             runtime()?.block_on(leave::run(&state_dir, force))?;
             Ok(ExitCode::SUCCESS)
         }
@@ -99,8 +111,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             }
             let backups = backup_options(cli.backups)?;
             let daemon = daemon_config(&cli.node)?;
-            runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))?;
-            Ok(ExitCode::SUCCESS)
+            runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
         }
     }
 }
@@ -146,7 +157,8 @@ async fn run_node(
     flags: NodeFlags,
     backups: BackupOptions,
     keys: KeyFlags,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<ExitCode> {
+    let is_forced = flags.force_new_cluster;
     let config = NodeConfig {
         backups,
         keys: NodeKeys {
@@ -156,9 +168,23 @@ async fn run_node(
         },
         ..config(flags)?
     };
-    Daemon::new(config, daemon, shutdown_on_signal()?)?
-        .run(|| keys.read())
-        .await
+    let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
+    let status = daemon.status();
+    // The daemon is polled first, so that its sockets are bound before a state is reported.
+    let result = tokio::select! {
+        biased;
+        result = daemon.run(|| keys.read()) => result,
+        never = notify::report(status.clone()) => match never {},
+    };
+    let has_started = !status.borrow().id.is_empty();
+    match result {
+        // A retry could force a new cluster during a brief outage of the other managers.
+        Err(error) if is_forced && !has_started => {
+            eprintln!("Error: {}", causes(&error));
+            Ok(ExitCode::from(EXIT_USAGE))
+        }
+        result => result.map(|()| ExitCode::SUCCESS),
+    }
 }
 
 /// Builds the daemon's configuration. Must run before any thread is started, because adopting a

@@ -1,0 +1,103 @@
+# The checks of scripts/test-dist. They modify the system, so they run only in its container.
+set -euo pipefail
+[ "$(systemd-detect-virt --container)" = systemd-nspawn ]
+trap 'echo "failed at line $LINENO: $BASH_COMMAND"; journalctl -n 40 -o cat | cut -c -250' ERR
+
+config=/etc/swarmd/swarmd.toml
+step() { echo "== $*"; }
+property() { systemctl show --value -p "$2" "$1"; }
+fails() { ! "$@"; }
+
+# prints TEXT COMMAND...: repeats a command until its output contains the text.
+prints() {
+    local deadline=$((SECONDS + 120)) output
+    until output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]]; do
+        ((SECONDS < deadline)) || { echo "${*:2}: expected '$1', got '$output'"; return 1; }
+        sleep 0.5
+    done
+}
+
+systemctl is-system-running --wait >/dev/null || true
+ip link add eth0 up type veth peer name eth1
+ip link set eth1 up
+ip addr add 192.0.2.1/24 dev eth0
+tar -C /usr -c bin/busybox | docker import - busybox >/dev/null
+docker run -d --name plain --network none --stop-timeout 0 busybox busybox sleep 9999 >/dev/null
+
+step "installation leaves Docker alone"
+engine=$(property docker MainPID)
+dpkg -i /dist/*.deb
+[ "$(property docker MainPID)" = "$engine" ]
+[ "$(property swarmd ActiveState) $(property swarmd UnitFileState)" = "inactive disabled" ]
+fails systemctl start swarmd.socket 2>/dev/null
+[ -z "$(systemd-analyze verify --man=no swarmd.service swarmd.socket 2>&1 | tee /dev/stderr)" ]
+ls /usr/share/man/man1/swarm{d,ctl-service-create,-db}.1.gz \
+    /usr/share/bash-completion/completions/swarmctl /usr/share/swarmd/monitoring/* >/dev/null
+
+step "an unpaired manager keeps its tasks across a restart"
+systemctl start swarmd
+swarmctl service create -d --name host host sleep 9999
+prints 1/1 swarmctl service ls
+task=$(pidof sleep)
+systemctl restart swarmd
+prints 1/1 swarmctl service ls
+kill -0 $task
+swarmd leave --force
+prints inactive property swarmd ActiveState
+
+step "a failed pairing is undone"
+fails swarmd-pair enable
+[ "$(property docker MainPID)" = "$engine" ]
+echo 'backup-dri = "/x"' >$config
+fails swarmd-pair enable --yes
+fails swarmd-pair status
+prints plain docker ps -a
+
+step "pairing"
+printf '%s\n' 'listen-metrics = "127.0.0.1:9323"' 'backup-dir = "/var/backups/swarmd"' >$config
+swarmd-pair enable
+swarmd-pair enable
+[ -z "$(systemd-analyze verify --man=no {swarmd,docker}.{service,socket} 2>&1 | grep swarmd)" ]
+docker swarm init --advertise-addr 192.0.2.1 >/dev/null
+prints manager property swarmd StatusText
+prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9323/metrics
+swarmctl backup create
+docker service create -d --name web --no-resolve-image --stop-grace-period 0s \
+    --mount type=bind,src=/run/docker.sock,dst=/api busybox busybox sleep 9999
+prints 1/1 docker service ls
+
+step "a mounted socket survives a crash and an upgrade"
+mounted=unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=web)")/root/api
+kill -KILL "$(property swarmd MainPID)"
+prints 1/1 docker -H "$mounted" service ls
+manager=$(property swarmd MainPID)
+dpkg -i /dist/*.deb
+[ "$(property swarmd MainPID)" != "$manager" ]
+prints 1/1 docker -H "$mounted" service ls
+
+step "the pair starts with the system"
+systemctl stop {swarmd,docker}.{socket,service}
+systemctl start sockets.target multi-user.target
+prints web.1 docker ps
+
+step "unpairing is reversible"
+swarmd-pair disable --yes
+prints false docker info -f '{{.Swarm.ControlAvailable}}'
+swarmd-pair enable --yes
+prints web docker service ls
+
+step "removal restores Docker and keeps the state"
+dpkg --purge swarmd
+prints plain docker ps -a
+[ -z "$(find /etc -name 'swarmd*')" ]
+
+step "the tarball serves the same state"
+tar -xzf /dist/*.tar.gz -C /usr/local --strip-components=1 --keep-directory-symlink --no-overwrite-dir
+swarm-db verify /var/lib/swarmd
+swarmd-pair enable --yes
+prints web docker service ls
+
+step "swarmd is self-contained and smaller than 50 MB"
+[[ $(ldd /usr/local/bin/swarmd) != *rocksdb* ]]
+(($(stat -c %s /usr/local/bin/swarmd) < 50000000))
+echo ok

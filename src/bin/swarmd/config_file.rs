@@ -1,0 +1,196 @@
+//! The configuration file: a flat TOML table whose keys are the names of the long flags.
+//!
+//! Settings are converted to arguments, so both sources share one set of defaults and checks.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use clap::error::{ContextKind, ErrorKind};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use toml::de::{DeTable, DeValue};
+
+use crate::args::Cli;
+
+const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
+const COMMAND_LINE_ONLY: [&str; 4] = ["config", "dry-run", "help", "version"];
+
+/// One key of the file and the equivalent arguments.
+struct Setting {
+    id: clap::Id,
+    args: Vec<String>,
+}
+
+/// Appends to `args` the file's settings that neither a flag nor an environment variable overrides.
+pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+    // Errors are left to the final parse, because a flag may require a setting from the file.
+    let Ok(matches) = Cli::command().ignore_errors(true).try_get_matches_from(&args) else {
+        return Ok(args);
+    };
+    let (given, is_leave) = match matches.subcommand() {
+        None => (&matches, false),
+        Some(("leave", given)) => (given, true),
+        Some(_) => return Ok(args),
+    };
+    for setting in load(given.get_one::<PathBuf>("config").map(PathBuf::as_path))? {
+        if is_leave && setting.id != "state_dir" {
+            continue;
+        }
+        if let None | Some(ValueSource::DefaultValue) = given.value_source(setting.id.as_str()) {
+            args.extend(setting.args.into_iter().map(OsString::from));
+        }
+    }
+    Ok(args)
+}
+
+/// Reads and validates a file. Only the default file may be missing.
+fn load(explicit: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
+    let path = explicit.unwrap_or(Path::new(DEFAULT_PATH));
+    let text = match fs::read_to_string(path) {
+        Err(error) if explicit.is_none() && error.kind() == io::ErrorKind::NotFound => {
+            return Ok(Vec::new());
+        }
+        text => text.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let location = |offset: usize| {
+        let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
+        format!("{}:{}", path.display(), newlines.count() + 1)
+    };
+    // The parser's own rendering quotes the line, which may hold a token.
+    let table = DeTable::parse(&text).map_err(|error| {
+        let offset = error.span().unwrap_or_default().start;
+        anyhow!("{}: {}", location(offset), error.message())
+    })?;
+    let mut command = Cli::command();
+    command.build();
+    let settings = table.get_ref().iter().map(|(key, value)| {
+        setting(&command, key.get_ref(), value.get_ref())
+            .with_context(|| location(key.span().start))
+    });
+    settings.collect()
+}
+
+fn setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Setting> {
+    ensure!(!COMMAND_LINE_ONLY.contains(&key), "{key} can only be given as a flag");
+    let parse_error = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
+    let Some(flag) = command.get_arguments().find(|flag| has_name(flag, key)) else {
+        let error = parse_error(&format!("--{key}"));
+        match error.and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string())) {
+            Some(flag) => bail!("unknown key {key:?}; did you mean {:?}?", flag.trim_matches('-')),
+            None => bail!("unknown key {key:?}; keys are the flags that `swarmd --help` lists"),
+        }
+    };
+    let with_value = |value: &DeValue| {
+        let arg = match value {
+            DeValue::String(text) => format!("--{key}={text}"),
+            DeValue::Integer(number) => format!("--{key}={number}"),
+            _ => bail!("{key} must be a string or an integer"),
+        };
+        if let Some(error) = parse_error(&arg)
+            && matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation)
+        {
+            let message = error.to_string();
+            let summary = message.split("\n\n").next().unwrap_or_default();
+            bail!("{}", summary.trim_start_matches("error: "));
+        }
+        Ok(arg)
+    };
+    let args = match (flag.get_action(), value) {
+        (ArgAction::SetTrue, DeValue::Boolean(true)) => vec![format!("--{key}")],
+        (ArgAction::SetTrue, DeValue::Boolean(false)) => Vec::new(),
+        (ArgAction::SetTrue, _) => bail!("{key} must be true or false"),
+        (ArgAction::Append, DeValue::Array(items)) => {
+            let args = items.iter().map(|item| with_value(item.get_ref()));
+            args.collect::<anyhow::Result<_>>()?
+        }
+        _ => vec![with_value(value)?],
+    };
+    Ok(Setting { id: flag.get_id().clone(), args })
+}
+
+fn has_name(flag: &Arg, name: &str) -> bool {
+    flag.get_long() == Some(name) || flag.get_all_aliases().unwrap_or_default().contains(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args;
+
+    fn parse(flags: &str, text: &str) -> anyhow::Result<Cli> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("swarmd.toml");
+        fs::write(&path, text)?;
+        let line = format!("swarmd {flags} --config");
+        let args = line.split_whitespace().map(OsString::from).chain([path.into()]);
+        Ok(Cli::try_parse_from(extend_args(args.collect())?)?)
+    }
+
+    #[test]
+    fn flags_override_the_file() {
+        let text = "state-dir = '/file'\nelection-tick = 20\nlog-json = true\n\
+                    rejoin = false\nsim = ['a=1', 'b=2']";
+        let node = parse("", text).unwrap().node;
+        assert_eq!(node.state_dir, Path::new("/file"));
+        assert_eq!(node.sim, ["a=1", "b=2"]);
+        assert!(node.log_json && !node.rejoin);
+
+        let node = parse("-d /flag --sim c=3 --log-json", text).unwrap().node;
+        assert_eq!(node.state_dir, Path::new("/flag"));
+        assert_eq!(node.sim, ["c=3"]);
+        assert_eq!(node.election_tick, 20);
+    }
+
+    #[test]
+    fn requirements_span_both_sources() {
+        assert!(parse("--backup-keep 3", "backup-dir = '/b'").is_ok());
+        assert!(parse("--backup-dir /b", "backup-keep = 3").is_ok());
+        assert!(parse("", "backup-keep = 3").is_err());
+    }
+
+    #[test]
+    fn leave_uses_the_configured_state_directory() {
+        let cli = parse("leave", "state-dir = '/file'\nlog-json = true").unwrap();
+        let Some(args::Command::Leave { state_dir, .. }) = cli.command else {
+            panic!("wrong subcommand");
+        };
+        assert_eq!(state_dir, Path::new("/file"));
+    }
+
+    #[test]
+    fn errors_name_the_line() {
+        for (line, expected) in [
+            ("state_dir = '/x'", r#"unknown key "state_dir"; did you mean "state-dir"?"#),
+            ("[xyz]", r#"unknown key "xyz""#),
+            ("log-json = 'yes'", "log-json must be true or false"),
+            ("hostname = ['a']", "hostname must be a string or an integer"),
+            ("raft-tick = 'soon'", "invalid value 'soon'"),
+            ("executor = 'vm'", "invalid value 'vm'"),
+            ("dry-run = true", "dry-run can only be given as a flag"),
+            ("join-token = SECRET", "string values must be quoted"),
+        ] {
+            let error = parse("", &format!("# Comment\n\n{line}\n")).err().expect(line);
+            let error = format!("{error:#}");
+            assert!(error.contains(&format!("swarmd.toml:3: {expected}")), "{error}");
+            assert!(!error.contains("SECRET"), "{error}");
+        }
+    }
+
+    #[test]
+    fn explicit_file_must_exist() {
+        assert!(load(Some(Path::new("/nonexistent/swarmd.toml"))).is_err());
+    }
+
+    #[test]
+    fn packaged_examples_are_valid() {
+        let lines = include_str!("../../../packaging/swarmd.toml").lines();
+        let examples = lines.filter(|line| line.contains(" = "));
+        let examples: Vec<_> = examples.map(|line| line.trim_start_matches('#')).collect();
+        let cli = parse("", &examples.join("\n")).unwrap();
+        assert!(cli.backups.backup_dir.is_some());
+    }
+}

@@ -1,0 +1,55 @@
+//! Readiness and status notifications for systemd, as described in sd_notify(3).
+
+use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use swarm_manager::docker_api::{LocalNode, NodeState};
+
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// systemd discards messages larger than 4 KiB.
+const STATUS_CHARS_MAX: usize = 500;
+
+/// Reports each state of the node to the service manager, if there is one.
+///
+/// The process is ready once it serves requests. Readiness does not wait for a quorum or an unlock
+/// key, which would block the boot of the host on other hosts or on an operator.
+pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
+    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        node.mark_changed();
+        while node.changed().await.is_ok() {
+            let message = message(&node.borrow_and_update().state);
+            if let Err(error) = send(&socket, &message) {
+                tracing::warn!(%error, "cannot notify the service manager");
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+fn message(state: &NodeState) -> String {
+    let status = match state {
+        NodeState::Pending => return "STATUS=Pending".to_owned(),
+        NodeState::Inactive => "Waiting for `docker swarm init` or `docker swarm join`",
+        NodeState::Locked => "Locked; run `swarmctl unlock`",
+        NodeState::Failed(error) => &format!("Failed: {}", error.replace('\n', " ")),
+        NodeState::Worker => "Running as a worker",
+        NodeState::Manager(_) => "Running as a manager",
+    };
+    format!("READY=1\nSTATUS={status:.STATUS_CHARS_MAX$}")
+}
+
+fn send(name: &OsStr, message: &str) -> io::Result<()> {
+    let address = match name.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(name)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    socket.send_to_addr(message.as_bytes(), &address).map(drop)
+}

@@ -1,0 +1,81 @@
+//! The protocols of a service manager. `make test-dist` runs the units under systemd itself.
+
+use std::io::{Read as _, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
+
+use crate::harness::SOON;
+use crate::harness::members::{IDLE, group, status};
+use crate::harness::pair::{api_socket, wait_for_init};
+use crate::harness::swarmd::Swarmd;
+
+/// Starts a node and returns its first notification of readiness.
+fn start_and_wait_notified(node: &mut Swarmd) -> String {
+    let path = node.dir.path().join("notify.sock");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    node.variables.push(("NOTIFY_SOCKET".into(), path.display().to_string()));
+    node.spawn();
+    loop {
+        let mut buffer = [0; 4096];
+        let length = socket.recv(&mut buffer).expect("a notification");
+        if let Some(status) = buffer[..length].strip_prefix(b"READY=1\n") {
+            return String::from_utf8_lossy(status).into_owned();
+        }
+    }
+}
+
+#[test]
+fn manager_without_a_quorum_reports_readiness() {
+    let mut nodes = group(2);
+    nodes.iter_mut().for_each(Swarmd::kill);
+    assert_eq!(start_and_wait_notified(&mut nodes[0]), "STATUS=Running as a manager");
+    assert!(status(&nodes[0])["members"].is_array());
+}
+
+#[test]
+fn locked_manager_reports_readiness() {
+    let mut node = Swarmd::start(IDLE);
+    crate::autolock::lock(std::slice::from_ref(&node));
+    node.kill();
+    assert!(start_and_wait_notified(&mut node).contains("swarmctl unlock"));
+    assert_eq!(status(&node)["locked"], true);
+}
+
+#[test]
+fn inherited_socket_serves_requests_sent_before_the_start() {
+    let mut node = Swarmd::prepare(IDLE);
+    wait_for_init(&mut node);
+    let listener = UnixListener::bind(api_socket(&node)).unwrap();
+    rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
+    node.variables.extend([
+        ("LISTEN_FDS".into(), "1".into()),
+        ("LISTEN_FDS_FIRST_FD".into(), listener.as_raw_fd().to_string()),
+    ]);
+    for _ in 0..2 {
+        let mut client = UnixStream::connect(api_socket(&node)).unwrap();
+        client.set_read_timeout(Some(SOON)).unwrap();
+        client.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").unwrap();
+        node.spawn();
+        let mut response = String::new();
+        client.read_to_string(&mut response).unwrap();
+        assert!(response.contains(" 200 OK"), "{response}");
+        assert!(node.stop().0.success());
+    }
+}
+
+#[test]
+fn failures_that_must_not_be_retried_exit_with_2() {
+    for (setting, error) in [
+        ("colour = true", "swarmd.toml:1: unknown key"),
+        ("force-new-cluster = true", "nothing to recover"),
+    ] {
+        let mut node = Swarmd::prepare(IDLE);
+        let path = node.dir.path().join("swarmd.toml");
+        std::fs::write(&path, setting).unwrap();
+        node.extra.push(format!("--config={}", path.display()));
+        node.spawn();
+        node.wait_line(error);
+        assert_eq!(node.wait_end().code(), Some(2));
+    }
+}
