@@ -46,10 +46,8 @@ swarmd leave --force
 prints inactive property swarmd ActiveState
 
 step "a failed pairing is undone"
-fails swarmd-pair enable
-[ "$(property docker MainPID)" = "$engine" ]
 echo 'backup-dri = "/x"' >$config
-fails swarmd-pair enable --yes
+fails swarmd-pair enable
 fails swarmd-pair status
 prints plain docker ps -a
 
@@ -63,11 +61,11 @@ prints manager property swarmd StatusText
 prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9323/metrics
 swarmctl backup create
 docker service create -d --name web --no-resolve-image --stop-grace-period 0s \
-    --mount type=bind,src=/run/docker.sock,dst=/api busybox busybox sleep 9999
+    --mount type=bind,src=/run/docker.sock,dst=/run/docker.sock busybox busybox sleep 9999
 prints 1/1 docker service ls
 
 step "a mounted socket survives a crash and an upgrade"
-mounted=unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=web)")/root/api
+mounted=unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=web)")/root/run/docker.sock
 kill -KILL "$(property swarmd MainPID)"
 prints 1/1 docker -H "$mounted" service ls
 manager=$(property swarmd MainPID)
@@ -75,26 +73,33 @@ dpkg -i /dist/*.deb
 [ "$(property swarmd MainPID)" != "$manager" ]
 prints 1/1 docker -H "$mounted" service ls
 
+step "unpairing is reversible, and neither step restarts the Engine"
+swarmd-pair disable | grep web.1
+prints false docker info -f '{{.Swarm.ControlAvailable}}'
+swarmd-pair enable
+prints web docker service ls
+[ "$(property docker MainPID)" = "$engine" ]
+
+step "the moved socket survives a restart of the Engine"
+systemctl restart docker
+prints web.1 docker ps
+
 step "the pair starts with the system"
 systemctl stop {swarmd,docker}.{socket,service}
 systemctl start sockets.target multi-user.target
 prints web.1 docker ps
 
-step "unpairing is reversible"
-swarmd-pair disable --yes
-prints false docker info -f '{{.Swarm.ControlAvailable}}'
-swarmd-pair enable --yes
-prints web docker service ls
-
 step "removal restores Docker and keeps the state"
 dpkg --purge swarmd
+systemctl reset-failed
+systemctl restart docker
 prints plain docker ps -a
 [ -z "$(find /etc -name 'swarmd*')" ]
 
 step "the tarball serves the same state"
 tar -xzf /dist/*.tar.gz -C /usr/local --strip-components=1 --keep-directory-symlink --no-overwrite-dir
 swarm-db verify /var/lib/swarmd
-swarmd-pair enable --yes
+swarmd-pair enable
 prints web docker service ls
 
 step "swarmd is self-contained and smaller than 50 MB"
