@@ -3,15 +3,13 @@
 CARGO ?= cargo
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
-# Nextest gives each test its own process and a time limit; plain `cargo test` works too.
-NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 .PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release dist test-dist deps deps-test
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
 	@echo "make demo-engine  deploy a stack on two Docker Engines with the docker CLI (root)"
-	@echo "make test         every test, a tenth of the full counts (root for the Docker Engine tests)"
+	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
 	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
@@ -37,11 +35,7 @@ demo-engine: deps-test build
 	@scripts/demo-engine
 
 test: deps-test
-ifeq ($(NEXTEST),yes)
-	$(CARGO) nextest run --locked --features failpoints $(if $(CI),--profile ci)
-else
-	$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1
-endif
+	@CARGO="$(CARGO)" scripts/test
 
 test-compat: build
 	@scripts/deps compat

@@ -128,8 +128,8 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
         std::fs::read_link(link).unwrap_or_default()
     };
     let mut seen = BTreeMap::new();
-    let until = Instant::now() + duration;
-    while Instant::now() < until {
+    let (start, mut has_seen_log) = (Instant::now(), false);
+    while start.elapsed() < if has_seen_log { duration } else { SOON } {
         let tasks = std::fs::read_dir(process.join("task")).expect("a running process");
         for task in tasks.flatten() {
             let Some((name, call, argument)) = sample(&task.path()) else {
@@ -141,6 +141,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
             }
             let file = target(argument);
             if is_sync || file.starts_with(dir) {
+                has_seen_log |= name == DISK_THREAD;
                 *seen.entry((name, file)).or_insert(0) += 1;
             }
         }
@@ -163,7 +164,9 @@ fn secret(name: String) -> CreateSecretRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_network_thread_waits_for_the_disk() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    node.dir = crate::harness::leftovers::directory_on_disk();
+    node.restart();
     let control = node.control().await;
     let done = Arc::new(AtomicBool::new(false));
     let callers = (0..CALLERS).map(|caller| {

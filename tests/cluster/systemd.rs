@@ -14,7 +14,8 @@ fn start_and_wait_notified(node: &mut Swarmd) -> String {
     let path = node.dir.path().join("notify.sock");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
-    node.variables.push(("NOTIFY_SOCKET".into(), path.display().to_string()));
+    node.variables
+        .push(("NOTIFY_SOCKET".into(), path.display().to_string()));
     node.spawn();
     loop {
         let mut buffer = [0; 4096];
@@ -29,7 +30,10 @@ fn start_and_wait_notified(node: &mut Swarmd) -> String {
 fn manager_without_a_quorum_reports_readiness() {
     let mut nodes = group(2);
     nodes.iter_mut().for_each(Swarmd::kill);
-    assert_eq!(start_and_wait_notified(&mut nodes[0]), "STATUS=Running as a manager");
+    assert_eq!(
+        start_and_wait_notified(&mut nodes[0]),
+        "STATUS=Running as a manager"
+    );
     assert!(status(&nodes[0])["members"].is_array());
 }
 
@@ -50,7 +54,10 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     node.variables.extend([
         ("LISTEN_FDS".into(), "1".into()),
-        ("LISTEN_FDS_FIRST_FD".into(), listener.as_raw_fd().to_string()),
+        (
+            "LISTEN_FDS_FIRST_FD".into(),
+            listener.as_raw_fd().to_string(),
+        ),
     ]);
     for _ in 0..2 {
         let mut client = UnixStream::connect(api_socket(&node)).unwrap();

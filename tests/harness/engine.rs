@@ -1,8 +1,8 @@
 //! A real Docker Engine with its own data, runtime directory and socket.
 
-use super::lan::{Host, command_on};
+use super::lan::{Host, command_on, is_isolated};
 use super::swarmd::Swarmd;
-use super::{SOON, image, wait_for, which};
+use super::{SOON, bounded_command, image, wait_for, which};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -53,8 +53,17 @@ impl Engine {
     }
 
     fn spawn(&mut self) {
+        assert!(
+            self.host.is_some() || is_isolated(),
+            "the Engine would change this machine's firewall"
+        );
+        // Replaces the configuration of an installed Engine.
+        let config = self.dir.path().join("daemon.json");
+        std::fs::write(&config, "{}").expect("a file");
         let log = std::fs::File::create(self.dir.path().join("log")).expect("a log file");
         let child = command_on(self.host.as_ref(), program("dockerd"))
+            .arg("--config-file")
+            .arg(config)
             .arg("--data-root")
             .arg(self.dir.path().join("data"))
             .arg("--exec-root")
@@ -125,7 +134,7 @@ impl Engine {
     }
 
     pub fn docker_output(&self, args: &[&str]) -> Output {
-        Command::new(program("docker"))
+        bounded_command(program("docker"))
             .arg("-H")
             .arg(self.host())
             .args(args)

@@ -1,8 +1,8 @@
 //! A group of `swarmd` managers on this machine.
 
-use super::SOON;
 use super::network::Network;
 use super::swarmd::Swarmd;
+use super::{SOON, eventually};
 use std::time::{Duration, Instant};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{MemberStatus, StatusRequest, StatusResponse};
@@ -11,7 +11,7 @@ use swarm_manager::api::admin::{MemberStatus, StatusRequest, StatusResponse};
 const IDLE: &[&str] = &["--executor", "none"];
 /// Status is served locally, so a slow response means that the manager is down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Group {
     pub nodes: Vec<Swarmd>,
@@ -107,14 +107,18 @@ impl Group {
     }
 
     pub fn network(&self) -> &Network {
-        self.network
-            .as_ref()
-            .expect("a network that can be disturbed")
+        self.network.as_ref().expect("a fault-injecting network")
     }
 
     /// Returns a manager's status, or `None` if it does not respond.
     pub async fn status(&self, at: usize) -> Option<StatusResponse> {
         status(&self.nodes[at]).await
+    }
+
+    /// Waits until a manager returns its status.
+    pub async fn wait_status(&self, at: usize) -> StatusResponse {
+        let probe = || async { self.status(at).await.ok_or("no response".to_owned()) };
+        eventually("get a manager's status", probe).await
     }
 
     /// Returns the ready leader with the highest term.
@@ -172,7 +176,10 @@ impl Group {
                 }
                 last = Some(status);
             }
-            assert!(begin.elapsed() < SOON, "the group is not whole: {last:?}");
+            assert!(
+                begin.elapsed() < SOON,
+                "the group has not converged: {last:?}"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -144,7 +144,12 @@ impl Load {
         for (manager, socket) in self.sockets.iter().enumerate() {
             let mut reader = Caller::new(self.shared.clone(), manager, socket.clone());
             for name in &names {
+                let start = Instant::now();
                 while reader.read(*name).await.is_none() {
+                    assert!(
+                        start.elapsed() < super::SOON,
+                        "manager {manager} serves no reads"
+                    );
                     tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }

@@ -4,12 +4,35 @@
 //! its standard input closes, so a killed test leaves none behind. Hosts share the file system, so
 //! tests reach them through Unix sockets.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Read as _;
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+
+thread_local! {
+    static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Moves this thread, and the threads and processes that it starts from now on, into a network
+/// namespace that has only a loopback interface.
+pub fn isolate_thread() {
+    // SAFETY: CLONE_NEWNET changes neither the address space nor the descriptor table.
+    let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };
+    assert_eq!(result, 0, "unshare: {}", std::io::Error::last_os_error());
+    let status = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status();
+    assert!(status.expect("ip starts").success());
+    IS_ISOLATED.set(true);
+}
+
+/// Returns true if this thread has called [`isolate_thread`].
+pub fn is_isolated() -> bool {
+    IS_ISOLATED.get()
+}
 
 /// A network and UTS namespace.
 struct Namespace(Child);
@@ -111,7 +134,7 @@ impl Host {
     }
 }
 
-/// Returns a command that runs `program` on `host`, or on the machine itself.
+/// Returns a command that runs `program` on `host`, or in the test's own namespace.
 pub fn command_on(host: Option<&Host>, program: impl AsRef<OsStr>) -> Command {
     match host {
         Some(host) => host.command(program),

@@ -11,17 +11,39 @@ const SHIM_ARGUMENT: &str = "__shim";
 /// Test directories are named with this prefix and the test's process ID.
 const PREFIX: &str = "swarmd-test-";
 
+/// Unlike `/tmp`, this is not a tmpfs on common distributions.
+const DISK: &str = "/var/tmp";
+const TMPFS: &str = "/dev/shm";
+const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
+
 /// Creates a temporary directory for test nodes.
+///
+/// On a shared disk, the writes of one test can stall an fsync of another past the election timeout.
+/// A tmpfs prevents that and is equivalent for killed processes. `make soak` uses the disk.
 pub fn directory() -> TempDir {
-    static TIDIED: Once = Once::new();
-    TIDIED.call_once(tidy);
+    let free = rustix::fs::statvfs(TMPFS).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
+    if super::scale() < 1.0 && free >= TMPFS_FREE_BYTES_MIN {
+        directory_in(TMPFS)
+    } else {
+        directory_on_disk()
+    }
+}
+
+/// Like [`directory`], for tests that depend on a real file system.
+pub fn directory_on_disk() -> TempDir {
+    directory_in(DISK)
+}
+
+fn directory_in(parent: &str) -> TempDir {
+    static CLEANED: Once = Once::new();
+    CLEANED.call_once(|| remove_abandoned(parent));
     let prefix = format!("{PREFIX}{}-", std::process::id());
-    TempDir::with_prefix(prefix).expect("a temporary directory")
+    TempDir::with_prefix_in(prefix, parent).expect("a temporary directory")
 }
 
 /// Removes the directories and processes of tests that have exited.
-fn tidy() {
-    let entries = std::fs::read_dir(std::env::temp_dir());
+fn remove_abandoned(parent: &str) {
+    let entries = std::fs::read_dir(parent);
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let number = name

@@ -1,12 +1,11 @@
 //! Synchronous helpers for multi-manager clusters.
 
 use super::swarmd::Swarmd;
-use super::{SOON, wait_for};
+use super::{SOON, eventually, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, ListConfigsRequest};
 
 /// Flags of a node that runs no tasks.
@@ -47,6 +46,27 @@ pub fn status(node: &Swarmd) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
+/// Waits for a leader and returns its index. Of two, the one with the lower term is deposed.
+pub fn leader_of(nodes: &[Swarmd]) -> usize {
+    wait_for("a leader is elected", SOON, || {
+        let statuses = nodes.iter().map(status).enumerate();
+        let leaders = statuses.filter(|(_, status)| status["isLeader"] == true);
+        let newest = leaders.max_by_key(|(_, status)| status["term"].as_u64());
+        newest.map(|(at, _)| at).ok_or("no leader".to_owned())
+    })
+}
+
+/// Kills nodes as a power failure would. If they were killed one by one, the last ones could elect
+/// a leader and append entries in between.
+pub fn kill_together(nodes: &mut [Swarmd]) {
+    for node in nodes.iter_mut() {
+        if node.is_running() {
+            node.freeze();
+        }
+    }
+    nodes.iter_mut().for_each(Swarmd::kill);
+}
+
 /// Raft IDs of the members by node ID.
 pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     let status = status(node);
@@ -58,21 +78,24 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     ids.collect()
 }
 
-/// Waits until every node sees exactly these nodes as reachable members.
+/// Waits until every node sees exactly these nodes as reachable members, under one leader.
 pub fn wait_converged(nodes: &[Swarmd]) {
     wait_for("the group has converged", SOON, || {
-        for node in nodes {
-            let status = status(node);
+        let statuses: Vec<Value> = nodes.iter().map(status).collect();
+        for status in &statuses {
             let members = status["members"].as_array().cloned().unwrap_or_default();
             let up = members
                 .iter()
                 .filter(|m| m["reachable"] == true && m["learner"] != true)
                 .count();
-            if members.len() != nodes.len() || up != nodes.len() {
+            if members.len() != nodes.len()
+                || up != nodes.len()
+                || status["leaderRaftId"] != statuses[0]["leaderRaftId"]
+            {
                 return Err(status.to_string());
             }
         }
-        if nodes.iter().any(|node| status(node)["isLeader"] == true) {
+        if statuses.iter().any(|status| status["isLeader"] == true) {
             Ok(())
         } else {
             Err("no leader".to_owned())
@@ -82,7 +105,7 @@ pub fn wait_converged(nodes: &[Swarmd]) {
 
 /// Waits until all nodes have the same applied index.
 pub fn wait_applied(nodes: &[Swarmd]) {
-    wait_for("everybody has everything", SOON, || {
+    wait_for("all nodes have applied the log", SOON, || {
         let applied = nodes
             .iter()
             .map(|node| status(node)["appliedIndex"].as_u64());
@@ -97,7 +120,7 @@ pub fn wait_applied(nodes: &[Swarmd]) {
 
 /// Waits until all members have acknowledged the leader's last entry.
 pub fn wait_acknowledged(nodes: &[Swarmd]) {
-    wait_for("everybody has acknowledged everything", SOON, || {
+    wait_for("all members have acknowledged the log", SOON, || {
         let leader = nodes.iter().map(status).find(|s| s["isLeader"] == true);
         let leader = leader.ok_or("no leader")?;
         let members = leader["members"].as_array().cloned().unwrap_or_default();
@@ -119,6 +142,7 @@ pub fn id_of(node: &Swarmd) -> String {
     subject.node_id
 }
 
+/// Creates a config, retrying across leader changes.
 pub async fn create(node: &Swarmd, name: &str) {
     let spec = ConfigSpec {
         annotations: Some(Annotations {
@@ -128,19 +152,33 @@ pub async fn create(node: &Swarmd, name: &str) {
         data: vec![1; 64],
         ..Default::default()
     };
-    let mut request = tonic::Request::new(CreateConfigRequest { spec: Some(spec) });
-    request.set_timeout(Duration::from_secs(10));
-    node.control()
-        .await
-        .create_config(request)
-        .await
-        .expect("a write");
+    let mut attempts = 0;
+    eventually("create a config", || {
+        attempts += 1;
+        let (spec, is_retry) = (Some(spec.clone()), attempts > 1);
+        async move {
+            match node
+                .control()
+                .await
+                .create_config(CreateConfigRequest { spec })
+                .await
+            {
+                Err(status) if is_retry && status.code() == tonic::Code::AlreadyExists => Ok(()),
+                Err(status) if status.code() == tonic::Code::AlreadyExists => panic!("{status}"),
+                result => result.map(drop).map_err(|status| status.to_string()),
+            }
+        }
+    })
+    .await;
 }
 
 pub async fn config_count(node: &Swarmd) -> usize {
-    let mut control = node.control().await;
-    let response = control.list_configs(ListConfigsRequest::default()).await;
-    response.map_or(0, |response| response.into_inner().configs.len())
+    let response = eventually("list configs", || async {
+        let mut control = node.control().await;
+        let response = control.list_configs(ListConfigsRequest::default()).await;
+        response.map_err(|status| status.to_string())
+    });
+    response.await.into_inner().configs.len()
 }
 
 /// Reads every file under a directory.

@@ -17,10 +17,12 @@ pub mod pair;
 pub mod recipe;
 pub mod swarmd;
 
+use std::ffi::OsStr;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -40,16 +42,64 @@ pub fn scaled(full: usize) -> usize {
     ((full as f64 * scale()) as usize).max(1)
 }
 
+/// Returns `full` in `make soak` and `short` otherwise, for tests in which a tenth is too slow.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if scale() < 1.0 { short } else { full }
+}
+
+/// Asserts a latency target. It is exact only in `make soak`, which expects an idle machine.
+#[track_caller]
+pub fn assert_within(took: Duration, target: Duration) {
+    let limit = short_or_full(target.max(Duration::from_secs(1)) * 5, target);
+    assert!(took < limit, "took {took:?}; the limit is {limit:?}");
+}
+
+/// Returns a command that is killed if it hangs, so that the test fails with its nodes' logs.
+pub fn bounded_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("timeout");
+    command.args([
+        "--foreground",
+        "--verbose",
+        "--signal=KILL",
+        short_or_full("4m", "30m"),
+    ]);
+    command.arg(program);
+    command
+}
+
+/// Returns the delay before the next poll. It grows, because most probes start a process and
+/// compete for the CPU with the nodes that they wait for.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
+}
+
+/// Like [`wait_for`] with the default timeout, for an async probe.
+pub async fn eventually<T, F>(what: &str, mut probe: impl FnMut() -> F) -> T
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let start = Instant::now();
+    loop {
+        let result = tokio::time::timeout(SOON, probe()).await;
+        match result.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
+            Ok(value) => return value,
+            Err(reason) => assert!(start.elapsed() < SOON, "{what}: {reason}"),
+        }
+        tokio::time::sleep(poll_interval(start.elapsed())).await;
+    }
+}
+
 /// Polls until `probe` gives a value; panics with `what` and the last reason after `limit`.
+#[track_caller]
 pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + limit;
+    let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(reason) if Instant::now() >= deadline => {
+            Err(reason) if start.elapsed() >= limit => {
                 panic!("{what}: not within {limit:?}: {reason}")
             }
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(_) => std::thread::sleep(poll_interval(start.elapsed())),
         }
     }
 }
@@ -67,7 +117,7 @@ pub fn written(path: &std::path::Path) -> String {
 }
 
 /// Returns true if Docker Engine tests can run. Missing prerequisites fail in CI and skip the test
-/// elsewhere.
+/// elsewhere. On success, the test continues in a private network namespace, so call this first.
 pub fn engine_available(test: &str) -> bool {
     let missing = if !rustix::process::geteuid().is_root() {
         Some("root")
@@ -77,7 +127,10 @@ pub fn engine_available(test: &str) -> bool {
             .find(|program| which(program).is_none())
     };
     match missing {
-        None => true,
+        None => {
+            lan::isolate_thread();
+            true
+        }
         Some(part) => {
             mounts::skip(&format!("{test} needs {part}"));
             false

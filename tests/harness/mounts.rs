@@ -1,5 +1,6 @@
 //! Per-test mounts. Without mount privileges a test is skipped, except in CI.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -11,6 +12,19 @@ pub fn skip(reason: &str) {
         "this test has to run here, but cannot: {reason}"
     );
     eprintln!("SKIPPED: {reason}");
+    // Test runners hide the output of passing tests, so `make test` prints this file.
+    if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
+        let thread = std::thread::current();
+        let test = thread.name().unwrap_or_default();
+        let short_name = test.rsplit("::").next().unwrap_or_default();
+        let reason = reason.strip_prefix(short_name).unwrap_or(reason).trim();
+        let mut log = std::fs::File::options()
+            .append(true)
+            .open(path)
+            .expect("the skip log");
+        log.write_all(format!("  {test}: {reason}\n").as_bytes())
+            .expect("a write");
+    }
 }
 
 /// Runs `command` with `dir` mounted read-only in a private namespace. Returns `None` without
@@ -38,7 +52,7 @@ pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
             Some(output)
         }
         _ => {
-            skip("may not mount a directory read-only");
+            skip("needs root to mount a directory read-only");
             None
         }
     }
@@ -70,7 +84,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|status| status.success()) {
             Some(SmallDisk(at.to_owned()))
         } else {
-            skip("may not mount a small disk");
+            skip("needs root to mount a small disk");
             None
         }
     }

@@ -223,7 +223,10 @@ impl Direction {
 
 /// Finds the member that dialled a connection.
 fn owner(members: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<usize> {
-    let inode = inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, from, to)?;
+    // The table is not a snapshot: a read can skip a socket while others are closed. A connection
+    // without an owner would bypass every partition.
+    let lookup = |_| inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, from, to);
+    let inode = (0..5).find_map(lookup)?;
     let expected = format!("socket:[{inode}]");
     let processes = std::fs::read_dir("/proc").ok()?;
     processes.flatten().find_map(|process| {

@@ -1,7 +1,7 @@
 //! One `swarmd` process and the tools pointed at it.
 
 use super::lan::{Host, command_on};
-use super::{SOON, free_port, leftovers};
+use super::{SOON, bounded_command, eventually, free_port, leftovers};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,9 @@ use tonic::transport::Channel;
 
 /// The log line that signals readiness.
 const READY_LINE: &str = "node is ready";
+
+/// The exit code of `swarmctl` while the cluster has no leader.
+const EXIT_NO_LEADER: i32 = 3;
 
 /// A restartable `swarmd` process.
 pub struct Swarmd {
@@ -314,9 +317,19 @@ impl Swarmd {
         swarmctl(&self.socket(), args)
     }
 
-    /// Runs `swarmctl`, which must succeed; returns what it printed.
+    /// Runs `swarmctl`, which must succeed; returns what it printed. Retries during an election
+    /// and while the manager restarts to install a snapshot.
+    #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
-        let output = self.ctl_output(args);
+        let output = super::wait_for(&format!("swarmctl {args:?}"), SOON, || {
+            let output = self.ctl_output(args);
+            let error = String::from_utf8_lossy(&output.stderr).into_owned();
+            match output.status.code() {
+                Some(EXIT_NO_LEADER) => Err(error),
+                Some(1..) if error.contains("cannot reach the manager") => Err(error),
+                _ => Ok(output),
+            }
+        });
         assert!(
             output.status.success(),
             "swarmctl {args:?}: {}{}",
@@ -354,10 +367,14 @@ impl Swarmd {
         Lines { child, lines }
     }
 
+    /// Connects to the control socket, without retrying.
+    pub async fn try_channel(&self) -> Result<Channel, String> {
+        let channel = swarm_manager::cli::connect::control_socket(&self.socket()).await;
+        channel.map_err(|error| format!("{error:#}"))
+    }
+
     pub async fn channel(&self) -> Channel {
-        swarm_manager::cli::connect::control_socket(&self.socket())
-            .await
-            .expect("the control socket answers")
+        eventually("connect to the control socket", || self.try_channel()).await
     }
 
     pub async fn control(&self) -> ControlClient<Channel> {
@@ -370,19 +387,24 @@ impl Swarmd {
 
     /// Configures log compaction every few entries.
     pub async fn compact_often(&self) {
-        let mut control = self.control().await;
-        let clusters = control.list_clusters(ListClustersRequest::default()).await;
-        let cluster = clusters.unwrap().into_inner().clusters.remove(0);
-        let mut spec = cluster.spec.unwrap();
-        let raft = spec.raft.get_or_insert_default();
-        (raft.snapshot_interval, raft.log_entries_for_slow_followers) = (20, 5);
-        let request = UpdateClusterRequest {
-            cluster_id: cluster.id,
-            cluster_version: cluster.meta.and_then(|meta| meta.version),
-            spec: Some(spec),
-            ..Default::default()
-        };
-        control.update_cluster(request).await.unwrap();
+        // A new leader also writes to the cluster object.
+        eventually("update the cluster", || async {
+            let mut control = self.control().await;
+            let clusters = control.list_clusters(ListClustersRequest::default()).await;
+            let cluster = clusters.unwrap().into_inner().clusters.remove(0);
+            let mut spec = cluster.spec.unwrap();
+            let raft = spec.raft.get_or_insert_default();
+            (raft.snapshot_interval, raft.log_entries_for_slow_followers) = (20, 5);
+            let request = UpdateClusterRequest {
+                cluster_id: cluster.id,
+                cluster_version: cluster.meta.and_then(|meta| meta.version),
+                spec: Some(spec),
+                ..Default::default()
+            };
+            let response = control.update_cluster(request).await;
+            response.map_err(|status| status.to_string())
+        })
+        .await;
     }
 
     /// The join token of a role, `worker` or `manager`.
@@ -415,7 +437,7 @@ impl Drop for Swarmd {
 }
 
 pub fn swarmctl(socket: &Path, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_swarmctl"))
+    bounded_command(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")
         .arg(socket)
         .env("SWARM_WAIT_TIMEOUT", "3m")

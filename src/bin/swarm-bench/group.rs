@@ -190,7 +190,8 @@ impl Member {
 
 fn spawn(swarmd: &Path, command: &[String], log: &Path) -> anyhow::Result<Child> {
     let log = std::fs::File::options().create(true).append(true).open(log);
-    Command::new(swarmd).env("SWARMD_CONFIG", "/dev/null")
+    Command::new(swarmd)
+        .env("SWARMD_CONFIG", "/dev/null")
         .args(command)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

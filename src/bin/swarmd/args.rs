@@ -48,7 +48,12 @@ pub struct Cli {
 pub struct ConfigFlag {
     /// TOML file whose keys are the long flags; flags override it (default:
     /// /etc/swarmd/swarmd.toml, if it exists)
-    #[arg(long, value_name = "FILE", env = "SWARMD_CONFIG", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "SWARMD_CONFIG",
+        hide_env_values = true
+    )]
     config: Option<PathBuf>,
 }
 

@@ -26,7 +26,10 @@ struct Setting {
 /// Appends to `args` the file's settings that neither a flag nor an environment variable overrides.
 pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     // Errors are left to the final parse, because a flag may require a setting from the file.
-    let Ok(matches) = Cli::command().ignore_errors(true).try_get_matches_from(&args) else {
+    let Ok(matches) = Cli::command()
+        .ignore_errors(true)
+        .try_get_matches_from(&args)
+    else {
         return Ok(args);
     };
     let (given, is_leave) = match matches.subcommand() {
@@ -73,12 +76,18 @@ fn load(explicit: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
 }
 
 fn setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Setting> {
-    ensure!(!COMMAND_LINE_ONLY.contains(&key), "{key} can only be given as a flag");
+    ensure!(
+        !COMMAND_LINE_ONLY.contains(&key),
+        "{key} can only be given as a flag"
+    );
     let parse_error = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
     let Some(flag) = command.get_arguments().find(|flag| has_name(flag, key)) else {
         let error = parse_error(&format!("--{key}"));
         match error.and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string())) {
-            Some(flag) => bail!("unknown key {key:?}; did you mean {:?}?", flag.trim_matches('-')),
+            Some(flag) => bail!(
+                "unknown key {key:?}; did you mean {:?}?",
+                flag.trim_matches('-')
+            ),
             None => bail!("unknown key {key:?}; keys are the flags that `swarmd --help` lists"),
         }
     };
@@ -89,7 +98,10 @@ fn setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Sett
             _ => bail!("{key} must be a string or an integer"),
         };
         if let Some(error) = parse_error(&arg)
-            && matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation)
+            && matches!(
+                error.kind(),
+                ErrorKind::InvalidValue | ErrorKind::ValueValidation
+            )
         {
             let message = error.to_string();
             let summary = message.split("\n\n").next().unwrap_or_default();
@@ -107,7 +119,10 @@ fn setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Sett
         }
         _ => vec![with_value(value)?],
     };
-    Ok(Setting { id: flag.get_id().clone(), args })
+    Ok(Setting {
+        id: flag.get_id().clone(),
+        args,
+    })
 }
 
 fn has_name(flag: &Arg, name: &str) -> bool {
@@ -126,7 +141,10 @@ mod tests {
         let path = dir.path().join("swarmd.toml");
         fs::write(&path, text)?;
         let line = format!("swarmd {flags} --config");
-        let args = line.split_whitespace().map(OsString::from).chain([path.into()]);
+        let args = line
+            .split_whitespace()
+            .map(OsString::from)
+            .chain([path.into()]);
         Ok(Cli::try_parse_from(extend_args(args.collect())?)?)
     }
 
@@ -164,18 +182,29 @@ mod tests {
     #[test]
     fn errors_name_the_line() {
         for (line, expected) in [
-            ("state_dir = '/x'", r#"unknown key "state_dir"; did you mean "state-dir"?"#),
+            (
+                "state_dir = '/x'",
+                r#"unknown key "state_dir"; did you mean "state-dir"?"#,
+            ),
             ("[xyz]", r#"unknown key "xyz""#),
             ("log-json = 'yes'", "log-json must be true or false"),
-            ("hostname = ['a']", "hostname must be a string or an integer"),
+            (
+                "hostname = ['a']",
+                "hostname must be a string or an integer",
+            ),
             ("raft-tick = 'soon'", "invalid value 'soon'"),
             ("executor = 'vm'", "invalid value 'vm'"),
             ("dry-run = true", "dry-run can only be given as a flag"),
             ("join-token = SECRET", "string values must be quoted"),
         ] {
-            let error = parse("", &format!("# Comment\n\n{line}\n")).err().expect(line);
+            let error = parse("", &format!("# Comment\n\n{line}\n"))
+                .err()
+                .expect(line);
             let error = format!("{error:#}");
-            assert!(error.contains(&format!("swarmd.toml:3: {expected}")), "{error}");
+            assert!(
+                error.contains(&format!("swarmd.toml:3: {expected}")),
+                "{error}"
+            );
             assert!(!error.contains("SECRET"), "{error}");
         }
     }

@@ -89,7 +89,9 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             clap_mangen::generate_to(Cli::command(), dir)?;
             Ok(ExitCode::SUCCESS)
         }
-        Some(Command::Leave { state_dir, force, .. }) => {
+        Some(Command::Leave {
+            state_dir, force, ..
+        }) => {
             runtime()?.block_on(leave::run(&state_dir, force))?;
             Ok(ExitCode::SUCCESS)
         }

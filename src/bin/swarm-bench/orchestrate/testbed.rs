@@ -55,7 +55,8 @@ impl NodeProcess {
         token: &str,
     ) -> anyhow::Result<NodeProcess> {
         let program = std::env::current_exe().context("cannot locate this executable")?;
-        let mut process = Command::new(program).env("SWARMD_CONFIG", "/dev/null")
+        let mut process = Command::new(program)
+            .env("SWARMD_CONFIG", "/dev/null")
             .args(["agents", &count.to_string(), "--name", name])
             .args(["--join-addr", addr, "--join-token", token])
             .stdin(Stdio::null())
