@@ -125,6 +125,9 @@ enum Command {
         after_help = "Example:\n  swarmctl completion bash > /etc/bash_completion.d/swarmctl"
     )]
     Completion { shell: clap_complete::Shell },
+    /// Write the man pages into a directory
+    #[command(hide = true)]
+    ManPages { dir: PathBuf },
 }
 
 /// The clients and output options shared by all commands.
@@ -222,6 +225,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     } else {
         Format::Table
     };
+    if let Command::ManPages { dir } = &cli.command {
+        return Ok(clap_mangen::generate_to(Cli::command(), dir)?);
+    }
     if let Command::Completion { shell } = cli.command {
         return Ok(output::print_completion::<Cli>(shell, "swarmctl")?);
     }
@@ -258,7 +264,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
         Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
         Command::Backup(command) => cluster::backup::run(&mut context, command).await,
-        Command::Completion { .. } => Ok(()),
+        Command::Completion { .. } | Command::ManPages { .. } => Ok(()),
     }
     .with_context(String::new)
 }
