@@ -5,7 +5,7 @@
 
 use crate::harness::authority::{Authority, Identity, Tls, handshake};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::wait_for;
+use crate::harness::{assert_within, eventually, short_or_full, wait_for};
 use rustls::version::{TLS12, TLS13};
 use rustls::{AlertDescription, SupportedProtocolVersion};
 use std::io::{Read, Write};
@@ -33,6 +33,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Invalid tokens allowed per address before it is blocked for a minute.
 const WRONG_TOKENS_MAX: usize = 10;
 
+/// Several times the longest delay with which the manager batches its own writes.
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// Each supported TLS version on its own.
 static TLS_VERSIONS: [&[&SupportedProtocolVersion]; 2] = [&[&TLS12], &[&TLS13]];
 
@@ -64,8 +66,21 @@ impl Manager {
             authority,
             applied: 0,
         };
-        manager.applied = manager.applied().await;
+        manager.wait_idle().await;
         manager
+    }
+
+    /// Records the applied index once the background services have stopped writing.
+    async fn wait_idle(&mut self) {
+        self.applied = eventually("the manager is idle", || async {
+            let before = self.applied().await;
+            tokio::time::sleep(QUIET_PERIOD).await;
+            let after = self.applied().await;
+            (before == after)
+                .then_some(after)
+                .ok_or(format!("at index {after}"))
+        })
+        .await;
     }
 
     async fn applied(&self) -> u64 {
@@ -303,7 +318,7 @@ async fn removed_node_is_denied() {
         assert_ne!(heartbeat(channel).await, Code::PermissionDenied);
     }
     manager.node.ctl(&["node", "rm", "--force", &node_id]);
-    manager.applied = manager.applied().await;
+    manager.wait_idle().await;
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
     let text = unauthorized(&reason);
     for channel in channels {
@@ -404,12 +419,9 @@ async fn idle_connections_time_out_without_delaying_others() {
         })
         .collect();
     let among = quickest_handshake(&manager, &worker).await;
-    assert!(
-        among < alone + SILENCE_COST_MAX,
-        "a handshake takes {among:?} instead of {alone:?}"
-    );
+    assert_within(among, alone + SILENCE_COST_MAX);
     for mut stream in silent {
-        let left = SILENCE_MAX.saturating_sub(begin.elapsed());
+        let left = short_or_full(crate::harness::SOON, SILENCE_MAX).saturating_sub(begin.elapsed());
         stream
             .set_read_timeout(Some(left.max(Duration::from_millis(1))))
             .expect("a limit");

@@ -1,9 +1,9 @@
 //! Online backup and restore.
 
-use crate::harness::members;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{members, short_or_full};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -219,14 +219,14 @@ async fn backups_stay_readable_during_data_key_rotation() {
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
     load.wait_for(100).await;
-    for _ in 0..scaled(50) {
+    for _ in 0..short_or_full(3, 50) {
         node.ctl(&["cluster", "rotate-data-key"]);
         create_backup(&node, &backups);
     }
     load.stop().await;
     let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
     let listed = listed["backups"].as_array().expect("a list");
-    assert_eq!(listed.len(), scaled(50));
+    assert_eq!(listed.len(), short_or_full(3, 50));
     for info in listed {
         let backup = info["path"].as_str().expect("a path");
         let check = swarm_db(&["check", backup]);

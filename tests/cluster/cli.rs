@@ -1,5 +1,6 @@
 //! `swarmctl` output and error reporting.
 
+use crate::harness::assert_within;
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use std::path::Path;
 use std::process::{Command, Output};
@@ -128,7 +129,7 @@ fn malformed_join_token_fails_immediately() {
     let node = Swarmd::prepare(&["--join-addr", "192.0.2.1", "--join-token", node_id]);
     let begin = std::time::Instant::now();
     let output = node.command().output().expect("swarmd runs");
-    assert!(begin.elapsed() < std::time::Duration::from_secs(4));
+    assert_within(begin.elapsed(), std::time::Duration::from_secs(4));
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     for part in ["invalid join token", "SWMTKN-1-<digest>-<secret>"] {

@@ -24,7 +24,7 @@ fn states(node: &Swarmd) -> Vec<String> {
 /// Asserts that every manager accepts writes, no election occurs, and all nodes stay ready.
 async fn watch(group: &Group, label: &str) {
     let leader = group.wait_leader().await;
-    let term = group.status(leader).await.expect("a status").term;
+    let term = group.wait_status(leader).await.term;
     let (begin, mut number) = (Instant::now(), 0);
     while begin.elapsed() < WATCH {
         for (at, node) in group.nodes.iter().enumerate() {
@@ -38,7 +38,7 @@ async fn watch(group: &Group, label: &str) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(group.leader().await, Some(leader), "{label}");
-    let after = group.status(leader).await.expect("a status").term;
+    let after = group.wait_status(leader).await.term;
     assert_eq!(after, term, "{label}: an election");
 }
 
@@ -96,9 +96,9 @@ async fn clock_jumps_cause_no_disruption() {
     group.nodes[leader].set_clock(-HOUR_SECS);
     group.kill_and_restart(leader).await;
     group.wait_converged().await;
-    let expected = names(&group.nodes[leader]).await.expect("a list");
+    let expected = names(&group.nodes[leader]).await;
     assert!(!expected.is_empty());
     for node in &group.nodes {
-        assert_eq!(names(node).await.expect("a list"), expected);
+        assert_eq!(names(node).await, expected);
     }
 }

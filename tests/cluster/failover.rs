@@ -2,9 +2,9 @@
 //! recovers.
 
 use super::nodes::{join, sleepers, wait_state};
-use crate::harness::members::{id_of, wait_acknowledged};
+use crate::harness::members::{id_of, kill_together, leader_of, wait_acknowledged, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{SOON, assert_within, eventually, scaled, wait_for};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,10 +25,7 @@ fn three_managers() -> Vec<Swarmd> {
         flags.extend_from_slice(IDLE);
         nodes.push(Swarmd::start(&flags));
     }
-    wait_for("all are members", SOON, || match leader_of(&nodes) {
-        Some(_) if nodes.iter().all(|node| reachable(node) == 3) => Ok(()),
-        leader => Err(format!("leader {leader:?}")),
-    });
+    wait_converged(&nodes);
     nodes
 }
 
@@ -40,21 +37,6 @@ fn reachable(node: &Swarmd) -> usize {
         .iter()
         .filter(|member| member["reachable"] == true && member["learner"] != true);
     up.count()
-}
-
-/// Returns the index of the node that reports itself as leader.
-fn leader_of(nodes: &[Swarmd]) -> Option<usize> {
-    nodes.iter().position(|node| {
-        let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
-        let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        status["isLeader"] == true
-    })
-}
-
-fn wait_leader(nodes: &[Swarmd]) -> usize {
-    wait_for("a leader is elected", SOON, || {
-        leader_of(nodes).ok_or_else(|| "no leader".to_string())
-    })
 }
 
 pub async fn create(control: &mut ControlClient<Channel>, name: &str) -> Result<(), tonic::Status> {
@@ -71,15 +53,21 @@ pub async fn create(control: &mut ControlClient<Channel>, name: &str) -> Result<
     control.create_config(request).await.map(drop)
 }
 
-pub async fn names(node: &Swarmd) -> Result<BTreeSet<String>, tonic::Status> {
-    let mut control = node.control().await;
-    let response = control.list_configs(ListConfigsRequest::default());
-    let configs = response.await?.into_inner().configs;
+pub async fn names(node: &Swarmd) -> BTreeSet<String> {
+    let response = eventually("list configs", || async {
+        let response = node
+            .control()
+            .await
+            .list_configs(ListConfigsRequest::default())
+            .await;
+        response.map_err(|status| status.to_string())
+    });
+    let configs = response.await.into_inner().configs;
     let name = |spec: ConfigSpec| spec.annotations.unwrap_or_default().name;
-    Ok(configs
+    configs
         .into_iter()
         .map(|config| name(config.spec.unwrap_or_default()))
-        .collect())
+        .collect()
 }
 
 /// Writes through one control socket, reconnecting as needed.
@@ -163,7 +151,7 @@ async fn killed_members_lose_nothing() {
     }
     let mut waits = Vec::new();
     for round in 0..scaled(40) {
-        let leader = wait_leader(&nodes);
+        let leader = leader_of(&nodes);
         // Kill the leader in two rounds out of three.
         let victim = match round % 3 {
             2 => (leader + 1) % 3,
@@ -190,7 +178,7 @@ async fn killed_members_lose_nothing() {
         acknowledged.len()
     );
     for node in &nodes {
-        let found = names(node).await.expect("a list");
+        let found = names(node).await;
         let lost: Vec<&String> = acknowledged
             .iter()
             .filter(|name| !found.contains(*name))
@@ -198,13 +186,13 @@ async fn killed_members_lose_nothing() {
         assert!(lost.is_empty(), "lost: {lost:?}");
     }
     let slowest = waits.iter().max().expect("a round");
-    assert!(*slowest < Duration::from_secs(6), "{waits:?}");
+    assert_within(*slowest, Duration::from_secs(6));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn graceful_leader_shutdown_fails_no_write() {
     let mut nodes = three_managers();
-    let leader = wait_leader(&nodes);
+    let leader = leader_of(&nodes);
     let begin = Instant::now();
     let others: Vec<Writer> = (0..3)
         .filter(|at| *at != leader)
@@ -213,7 +201,7 @@ async fn graceful_leader_shutdown_fails_no_write() {
     next_write(&others[0], begin, begin).await;
     let (status, took) = nodes[leader].stop();
     assert!(status.success(), "{status}");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert_within(took, Duration::from_secs(10));
     let stopped = Instant::now();
     for writer in &others {
         next_write(writer, begin, stopped).await;
@@ -247,11 +235,7 @@ fn quorum_loss_error_lists_missing_members() {
     wait_for("the loss is noticed", SOON, || {
         let begin = Instant::now();
         let output = survivor.ctl_output(&["node", "ls"]);
-        assert!(
-            begin.elapsed() < Duration::from_secs(8),
-            "{:?}",
-            begin.elapsed()
-        );
+        assert_within(begin.elapsed(), Duration::from_secs(8));
         text = String::from_utf8_lossy(&output.stderr).into_owned();
         // The loss of the leader may be detected before the last peer is marked unreachable.
         let report = [
@@ -292,7 +276,7 @@ fn quorum_loss_error_lists_missing_members() {
 #[tokio::test(flavor = "multi_thread")]
 async fn last_survivor_forces_new_cluster() {
     let mut nodes = three_managers();
-    let leader = wait_leader(&nodes);
+    let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
     for at in 0..20 {
         create(&mut control, &format!("kept-{at}"))
@@ -306,21 +290,16 @@ async fn last_survivor_forces_new_cluster() {
     // The other two form a quorum, so the survivor may lag.
     wait_acknowledged(&nodes);
     let mut survivor = nodes.remove((leader + 1) % 3);
-    for node in &mut nodes {
-        node.kill();
-    }
+    survivor.freeze();
+    kill_together(&mut nodes);
     survivor.kill();
     survivor.extra.push("--force-new-cluster".to_string());
     let begin = Instant::now();
     survivor.restart();
     let mut control = survivor.control().await;
     create(&mut control, "after").await.expect("a write");
-    assert!(
-        begin.elapsed() < Duration::from_secs(20),
-        "{:?}",
-        begin.elapsed()
-    );
-    let found = names(&survivor).await.expect("a list");
+    assert_within(begin.elapsed(), Duration::from_secs(20));
+    let found = names(&survivor).await;
     assert_eq!(found.len(), 21, "{found:?}");
     let status = survivor.ctl_json(&["cluster", "status"]);
     assert_eq!(
@@ -353,5 +332,5 @@ async fn last_survivor_forces_new_cluster() {
         3 => Ok(()),
         up => Err(up.to_string()),
     });
-    assert_eq!(names(&nodes[0]).await.expect("a list").len(), 21);
+    assert_eq!(names(&nodes[0]).await.len(), 21);
 }

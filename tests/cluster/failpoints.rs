@@ -3,7 +3,7 @@
 
 use crate::harness::members::status;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{SOON, scaled, short_or_full, wait_for};
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::{Arc, Mutex};
@@ -135,11 +135,11 @@ async fn crash_during_backup_keeps_acknowledged_writes() {
 /// Runs a proportional share of the rounds, with a new manager for each pass over `points`.
 async fn kill_at_each(points: &[Point]) {
     let all = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
-    let rounds = (scaled(ROUNDS) * points.len()).div_ceil(all);
+    let rounds = (short_or_full(all, ROUNDS) * points.len()).div_ceil(all);
     for first in (0..rounds).step_by(points.len()) {
-        let mut life = CrashTarget::begin().await;
+        let mut target = CrashTarget::begin().await;
         for (turn, point) in points.iter().enumerate() {
-            life.round(first + turn, point).await;
+            target.round(first + turn, point).await;
         }
     }
 }
@@ -158,16 +158,18 @@ impl CrashTarget {
         CrashTarget { node, acknowledged }
     }
 
-    async fn round(&mut self, round: usize, (point, passes, act): &Point) {
+    async fn round(&mut self, round: usize, (point, passes, trigger): &Point) {
         let pass = 1 + round * 37 % passes;
         let when = format!("round {round}, {point} at pass {pass}");
         self.node.kill();
         arm(&mut self.node, point, pass);
         self.node.spawn();
-        // The failpoint may fire during startup.
-        if self.node.ready_or_ended() {
-            let load = self.load(round).await;
-            self.act(*act).await;
+        // The failpoint may fire during startup, or just after it.
+        if self.node.ready_or_ended()
+            && let Ok(channel) = self.node.try_channel().await
+        {
+            let load = self.load(round, ControlClient::new(channel));
+            self.trigger(*trigger).await;
             for caller in load {
                 caller.await.unwrap();
             }
@@ -183,8 +185,7 @@ impl CrashTarget {
         assert!(lost.is_none(), "{when}: {lost:?} is lost");
     }
 
-    async fn load(&self, round: usize) -> Vec<JoinHandle<()>> {
-        let client = self.node.control().await;
+    fn load(&self, round: usize, client: ControlClient<Channel>) -> Vec<JoinHandle<()>> {
         let callers = (0..CALLERS).map(|caller| {
             tokio::spawn(create_until_cut_off(
                 client.clone(),
@@ -197,8 +198,8 @@ impl CrashTarget {
     }
 
     /// Triggers the failpoint. The crash may drop the response.
-    async fn act(&self, act: Trigger) {
-        match act {
+    async fn trigger(&self, trigger: Trigger) {
+        match trigger {
             Trigger::Nothing => {}
             Trigger::Rotate => {
                 let request = RotateDataKeyRequest {};

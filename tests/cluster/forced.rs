@@ -1,11 +1,11 @@
 //! Forced recovery, and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, status,
-    wait_acknowledged, wait_applied, wait_converged,
+    IDLE, clone_node, config_count, content, create, group, id_of, kill_together, leader_of,
+    raft_ids, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, scaled, wait_for};
+use crate::harness::{SOON, assert_within, free_port, scaled, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
@@ -83,9 +83,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     create_service(&nodes[0], "db");
     wait_applied(&nodes);
     let gone: Vec<String> = nodes[..2].iter().map(id_of).collect();
-    for node in &mut nodes {
-        node.kill();
-    }
+    kill_together(&mut nodes);
     let mut survivor = nodes.pop().expect("a survivor");
     let text = dry_run(&survivor, &[]);
     assert!(text.contains("Managers to remove: 2"), "{text}");
@@ -102,11 +100,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     let begin = Instant::now();
     survivor.restart();
     wait_converged(std::slice::from_ref(&survivor));
-    assert!(
-        begin.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        begin.elapsed()
-    );
+    assert_within(begin.elapsed(), Duration::from_secs(10));
     assert_eq!(counts(&survivor).await, [2, 3, 1]);
     assert_eq!(status(&survivor)["members"][0]["addr"], survivor.remote());
     create_service(&survivor, "after");
@@ -132,8 +126,7 @@ async fn recovery_at_a_new_address_survives_kills() {
 async fn uncommitted_entries_are_kept_unless_discarded() {
     let mut nodes = group(3);
     create(&nodes[0], "known").await;
-    let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-    let leader = nodes.iter().position(leads).expect("a leader");
+    let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
     let spec = ConfigSpec {
         annotations: annotations("unknown"),
@@ -156,9 +149,7 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
             Err(status.to_string())
         }
     });
-    for node in &mut nodes {
-        node.kill();
-    }
+    kill_together(&mut nodes);
     let response = response.await.expect("a caller");
     assert!(response.is_err(), "acknowledged without a quorum");
     let mut survivor = nodes.remove(leader);
@@ -265,8 +256,8 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     wait_applied(&nodes);
+    kill_together(&mut nodes);
     for node in &mut nodes {
-        node.kill();
         node.extra.push(FORCE.to_owned());
     }
     nodes[0].revive();
@@ -304,9 +295,7 @@ async fn covered_members_rejoin_by_themselves() {
     wait_applied(&nodes);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     let before = raft_ids(&nodes[0]);
-    for node in &mut nodes {
-        node.kill();
-    }
+    kill_together(&mut nodes);
     nodes[0].extra.push(FORCE.to_owned());
     nodes[0].revive();
     wait_converged(&nodes[..1]);

@@ -1,7 +1,9 @@
 //! Forced recovery with a crash at each durable write.
 
 use crate::failpoints::{arm, check};
-use crate::harness::members::{clone_node, config_count, create, group, id_of, wait_converged};
+use crate::harness::members::{
+    clone_node, config_count, create, group, id_of, wait_applied, wait_converged,
+};
 use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
 
@@ -22,6 +24,7 @@ async fn recovery_is_atomic() {
     for at in 0..10 {
         create(&nodes[0], &format!("kept-{at}")).await;
     }
+    wait_applied(&nodes);
     for node in &mut nodes {
         node.stop();
     }

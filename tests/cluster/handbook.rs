@@ -1,11 +1,12 @@
 //! Runs the command blocks of `docs/operations.md` and `README.md`.
 
 use crate::harness::members::{
-    config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
+    config_count, create, group, id_of, kill_together, leader_of, raft_ids, status, wait_applied,
+    wait_converged,
 };
 use crate::harness::recipe::{self, Ran};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, leftovers, wait_for};
+use crate::harness::{SOON, assert_within, free_port, leftovers, wait_for};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -140,8 +141,7 @@ async fn recover_from_a_lost_majority() {
 async fn replace_lost_and_corrupt_disks() {
     let mut nodes = group(3);
     // The leader sees membership changes first.
-    let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-    let leader = nodes.iter().position(leads).expect("a leader");
+    let leader = leader_of(&nodes);
     nodes.swap(0, leader);
     create(&nodes[0], "kept").await;
     let mut lost = nodes.pop().expect("a manager");
@@ -185,8 +185,7 @@ async fn change_addresses() {
     let mut nodes = group(3);
     create(&nodes[0], "kept").await;
     let before = raft_ids(&nodes[0]);
-    let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-    let leader = nodes.iter().position(leads).expect("a leader");
+    let leader = leader_of(&nodes);
     for at in [(leader + 1) % 3, leader] {
         let node = &mut nodes[at];
         node.stop();
@@ -196,7 +195,7 @@ async fn change_addresses() {
         let ran = follow("new-address", node, &variables);
         wait_converged(&nodes);
         wait_addresses(&nodes);
-        assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
+        assert_within(begin.elapsed(), std::time::Duration::from_secs(30));
         assert_eq!(raft_ids(&nodes[0]), before, "no member rejoined");
         restart_in_harness(&mut nodes[at], ran);
         wait_converged(&nodes);
@@ -204,8 +203,8 @@ async fn change_addresses() {
     create(&nodes[leader], "moved").await;
     wait_applied(&nodes);
 
+    kill_together(&mut nodes);
     for node in &mut nodes {
-        node.kill();
         node.port = free_port();
     }
     let mut survivor = nodes.remove(0);
@@ -249,9 +248,7 @@ async fn restore_a_backup_at_a_new_address() {
     let dir = ("BACKUPS", backups.display().to_string());
     follow("prepare", &nodes[1], std::slice::from_ref(&dir));
     create(&nodes[0], "later").await;
-    for node in &mut nodes {
-        node.kill();
-    }
+    kill_together(&mut nodes);
     let machine = Swarmd::prepare(&[]);
     let backup = only_entry(&backups);
     let variables = [("BACKUP", backup.display().to_string())];

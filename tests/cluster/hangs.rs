@@ -1,9 +1,9 @@
 //! A leader that stalls but keeps sending heartbeats is replaced, and reports the stalled
 //! component.
 
-use crate::harness::members::{IDLE, create, status, wait_applied, wait_converged};
+use crate::harness::members::{IDLE, create, leader_of, status, wait_applied, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
+use crate::harness::{SOON, assert_within, free_port, wait_for};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -75,10 +75,7 @@ async fn hangs(point: &str, part: &str) {
     wait_converged(&nodes);
     create(&nodes[1], "before").await;
     // A two-second disk stall can also move leadership.
-    let leader = wait_for("a leader is elected", SOON, || {
-        let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        nodes.iter().position(leads).ok_or("no leader".to_owned())
-    });
+    let leader = leader_of(&nodes);
     nodes.swap(0, leader);
     let metrics = &pages[leader];
     wait_healthy(metrics);
@@ -110,7 +107,7 @@ async fn hangs(point: &str, part: &str) {
         }
     });
     println!("{part}: taken over after {:?}", begin.elapsed());
-    assert!(begin.elapsed() < HANGS_AFTER + TAKEN_OVER_WITHIN);
+    assert_within(begin.elapsed(), HANGS_AFTER + TAKEN_OVER_WITHIN);
     create(&nodes[1], "meanwhile").await;
     stuck.abort();
 

@@ -1,5 +1,6 @@
 //! Tests of the linearizability checker, including a comparison with brute-force search.
 
+use crate::harness::assert_within;
 use crate::harness::history::{Call, Observed, Op, OpResult};
 use crate::harness::order::{Effect, effect, is_linearizable};
 use rand::rngs::StdRng;
@@ -82,11 +83,7 @@ fn unknown_outcomes_do_not_slow_the_check() {
     seen.value = 1_000;
     steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
     assert!(!is_linearizable(&calls(&steps)), "a value came back");
-    assert!(
-        begin.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        begin.elapsed()
-    );
+    assert_within(begin.elapsed(), Duration::from_secs(5));
 }
 
 #[test]
@@ -275,9 +272,5 @@ fn long_history_is_checked_quickly() {
         end_ns: last + 1,
     });
     assert!(!is_linearizable(&calls));
-    assert!(
-        begin.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        begin.elapsed()
-    );
+    assert_within(begin.elapsed(), Duration::from_secs(5));
 }

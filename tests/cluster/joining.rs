@@ -2,7 +2,7 @@
 
 use crate::failpoints::arm;
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, create, group, status, wait_converged};
+use crate::harness::members::{IDLE, create, group, kill_together, status, wait_converged};
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
@@ -96,9 +96,7 @@ async fn learner_joins_again_after_a_forced_recovery() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejoin_killed_after_admission_completes_on_restart() {
     let mut nodes = group(2);
-    for node in &mut nodes {
-        node.kill();
-    }
+    kill_together(&mut nodes);
     nodes[0].extra.push("--force-new-cluster".to_owned());
     nodes[0].revive();
     let address = nodes[0].remote();

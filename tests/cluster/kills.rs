@@ -4,8 +4,8 @@ use super::failover::{Writer, create, names, next_write};
 use super::linearizability::check;
 use crate::harness::group::Group;
 use crate::harness::history::Load;
-use crate::harness::members::wait_applied;
-use crate::harness::{scale, scaled};
+use crate::harness::members::{kill_together, wait_applied};
+use crate::harness::{assert_within, scaled, short_or_full};
 use rand::Rng as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,7 +23,7 @@ async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
     let load = Load::start(&group.nodes, CALLERS, usize::MAX, PACE);
     let mut slowest = Duration::ZERO;
-    for _ in 0..scaled(200) {
+    for _ in 0..short_or_full(10, 200) {
         let (victim, moment) = {
             let mut rng = rand::rng();
             let moment = Duration::from_millis(rng.random_range(0..300));
@@ -57,9 +57,7 @@ async fn cold_start_in_any_order() {
         let mut control = group.nodes[first].control().await;
         let name = format!("before-{round}");
         create(&mut control, &name).await.expect("a write");
-        for node in &mut group.nodes {
-            node.kill();
-        }
+        kill_together(&mut group.nodes);
         group.nodes[first].spawn();
         tokio::time::sleep(Duration::from_secs(scaled(10) as u64)).await;
         group.nodes[second].spawn();
@@ -67,10 +65,10 @@ async fn cold_start_in_any_order() {
         group.wait_leader_among(&[first, second]).await;
         println!("a leader after {:?}", started.elapsed());
         // The target is 25 s with ticks that are ten times longer.
-        assert!(started.elapsed() < Duration::from_secs(10));
+        assert_within(started.elapsed(), Duration::from_secs(10));
         group.nodes[third].spawn();
         group.wait_converged().await;
-        let found = names(&group.nodes[third]).await.expect("a list");
+        let found = names(&group.nodes[third]).await;
         assert_eq!(found.len(), round + 1, "{found:?}");
     }
 }
@@ -82,13 +80,13 @@ async fn write_overload_causes_no_election() {
     const FLOOD: usize = 400;
     let mut group = Group::start(3).await;
     let leader = group.wait_leader().await;
-    let term = group.status(leader).await.expect("a status").term;
+    let term = group.wait_status(leader).await.term;
     let away = (leader + 1) % 3;
     group.nodes[away].kill();
     let control = group.nodes[leader].control().await;
     let (done, refused) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     // Even a tenth of the full count would take 30 seconds.
-    let entries = if scale() < 1.0 { 3_000 } else { 100_000 };
+    let entries = short_or_full(3_000, 100_000);
     let begin = Instant::now();
     let callers = (0..FLOOD).map(|_| {
         let (mut control, done, refused) = (control.clone(), done.clone(), refused.clone());
@@ -118,12 +116,8 @@ async fn write_overload_causes_no_election() {
     create(&mut control.clone(), "after")
         .await
         .expect("a write");
-    assert!(
-        begin.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        begin.elapsed()
-    );
-    let status = group.status(leader).await.expect("a status");
+    assert_within(begin.elapsed(), Duration::from_secs(5));
+    let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
 
     let begin = Instant::now();
@@ -131,10 +125,10 @@ async fn write_overload_causes_no_election() {
     group.wait_converged().await;
     println!("the follower has caught up after {:?}", begin.elapsed());
     wait_applied(&group.nodes);
-    let status = group.status(away).await.expect("a status");
+    let status = group.wait_status(away).await;
     let created = done.load(Ordering::Relaxed) + 1;
     assert_eq!(status.object_counts["config"], created as u64);
-    let status = group.status(leader).await.expect("a status");
+    let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
 }
 
@@ -154,7 +148,7 @@ async fn rolling_restart_fails_no_write() {
         let node = &mut group.nodes[at];
         let (status, took) = tokio::task::block_in_place(|| node.stop());
         assert!(status.success(), "{status}");
-        assert!(took < Duration::from_secs(10), "{took:?}");
+        assert_within(took, Duration::from_secs(10));
         tokio::task::block_in_place(|| node.revive());
         group.wait_converged().await;
         for writer in others {

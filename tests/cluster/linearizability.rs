@@ -4,7 +4,7 @@ use crate::harness::group::Group;
 use crate::harness::history::{History, Load, OpResult};
 use crate::harness::network::Link;
 use crate::harness::order::is_linearizable;
-use crate::harness::scaled;
+use crate::harness::short_or_full;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
@@ -97,10 +97,10 @@ async fn assert_linearizable_under_faults(members: usize, calls: usize) {
 // No acknowledged write is lost, no stale read is served as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_managers_are_linearizable() {
-    assert_linearizable_under_faults(3, scaled(30_000)).await;
+    assert_linearizable_under_faults(3, short_or_full(1_500, 30_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_managers_are_linearizable() {
-    assert_linearizable_under_faults(5, scaled(20_000)).await;
+    assert_linearizable_under_faults(5, short_or_full(1_000, 20_000)).await;
 }

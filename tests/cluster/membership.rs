@@ -6,7 +6,7 @@ use crate::harness::members::{
     IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{SOON, assert_within, scaled, short_or_full, wait_for};
 use rand::Rng as _;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -173,7 +173,7 @@ async fn four_workers_are_promoted_at_once() {
         nodes[0].ctl(&change);
         wait_converged(&nodes);
         println!("promoted after {:?}", begin.elapsed());
-        assert!(begin.elapsed() < FOUR_WITHIN, "{:?}", begin.elapsed());
+        assert_within(begin.elapsed(), FOUR_WITHIN);
         create(&nodes[4], &format!("through-the-last-{round}")).await;
         change[1] = "demote";
         nodes[0].ctl(&change);
@@ -187,7 +187,7 @@ async fn wiped_managers_rejoin_under_load() {
     let begin = Instant::now();
     let writer = Writer::start(&nodes[0], "w", begin);
     let mut slowest = Duration::ZERO;
-    for _ in 0..scaled(50) {
+    for _ in 0..short_or_full(2, 50) {
         let leaving = nodes.pop().expect("a manager");
         let id = id_of(&leaving);
         nodes[0].ctl(&["node", "demote", "--wait", &id]);
@@ -202,7 +202,7 @@ async fn wiped_managers_rejoin_under_load() {
     let (done, failures) = writer.end().await;
     println!("{} writes; slowest join {slowest:?}", done.len());
     assert!(failures.is_empty(), "{failures:?}");
-    assert!(slowest < JOIN_WITHIN, "{slowest:?}");
+    assert_within(slowest, JOIN_WITHIN);
     wait_applied(&nodes);
     assert_eq!(config_count(&nodes[2]).await, done.len());
 }

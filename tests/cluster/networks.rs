@@ -4,7 +4,7 @@ use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{SOON, short_or_full, wait_for};
 use swarm_manager::api::types::resource_allocator_client::ResourceAllocatorClient;
 use swarm_manager::api::types::*;
 
@@ -105,7 +105,7 @@ async fn attachment_churn_leaks_nothing() {
             .await
             .unwrap();
     };
-    stream::iter(0..scaled(20_000))
+    stream::iter(0..short_or_full(600, 20_000))
         .for_each_concurrent(200, cycle)
         .await;
     wait_json(&manager, "task ls --all", "", json!([]));

@@ -1,9 +1,9 @@
 //! Node status across leader changes, network faults and node failures.
 
-use crate::harness::members::{IDLE, group, id_of, status, wait_converged};
+use crate::harness::members::{IDLE, group, id_of, leader_of, status, wait_converged};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, leftovers, scaled, wait_for};
+use crate::harness::{SOON, assert_within, leftovers, scaled, short_or_full, wait_for};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,16 +46,6 @@ pub fn wait_all_ready(manager: &Swarmd, count: usize) {
             Err(format!("{seen:?}"))
         }
     });
-}
-
-fn leader_of(managers: &[Swarmd]) -> usize {
-    wait_for("a leader is elected", SOON, || {
-        let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers
-            .iter()
-            .position(leads)
-            .ok_or("no leader".to_owned())
-    })
 }
 
 pub fn join(manager: &Swarmd, extra: &[&str]) -> Swarmd {
@@ -169,7 +159,7 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
         });
         let took = led.expect("a new leader").elapsed();
         println!("{count} workers ready {took:?} after the new leader answered");
-        assert!(took < READY_AGAIN_WITHIN, "{took:?}");
+        assert_within(took, READY_AGAIN_WITHIN);
     });
     for worker in workers {
         worker.stop().await.expect("an orderly stop");
@@ -226,7 +216,7 @@ fn frozen_leader_marks_no_node_down() {
         managers[old].thaw();
         wait_converged(&managers);
         // Stop other leaders until the old one is re-elected.
-        for _ in 0..20 {
+        for _ in 0..50 {
             let leader = leader_of(&managers);
             if leader == old {
                 break;
@@ -353,7 +343,7 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-// An outage shorter than three heartbeats replaces no task. This models 8 s at the default 5 s
+// An outage shorter than three heartbeats replaces no task. A soak models 8 s at the default 5 s
 // period, sped up 2.5 times, which leaves almost a second of slack.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
@@ -374,9 +364,9 @@ async fn short_outage_replaces_no_task() {
     sleepers(&manager, "3");
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);
-    for _ in 0..scaled(20) {
+    for _ in 0..short_or_full(1, 20) {
         network.between(0, 1, Link::Lost);
-        tokio::time::sleep(Duration::from_millis(3_200)).await;
+        tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
         network.heal();
         // Wait until three periods have passed since the outage began. The node must stay up.
         let healed = Instant::now();

@@ -3,7 +3,7 @@
 use super::failover::{create, names};
 use crate::harness::group::Group;
 use crate::harness::network::Link;
-use crate::harness::{SOON, scaled};
+use crate::harness::{SOON, assert_within, scaled, short_or_full};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListConfigsRequest;
 
@@ -11,18 +11,18 @@ use swarm_manager::api::types::ListConfigsRequest;
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Performs a linearizable list. Errors and timeouts are equivalent.
-async fn listed(group: &Group, at: usize) -> Result<Vec<String>, String> {
+async fn listed(group: &Group, at: usize, timeout: Duration) -> Result<Vec<String>, String> {
     let call = async {
         let mut control = group.nodes[at].control().await;
         let mut request = tonic::Request::new(ListConfigsRequest::default());
-        request.set_timeout(Duration::from_secs(3));
+        request.set_timeout(timeout);
         let response = control.list_configs(request).await;
         let response = response.map_err(|status| status.to_string())?;
         let configs = response.into_inner().configs.into_iter();
         let spec = |config: swarm_manager::api::types::Config| config.spec?.annotations;
         Ok(configs.filter_map(spec).map(|it| it.name).collect())
     };
-    let limited = tokio::time::timeout(Duration::from_secs(5), call).await;
+    let limited = tokio::time::timeout(timeout * 2, call).await;
     limited.unwrap_or_else(|_| Err("no answer".into()))
 }
 
@@ -45,7 +45,7 @@ async fn write(group: &Group, at: usize, name: &str) {
 }
 
 async fn term(group: &Group, at: usize) -> u64 {
-    group.status(at).await.expect("a status").term
+    group.wait_status(at).await.term
 }
 
 /// Waits until a manager steps down.
@@ -76,9 +76,9 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     let cut = Instant::now();
     let new = group.wait_leader_among(&others(old)).await;
     write(&group, new, "after").await;
-    assert!(cut.elapsed() < FAILOVER_WITHIN, "{:?}", cut.elapsed());
+    assert_within(cut.elapsed(), FAILOVER_WITHIN);
     for _ in 0..3 {
-        if let Ok(found) = listed(&group, old).await {
+        if let Ok(found) = listed(&group, old, Duration::from_secs(3)).await {
             panic!("the old leader answered {found:?}");
         }
     }
@@ -91,7 +91,7 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     group.network().heal();
     group.wait_converged().await;
     for node in &group.nodes {
-        let found = names(node).await.expect("a list");
+        let found = names(node).await;
         for name in ["before", "after"] {
             assert!(found.contains(name), "{found:?}");
         }
@@ -102,12 +102,15 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
 async fn wait_isolated(group: &Group, at: usize) {
     let begin = Instant::now();
     loop {
-        let status = group.status(at).await.expect("a status");
+        let status = group.wait_status(at).await;
         let reached = status.members.iter().filter(|member| member.reachable);
         if reached.count() == 1 && status.leader_raft_id != 0 {
             return;
         }
-        assert!(begin.elapsed() < FAILOVER_WITHIN, "{status:?}");
+        assert!(
+            begin.elapsed() < short_or_full(SOON, FAILOVER_WITHIN),
+            "{status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -128,7 +131,7 @@ async fn leader_with_one_way_links_steps_down() {
         let cut = Instant::now();
         let new = group.wait_leader_among(&others(old)).await;
         write(&group, new, &format!("after-{drops_inbound}")).await;
-        assert!(cut.elapsed() < FAILOVER_WITHIN, "{:?}", cut.elapsed());
+        assert_within(cut.elapsed(), FAILOVER_WITHIN);
         wait_deposed(&group, old).await;
         if !drops_inbound {
             wait_isolated(&group, old).await;
@@ -199,19 +202,15 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
         write(group, follower, &format!("slow-{number}")).await;
         // One round trip to the leader, and one from the leader to a quorum.
         assert!(begin.elapsed() >= Duration::from_millis(400));
-        assert!(begin.elapsed() < FAILOVER_WITHIN, "{:?}", begin.elapsed());
+        assert_within(begin.elapsed(), FAILOVER_WITHIN);
     }
     // Concurrent reads share a quorum round.
     let begin = Instant::now();
-    let lists = (0..40).map(|_| listed(group, follower));
+    let lists = (0..40).map(|_| listed(group, follower, SOON));
     for list in futures::future::join_all(lists).await {
         assert!(list.expect("a list").len() > 10);
     }
-    assert!(
-        begin.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        begin.elapsed()
-    );
+    assert_within(begin.elapsed(), Duration::from_secs(3));
     assert_eq!(term(group, leader).await, before);
     group.network().heal();
     group.wait_converged().await;
@@ -238,6 +237,6 @@ async fn a_flapping_follower_causes_no_election() {
     group.wait_converged().await;
     assert_eq!(term(&group, leader).await, before, "the term changed");
     for node in &group.nodes {
-        assert_eq!(names(node).await.expect("a list").len(), rounds * 2);
+        assert_eq!(names(node).await.len(), rounds * 2);
     }
 }

@@ -1,7 +1,7 @@
 //! The `swarmd` process: shutdown, directory locking, file permissions and flags.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{SOON, assert_within, wait_for};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
     let before = node.ctl(&["service", "ps", "web", "--quiet"]);
     let (status, took) = node.stop();
     assert!(status.success(), "{status}");
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    assert_within(took, Duration::from_secs(10));
     assert!(!node.socket().exists(), "the socket is left behind");
     node.restart();
     wait_for("the tasks are running again", SOON, || {
@@ -72,7 +72,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
     };
     // Take the fastest run, to exclude machine load and a cold page cache.
     let quickest = (0..5).map(refuse).min().expect("a refusal");
-    assert!(quickest < Duration::from_secs(2), "{quickest:?}");
+    assert_within(quickest, Duration::from_secs(2));
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }
 

@@ -1,7 +1,7 @@
 //! Concurrent promotions, including unreachable nodes.
 
 use crate::failover::{Writer, next_write};
-use crate::harness::members::{IDLE, create, group, id_of, status, wait_converged};
+use crate::harness::members::{IDLE, create, group, id_of, leader_of, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
 use std::time::Instant;
@@ -100,15 +100,13 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     };
     nodes.push(joiner);
     // Stop each leader gracefully until the new member leads.
-    for _ in 0..20 {
-        if status(&nodes[2])["isLeader"] == true {
+    for _ in 0..50 {
+        let leader = leader_of(&nodes);
+        if leader == 2 {
             break;
         }
-        let leads = |node: &&mut Swarmd| status(node)["isLeader"] == true;
-        if let Some(leader) = nodes.iter_mut().find(leads) {
-            leader.stop();
-            leader.revive();
-        }
+        nodes[leader].stop();
+        nodes[leader].revive();
         wait_for("all three are up", SOON, || {
             let up = nodes.iter().map(|node| {
                 let members = status(node)["members"]

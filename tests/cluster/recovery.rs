@@ -6,7 +6,8 @@ use std::process::{Command, Output};
 
 use crate::forced::refused;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
+    IDLE, config_count, create, group, id_of, kill_together, raft_ids, status, wait_applied,
+    wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -112,7 +113,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     wait_config(&nodes[0], "acked");
 
     // Each member restarts without a quorum, in sight of the forced manager.
-    nodes[..2].iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
         node.revive();
         assert!(!wait_status(node, "split brain").contains(FORCE));
@@ -157,7 +158,7 @@ async fn force_flag_stays_used_after_demotion() {
     wait_converged(&nodes);
     nodes[2].kill();
     create(&nodes[0], "acked").await;
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
 
     nodes.iter_mut().rev().for_each(Swarmd::revive);
     wait_converged(&nodes);
@@ -170,7 +171,7 @@ async fn running_member_follows_a_recovery_that_covers_its_log() {
     let mut nodes = group(3);
     nodes[2].kill();
     create(&nodes[0], "acked").await;
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     nodes.remove(1);
     nodes[1].revive();
     set_flags(&mut nodes[0], &[FORCE]);
@@ -200,8 +201,8 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
 async fn one_known_address_is_enough_after_all_managers_move() {
     let mut nodes = group(3);
     create(&nodes[0], "acked").await;
+    kill_together(&mut nodes);
     for node in &mut nodes {
-        node.kill();
         node.port = free_port();
     }
     let first = nodes[0].remote();

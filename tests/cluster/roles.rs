@@ -1,7 +1,7 @@
 //! Joining, promotion, demotion, request forwarding and worker failover with real processes.
 
 use crate::harness::authority::Authority;
-use crate::harness::members::raft_ids;
+use crate::harness::members::{leader_of, raft_ids};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for, written};
 use serde_json::Value;
@@ -223,13 +223,7 @@ fn promotion_and_demotion_leave_tasks_alone() {
 #[test]
 fn the_leader_and_a_stopped_manager_are_demoted() {
     let mut managers = three_managers();
-    let leader = wait_for("a leader is elected", SOON, || {
-        let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers
-            .iter()
-            .position(leads)
-            .ok_or("no leader".to_owned())
-    });
+    let leader = leader_of(&managers);
     managers.swap(0, leader);
     let [first, second, mut third] = managers;
     let [first_id, third_id] = [&first, &third].map(id_of);

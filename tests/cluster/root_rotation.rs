@@ -1,7 +1,7 @@
 //! Root CA rotation with failing managers and an offline node.
 
 use super::nodes::wait_all_ready;
-use crate::harness::members::{IDLE, group, id_of, status, wait_converged};
+use crate::harness::members::{IDLE, group, id_of, leader_of, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
 use std::time::SystemTime;
@@ -47,8 +47,7 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
 #[test]
 fn root_rotation_survives_failures() {
     let mut managers = group(3);
-    let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-    let leader = managers.iter().position(leads).expect("a leader");
+    let leader = leader_of(&managers);
     let other = (leader + 1) % 3;
     let mut away = worker(&managers[other]);
     let present = worker(&managers[other]);

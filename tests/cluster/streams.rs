@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::harness::members::{id_of, status, wait_converged};
+use crate::harness::members::{id_of, leader_of, wait_converged};
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
 
@@ -34,15 +34,6 @@ fn run_everywhere(manager: &Swarmd, script: &str) {
         "-c",
         script,
     ]);
-}
-
-fn leader(managers: &[Swarmd]) -> usize {
-    crate::harness::wait_for("a leader", crate::harness::SOON, || {
-        managers
-            .iter()
-            .position(|node| status(node)["isLeader"] == true)
-            .ok_or_else(String::new)
-    })
 }
 
 #[test]
@@ -82,7 +73,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
     );
     for _ in 0..scaled(10) {
         wait_converged(&managers);
-        let leader = leader(&managers);
+        let leader = leader_of(&managers);
         let lines = managers[(leader + 1) % 3].ctl_lines(&[
             "--format=json",
             "service",
@@ -122,7 +113,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
     let mut version = "0".to_owned();
     for round in 0..1 + scaled(5) {
         wait_converged(&managers);
-        let leader = leader(&managers);
+        let leader = leader_of(&managers);
         let create = |manager: &Swarmd, name: &str| {
             manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
         };

@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
 use crate::harness::SOON;
-use crate::harness::members::{IDLE, group, status};
+use crate::harness::members::{IDLE, group, kill_together, status};
 use crate::harness::pair::{api_socket, wait_for_init};
 use crate::harness::swarmd::Swarmd;
 
@@ -29,7 +29,7 @@ fn start_and_wait_notified(node: &mut Swarmd) -> String {
 #[test]
 fn manager_without_a_quorum_reports_readiness() {
     let mut nodes = group(2);
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     assert_eq!(
         start_and_wait_notified(&mut nodes[0]),
         "STATUS=Running as a manager"

@@ -2,7 +2,7 @@
 
 use crate::failover::{Writer, names};
 use crate::harness::group::Group;
-use crate::harness::{SOON, scaled};
+use crate::harness::{SOON, assert_within, scaled};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
@@ -72,7 +72,7 @@ async fn oldest_release_limits_feature_level() {
     }
     let begin = Instant::now();
     let writer = Writer::start(&group.nodes[0], "w", begin);
-    let term = group.status(0).await.expect("a status").term;
+    let term = group.wait_status(0).await.term;
     let mut seen = BTreeSet::new();
     let (rounds, mut times) = (scaled(100), Vec::new());
     for _ in 0..rounds {
@@ -87,10 +87,10 @@ async fn oldest_release_limits_feature_level() {
             assert_ne!(state, Some(State::Down), "{node:?}");
         }
     }
-    let terms = group.status(0).await.expect("a status").term - term;
+    let terms = group.wait_status(0).await.term - term;
     println!("{rounds} changes of leader took {terms} terms; agreed after {times:?}");
     times.sort();
-    assert!(times[rounds / 2] < AGREE_WITHIN, "{times:?}");
+    assert_within(times[rounds / 2], AGREE_WITHIN);
     assert_eq!(seen, BTreeSet::from([1]), "feature levels");
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     let line = text.lines().find(|line| line.starts_with("Upgrade:"));
@@ -105,6 +105,6 @@ async fn oldest_release_limits_feature_level() {
     assert!(!text.contains("Upgrade:"), "{text}");
     let (done, _) = writer.end().await;
     group.wait_converged().await;
-    let stored = names(&group.nodes[1]).await.expect("a list");
+    let stored = names(&group.nodes[1]).await;
     assert!(!done.is_empty() && done.iter().all(|name| stored.contains(name)));
 }

@@ -2,9 +2,9 @@
 //! running, and it can join through any manager.
 
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{group, status, wait_converged};
+use crate::harness::members::{group, leader_of, wait_converged};
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{SOON, engine_available, wait_for};
+use crate::harness::{SOON, assert_within, engine_available, short_or_full, wait_for};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 /// Time allowed from leader loss until the Engine's node is ready again.
 const READY_AGAIN_WITHIN: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the ID and state of each Engine node.
-fn engine_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
+/// Returns the ID and state of each node.
+fn node_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
     let output = swarmctl(socket, &["--format", "json", "node", "ls"]);
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into_owned());
@@ -23,10 +23,9 @@ fn engine_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
     let nodes: Vec<serde_json::Value> =
         serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    let engines = nodes
+
+    Ok(nodes
         .iter()
-        .filter(|node| text(&node["engine"]).starts_with("20."));
-    Ok(engines
         .map(|node| (text(&node["id"]), text(&node["status"])))
         .collect())
 }
@@ -50,7 +49,7 @@ impl Watch {
             while !ending.load(Ordering::Relaxed) {
                 for socket in &sockets {
                     // The manager may be down or have no leader.
-                    let Ok(states) = engine_states(socket) else {
+                    let Ok(states) = node_states(socket) else {
                         continue;
                     };
                     let mut notes = notes.lock().expect("notes");
@@ -112,7 +111,7 @@ pub fn join(engine: &Engine, token: &str, at: &Swarmd) -> String {
 
 pub fn wait_ready(manager: &Swarmd, id: &str) {
     wait_for("the Engine's node is ready", SOON, || {
-        let states = engine_states(&manager.socket())?;
+        let states = node_states(&manager.socket())?;
         if states
             .iter()
             .any(|(found, state)| found == id && state == "READY")
@@ -147,16 +146,6 @@ pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
     wait_ready(manager, id);
 }
 
-pub fn leader_of(managers: &[Swarmd]) -> usize {
-    wait_for("a leader is elected", SOON, || {
-        let leads = |node: &Swarmd| status(node)["isLeader"] == true;
-        managers
-            .iter()
-            .position(leads)
-            .ok_or("no leader".to_owned())
-    })
-}
-
 pub fn scale(manager: &Swarmd, replicas: usize) {
     manager.ctl(&["service", "scale", &format!("web={replicas}")]);
 }
@@ -174,14 +163,18 @@ fn engine_survives_manager_failover() {
     let token = managers[token_source].token("worker");
     let id = join(&engine, &token, &managers[join_target]);
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
-    let command = [IMAGE, "sleep", "100000"];
+    let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
     managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
     engine.wait_running(3, SOON);
     let before = containers(&engine);
 
     let watch = Watch::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
     let mut times = Vec::new();
-    for (round, is_kill) in [true, false, true, false].into_iter().enumerate() {
+    for (round, is_kill) in [true, false]
+        .repeat(short_or_full(1, 2))
+        .into_iter()
+        .enumerate()
+    {
         let leader = leader_of(&managers);
         let other = (leader + 1) % 3;
         let known = version(&managers[other], &id).expect("a version");
@@ -203,7 +196,7 @@ fn engine_survives_manager_failover() {
         watch.states()
     );
     for time in &times {
-        assert!(*time <= READY_AGAIN_WITHIN, "{times:?}");
+        assert_within(*time, READY_AGAIN_WITHIN);
     }
     // The Engine receives assignments from the new leader.
     let old = engine.running();

@@ -108,9 +108,10 @@ fn locked_manager_unlocks_with_its_saved_address() {
     let wrong = format!("echo SWMKEY-1-{} | docker swarm unlock", "A".repeat(43));
     assert_fails(&node, &wrong, "invalid key provided");
     sh(&node, &format!("echo {key} | docker swarm unlock"));
-    assert_eq!(
-        sh(&node, "docker node inspect self -f {{.ManagerStatus.Addr}}"),
-        addr
+    wait_output(
+        &node,
+        "docker node inspect self -f {{.ManagerStatus.Addr}}",
+        &addr,
     );
 }
 
@@ -138,8 +139,8 @@ fn force_new_cluster_is_checked_and_repeatable() {
     for _ in 0..2 {
         sh(&second, "docker swarm leave --force");
         sh(&first, FORCE);
-        assert_eq!(sh(&first, MANAGERS), "1");
+        wait_output(&first, MANAGERS, "1");
         join(&second, &first, "manager");
-        assert_eq!(sh(&second, "docker secret ls --format {{.Name}}"), "kept");
+        wait_output(&second, "docker secret ls --format {{.Name}}", "kept");
     }
 }

@@ -1,12 +1,8 @@
 //! Global services and jobs on two Docker Engines.
 
-use std::time::Duration;
-
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{engine_available, wait_for};
-
-const SOON: Duration = Duration::from_secs(30);
+use crate::harness::{SOON, engine_available, wait_for};
 
 /// Takes about half a minute, most of it for starting and stopping containers.
 #[test]
@@ -36,7 +32,7 @@ fn global_services_and_jobs_run_on_every_engine() {
         manager.ctl(&args);
     };
 
-    let forever = [IMAGE, "sleep", "100000"];
+    let forever = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
     create(
         "agent",
         &[&["--mode=global", "--update-monitor=1ms"], &forever[..]].concat(),

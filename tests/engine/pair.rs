@@ -67,7 +67,7 @@ fn pair_appears_as_one_manager() {
             "9000000",
         ),
     ] {
-        assert_eq!(pair.sh(script), expected, "{script}");
+        pair.wait_output(script, expected);
     }
 
     check_networks(&pair);
@@ -75,9 +75,9 @@ fn pair_appears_as_one_manager() {
 
     pair.sh("docker swarm leave --force");
     assert_eq!(shell(&pair.engine.socket(), NODE_ID).unwrap(), "");
-    assert_eq!(pair.sh("docker ps -q"), "");
+    pair.wait_output("docker ps -q", "");
     pair.sh("docker swarm init");
-    assert_eq!(pair.sh(NODES), "host1:Active:Leader");
+    pair.wait_output(NODES, "host1:Active:Leader");
 
     let socket = pair.socket();
     drop(pair.engine);

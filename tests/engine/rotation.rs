@@ -1,8 +1,8 @@
 //! Docker Engines stay up through token, key, certificate and root CA rotations.
 
-use super::failover::{Watch, containers, leader_of, version, wait_ready, wait_reregistered};
+use super::failover::{Watch, containers, version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{IDLE, group, wait_converged};
+use crate::harness::members::{IDLE, group, leader_of, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, engine_available, scale as counts, wait_for};
 use std::time::{Duration, Instant};
@@ -44,7 +44,14 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
         ids.push(engine.join_from(own, &token, &manager.remote()));
     }
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
-    let command = ["--mode", "global", IMAGE, "sleep", "100000"];
+    let command = [
+        "--mode",
+        "global",
+        "--stop-grace-period=1ms",
+        IMAGE,
+        "sleep",
+        "100000",
+    ];
     manager.ctl(&[&create[..], &command].concat());
     for engine in &engines {
         engine.wait_running(1, SOON);

@@ -27,8 +27,10 @@ fn watched(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
             }
             seen
         });
-        f();
+        // The scope would wait for the watcher forever after a panic.
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
         done.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         watcher.join().expect("the watcher")
     })
 }

@@ -2,7 +2,7 @@
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, wait_for};
+use crate::harness::{SOON, assert_within, engine_available, short_or_full, wait_for};
 use std::time::{Duration, Instant};
 
 /// Three heartbeat periods plus jitter: 16.5 s.
@@ -50,13 +50,16 @@ fn a_docker_engine_joins_runs_and_leaves() {
     let made = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
     let token = made["text"].as_str().expect("a token");
     let took = join_with(token, &manager, &engine);
-    assert!(took < Duration::from_secs(10), "the join took {took:?}");
-    wait_status(&manager, "READY", Duration::from_secs(10));
+    assert_within(took, Duration::from_secs(10));
+    wait_status(
+        &manager,
+        "READY",
+        short_or_full(SOON, Duration::from_secs(10)),
+    );
     let node = engine_node(&manager).expect("the Engine's node");
-    assert!(
-        node["engine"]
-            .as_str()
-            .is_some_and(|version| version.starts_with("20."))
+    assert_eq!(
+        node["engine"],
+        engine.docker(&["version", "--format", "{{.Server.Version}}"])
     );
     let used = &manager.ctl_json(&["token", "ls"])[0];
     assert_eq!(
@@ -75,6 +78,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
         "--constraint",
         "node.labels.zone==edge",
         "--update-monitor=1ms",
+        "--stop-grace-period=1ms",
         IMAGE,
         "sleep",
         "100000",
@@ -88,7 +92,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     engine.wait_running(0, SOON);
 
     engine.docker(&["swarm", "leave"]);
-    wait_status(&manager, "DOWN", DOWN_WITHIN);
+    wait_status(&manager, "DOWN", short_or_full(SOON, DOWN_WITHIN));
 }
 
 #[test]
@@ -109,6 +113,7 @@ fn containers_survive_the_death_of_the_manager() {
         "--restart-delay",
         "1s",
         "--update-monitor=1ms",
+        "--stop-grace-period=1ms",
         IMAGE,
         "sleep",
         "100000",
@@ -124,7 +129,11 @@ fn containers_survive_the_death_of_the_manager() {
     assert_eq!(manager.ctl_json(&["cluster", "ls"]), cluster);
     assert_eq!(manager.ctl_json(&["cluster", "tokens"]), tokens);
     assert_eq!(manager.ctl(&["service", "ls", "--quiet"]), services);
-    wait_status(&manager, "READY", Duration::from_secs(30));
+    wait_status(
+        &manager,
+        "READY",
+        short_or_full(SOON, Duration::from_secs(30)),
+    );
     assert_eq!(
         engine_node(&manager).expect("the Engine's node")["id"],
         node["id"]
@@ -134,7 +143,7 @@ fn containers_survive_the_death_of_the_manager() {
     engine.docker(&["kill", &before[0]]);
     wait_for(
         "the killed container is replaced",
-        Duration::from_secs(6),
+        short_or_full(SOON, Duration::from_secs(6)),
         || {
             let now = engine.running();
             let kept = before[1..].iter().all(|id| now.contains(id));
