@@ -12,7 +12,7 @@
 //!
 //! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against
 //! `tests/data/swarmkit-wire.json`. Encoding is deterministic because map fields are ordered.
-//! Unknown enum values survive decoding; unknown fields do not.
+//! Unknown enum values survive decoding; unknown fields do not, but [`unknown`] finds them.
 //!
 //! This module performs no I/O.
 
@@ -27,6 +27,7 @@ pub mod pair;
 pub mod roles;
 pub mod template;
 pub mod time;
+pub mod unknown;
 pub mod validate;
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.

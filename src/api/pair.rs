@@ -27,11 +27,13 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
     get(node, SWARMD)
 }
 
-/// Returns the [`NodeRole`] used for placement: a paired Engine has the role of its `swarmd`.
+/// Returns the [`NodeRole`] used for placement: a paired worker has the role of its `swarmd`.
 /// Certificates and authorization use `node.role` instead.
 pub fn role(node: &Node) -> i32 {
     let inherited = get(node, ROLE).and_then(NodeRole::from_str_name);
-    inherited.map_or(node.role, i32::from)
+    inherited
+        .filter(|_| node.role() == NodeRole::Worker)
+        .map_or(node.role, i32::from)
 }
 
 /// Records the pair in both nodes, replacing any previous record.

@@ -59,7 +59,7 @@ pub struct ManagerConfig {
     pub backups: BackupOptions,
     /// Whether a new cluster locks its managers.
     pub autolock: bool,
-    /// Whether this manager may join a group of Docker Engine managers.
+    /// Whether the raft group may have Docker Engine managers.
     pub allow_engine_managers: bool,
     /// Whether to run the gossip rendezvous.
     pub gossip: bool,

@@ -41,6 +41,7 @@ use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
 use crate::services::leader::role_manager::{GroupControl, RoleManager};
 use crate::services::logbroker::LogServices;
+use crate::services::migration::MigrationService;
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
@@ -66,7 +67,7 @@ pub struct Parts {
     logs: LogServices,
     store: Store,
     raft: RaftRpc,
-    allow_engine_managers: bool,
+    migration: MigrationService,
     node_id: String,
     member: Handle,
     roles: Arc<RoleManager>,
@@ -121,6 +122,7 @@ impl Parts {
                 liveness: local.liveness.clone(),
                 diagnostics: local.diagnostics.clone(),
                 lookup: local.lookup.clone(),
+                allow_engine_managers: config.allow_engine_managers,
             }),
             consistency,
             ca: CaService::new(store.clone(), config.security.clone()),
@@ -128,20 +130,29 @@ impl Parts {
                 store.clone(),
                 config.security.clone(),
                 members,
-                ControlOptions::default(),
+                ControlOptions {
+                    allow_engine_managers: config.allow_engine_managers,
+                    ..ControlOptions::default()
+                },
             )
             .with_allocator(allocator.clone()),
             allocator,
             dispatcher: Dispatcher::new(Settings::default(), managers),
             logs: LogServices::default(),
             store: store.clone(),
-            allow_engine_managers: config.allow_engine_managers,
+            migration: MigrationService {
+                member: member.clone(),
+                store: store.clone(),
+                security: config.security.clone(),
+                allow_engine_managers: config.allow_engine_managers,
+            },
             raft: RaftRpc::new(
                 member.clone(),
                 Arc::new(SecureDialBack(config.security.clone())),
                 Some(incoming),
             )
             .with_directory(local.diagnostics.directory.clone())
+            .allow_engine_managers(config.allow_engine_managers)
             .only_for(known_nodes(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
@@ -157,6 +168,7 @@ impl Parts {
     /// because it must not serve before the others have restored their state.
     pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         vec![
+            Arc::new(self.migration.clone()),
             Arc::new(KeyManager),
             Arc::new(self.ca.clone()),
             self.root_rotation.clone(),
@@ -200,13 +212,14 @@ impl Parts {
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())
-            .add_service(self.raft.membership_server(self.allow_engine_managers))
+            .add_service(self.raft.membership_server())
     }
 
     /// Returns the routes of the control socket.
     pub fn control_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         self.shared_routes(health, stop)
             .add_service(self.admin.server())
+            .add_service(self.migration.server())
     }
 
     fn shared_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {

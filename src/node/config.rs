@@ -47,7 +47,7 @@ pub struct NodeConfig {
     pub election_ticks: u32,
     /// Allows a sole manager to start after its log has lost entries.
     pub accept_log_loss: bool,
-    /// Allows joining a raft group of Docker Engine managers.
+    /// Allows a raft group with Docker Engine managers.
     pub allow_engine_managers: bool,
     /// Enables the gossip rendezvous.
     pub gossip: bool,

@@ -73,6 +73,8 @@ pub struct MemberView {
     pub match_index: u64,
     /// The highest index that the member may have acknowledged to any leader; 0 on followers.
     pub promised_index: u64,
+    /// The member is known to be a Docker Engine.
+    pub engine: bool,
     /// The capabilities that the peer last reported.
     pub about: Option<Arc<CapabilitiesResponse>>,
 }
@@ -337,6 +339,11 @@ impl Handle {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Asks the leader, which may be a Docker Engine, to transfer leadership to this member.
+    pub(crate) fn request_leadership(&self) {
+        self.shared.inbox.request(Request::Lead);
     }
 
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.

@@ -3,8 +3,11 @@
 //! Nothing here changes the group. Promotion and demotion only set a node's desired role, which the
 //! role manager then applies.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 
+use crate::api::naming::is_docker_engine;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ManagerStatus, Node};
 use crate::raft::{self, Shortage};
@@ -69,6 +72,15 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
         .filter(|member| !member.learner)
         .map(|member| (member.raft_id, member.reachable));
     raft::check_removal(known, raft_id)
+}
+
+/// Returns the ID of a Docker Engine among the `managers`. Features that an Engine leader would
+/// break stay off while there is one.
+pub(super) fn engine_manager(managers: &[Arc<Node>]) -> Option<String> {
+    managers
+        .iter()
+        .find(|node| is_docker_engine(node))
+        .map(|node| node.id.clone())
 }
 
 /// Finds the member with a node ID.

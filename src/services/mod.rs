@@ -21,6 +21,7 @@ pub mod keys;
 pub mod leader;
 pub mod logbroker;
 pub mod members;
+pub(crate) mod migration;
 pub mod orchestrator;
 pub mod records;
 pub mod scheduler;

@@ -241,7 +241,7 @@ pub struct NodeFlags {
     /// even if the flag stays set
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
     pub rejoin: bool,
-    /// Join as a manager even if the cluster's managers are Docker Engines (for migrations)
+    /// Share the raft group with Docker Engine managers, for `swarmctl migrate`
     #[arg(long)]
     pub allow_engine_managers: bool,
     /// Whether this manager introduces Engines to each other on port 7946, as overlays require

@@ -287,6 +287,11 @@ fn plain_pem(key: &PrivateKey) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(key.to_block().encode().as_bytes().to_vec())
 }
 
+/// Returns whether a stored CA key is encrypted.
+pub(crate) fn is_encrypted(stored: &[u8]) -> bool {
+    key_block(stored).is_ok_and(|block| key_cipher::is_encrypted(&block))
+}
+
 #[cfg(test)]
 mod tests {
 

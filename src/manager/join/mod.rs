@@ -40,6 +40,8 @@ pub(super) const ROUNDS_MAX: usize = 5;
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The timeout of a join request, which includes committing a configuration change.
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
+/// The timeout for asking a member for its epoch.
+const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time the stub server has to close its connections.
 const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -289,11 +291,31 @@ async fn request_join(
     if response.raft_id == 0 {
         return Err(JoinGroupError::NoRaftId(address.to_owned()));
     }
+    let epoch = match peer {
+        Some(peer) => peer.epoch,
+        None => epoch_of_any(security, &response.members).await,
+    };
     Ok(Admission {
         raft_id: response.raft_id,
         members: response.members,
-        epoch: peer.and_then(|peer| peer.epoch).unwrap_or_default(),
+        epoch: epoch.unwrap_or_default(),
     })
+}
+
+/// Returns the epoch that one of `members` reports. Docker Engines have none.
+async fn epoch_of_any(security: &SecurityConfig, members: &[RaftMember]) -> Option<Epoch> {
+    let probes = members.iter().map(|member| {
+        tokio::time::timeout(EPOCH_PROBE_TIMEOUT, async move {
+            let channel = connect_manager(security, &member.addr).await.ok()?;
+            handshake::fetch_capabilities(channel).await.ok()??.epoch
+        })
+    });
+    futures::future::join_all(probes)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next()
 }
 
 fn stub_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {

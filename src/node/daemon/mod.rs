@@ -34,6 +34,7 @@ use super::error::LeaveError;
 use super::leave::{self, NodeSocket};
 use super::locked::{self, LockedServer};
 use crate::api::roles::Role;
+use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
@@ -321,7 +322,14 @@ impl Daemon {
         let started = {
             let mut starting = pin!(async {
                 launch.settings.save(&self.state_dir)?;
-                let (config, dir) = (launch.config.clone(), self.state_dir.clone());
+                let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
+                // An Engine leader would schedule containers on this node.
+                if is_new
+                    && let Some(pairing) = &self.pairing
+                    && pairing.is_manager().await
+                {
+                    config.availability = Availability::Drain;
+                }
                 anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
             });
             tokio::select! {

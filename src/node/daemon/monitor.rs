@@ -18,6 +18,8 @@ use crate::node::addresses::parse_listen;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Detects an Engine that was made to leave through its own socket. Also caps the retry delay.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Records the pair soon after a `swarmd` has replaced an Engine as the leader.
+const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Pairing failures after which a waiting client gets the error. Retries continue.
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
@@ -109,6 +111,7 @@ impl Monitor<'_> {
                 Ok(()) = manager.changed() => {}
                 () = pairing.engine_stopped() => tokio::time::sleep(RETRY_DELAY).await,
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+                () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}
             }
         }
     }

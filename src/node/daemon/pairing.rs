@@ -2,12 +2,13 @@
 //!
 //! An inactive Engine joins as a worker with availability `pause`, so that it gets no tasks meant
 //! for workers. One transaction then records the pair and activates it. An Engine that is already a
-//! worker of this cluster is only recorded, and an Engine of another cluster is never touched. Each
+//! member of this cluster is only recorded, and an Engine of another cluster is never touched. Each
 //! step is idempotent, and the sequence repeats after either process restarts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail, ensure};
@@ -21,8 +22,8 @@ use tonic::transport::Channel;
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
-use crate::api::types::ListClustersRequest;
 use crate::api::types::control_client::ControlClient;
+use crate::api::types::{GetNodeRequest, ListClustersRequest};
 use crate::docker_api::proxy::Engine;
 use crate::node::NodeConfig;
 use crate::storage::state_dir::StateDir;
@@ -52,6 +53,7 @@ pub struct Pairing {
     state_dir: Arc<StateDir>,
     /// The API socket and the time at which it was bound, until stale mounts have been handled.
     rebound: Mutex<Option<(PathBuf, SystemTime)>>,
+    migrating: AtomicBool,
 }
 
 impl Pairing {
@@ -62,6 +64,7 @@ impl Pairing {
             engine,
             state_dir,
             rebound,
+            migrating: AtomicBool::new(false),
         }
     }
 
@@ -78,6 +81,19 @@ impl Pairing {
              join again"
         );
         Ok(())
+    }
+
+    /// Returns whether the Engine is itself a manager.
+    pub async fn is_manager(&self) -> bool {
+        self.membership()
+            .await
+            .is_ok_and(|membership| membership.control_available)
+    }
+
+    /// Returns whether the last pairing found Engine managers. An Engine leader cannot record the
+    /// pair, and erases the record when it updates either node.
+    pub fn is_migrating(&self) -> bool {
+        self.migrating.load(Ordering::Relaxed)
     }
 
     /// Fails unless the Engine can join a new cluster.
@@ -100,10 +116,10 @@ impl Pairing {
         if membership.is_inactive() {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
             // Through loopback, the node's address would be recorded as 127.0.0.1.
-            let addr = advertise.to_string();
-            membership = self.join(config, &addr, &addr, &token, "pause").await?;
+            let (addr, ip) = (advertise.to_string(), advertise.ip().to_string());
+            membership = self.join(config, &addr, &ip, &token, "pause").await?;
         }
-        ensure!(!membership.control_available, self.foreign_engine());
+
         ensure!(
             !membership.node_id.is_empty(),
             "its state is {}",
@@ -114,8 +130,24 @@ impl Pairing {
             activate: Settings::load(&self.state_dir)?.engine_joining,
         });
         request.set_timeout(RPC_TIMEOUT);
-        match NodesClient::new(manager).pair_engine(request).await {
-            Ok(_) => self.remember(membership.node_id),
+        self.migrating
+            .store(membership.control_available, Ordering::Relaxed);
+        let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
+            // An Engine leads, so only check that this one belongs to the cluster.
+            Err(status) if status.code() == Code::Unimplemented && membership.control_available => {
+                let mut request = tonic::Request::new(GetNodeRequest {
+                    node_id: membership.node_id.clone(),
+                });
+                request.set_timeout(RPC_TIMEOUT);
+                ControlClient::new(manager)
+                    .get_node(request)
+                    .await
+                    .map(drop)
+            }
+            result => result.map(drop),
+        };
+        match paired {
+            Ok(()) => self.remember(membership.node_id),
             Err(status) if status.code() == Code::NotFound => bail!(self.foreign_engine()),
             Err(status) => bail!("{}", status.message()),
         }
@@ -138,12 +170,12 @@ impl Pairing {
         self.remember(membership.node_id).map(Some)
     }
 
-    /// Makes the Engine leave if it belongs to this node's cluster.
+    /// Makes the Engine leave if it is a worker of this node's cluster.
     pub async fn leave(&self) -> anyhow::Result<()> {
         let (settings, membership) = (Settings::load(&self.state_dir)?, self.membership().await?);
         let is_ours =
             settings.engine_joining || settings.engine_id.as_ref() == Some(&membership.node_id);
-        if is_ours && !membership.is_inactive() {
+        if is_ours && !membership.is_inactive() && !membership.control_available {
             self.engine.post("/swarm/leave", None).await?;
         }
         Ok(())
@@ -207,8 +239,9 @@ impl Pairing {
         };
         settings.save(&self.state_dir)?;
         let request = json!({
-            // A worker binds only the gossip port on this address.
-            "ListenAddr": config.listen_remote,
+            // A worker binds only the gossip port on this address. If it is ever promoted, it uses
+            // its default port.
+            "ListenAddr": config.listen_remote.ip(),
             "AdvertiseAddr": advertise,
             "DataPathAddr": settings.data_path_addr,
             "RemoteAddrs": [manager],

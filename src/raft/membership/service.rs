@@ -3,8 +3,9 @@
 //! A joiner's identity comes from its certificate. The leader dials it back to check its address
 //! and to read its raft ID and last index, and then adds it as a learner.
 //!
-//! Docker Engines, recognized by their missing `Peer` service, are rejected: they do not support
-//! learners, and their ticks are ten times longer. So is a copy of a running member.
+//! A copy of a running member is rejected. So is a Docker Engine, recognized by its missing `Peer`
+//! service, except during a migration. Engines do not support learners, so a group with one adds
+//! every joiner as a voter.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -165,7 +166,10 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
 /// report no capabilities. If they are `allowed`, a peer that was never reached counts as one.
 fn has_engine_manager(views: &[MemberView], allowed: bool) -> bool {
     views.iter().any(|view| {
-        !view.leader && !view.learner && view.about.is_none() && (view.reachable || allowed)
+        !view.leader
+            && !view.learner
+            && view.about.is_none()
+            && (view.reachable || view.engine || allowed)
     })
 }
 
@@ -227,8 +231,12 @@ impl MembershipService {
         known.cloned().collect()
     }
 
-    /// Dials a joiner back, validates it and returns its capabilities.
-    async fn probe_joiner(&self, node_id: &str, addr: &str) -> Result<Capabilities, Status> {
+    /// Dials a joiner back, validates it and returns its capabilities; `None` for an Engine.
+    async fn probe_joiner(
+        &self,
+        node_id: &str,
+        addr: &str,
+    ) -> Result<Option<Capabilities>, Status> {
         let found = self.dial_back.probe(addr.to_owned()).await;
         let found = match found {
             Ok(Some(found)) if found.node_id != node_id => Err(Status::unavailable(format!(
@@ -248,11 +256,7 @@ impl MembershipService {
             Status::new(status.code(), text)
         })?;
         let Some(found) = found else {
-            return Err(permanent_rejection(
-                "a Docker Engine cannot be a manager beside this product's managers: let it join as a \
-                 worker, with a worker token"
-                    .to_owned(),
-            ));
+            return Ok(None);
         };
         let tick_ms = self.member.tick().as_millis();
         let known = self.known(node_id);
@@ -266,7 +270,56 @@ impl MembershipService {
         for old in known.iter().filter(|old| old.addr != addr) {
             self.check_not_duplicate(old, &found).await?;
         }
-        Ok(found)
+        Ok(Some(found))
+    }
+
+    /// Adds a Docker Engine as a voter, or updates its address. Returns its raft ID.
+    async fn admit_engine(&self, node_id: &str, addr: String) -> Result<u64, Status> {
+        if let Some(known) = self.known(node_id).pop() {
+            let raft_id = known.raft_id;
+            if known.addr != addr {
+                self.member
+                    .update_member(RaftMember { addr, ..known })
+                    .await
+                    .map_err(rejection)?;
+            }
+            return Ok(raft_id);
+        }
+        if !self.allow_engine_managers {
+            return Err(permanent_rejection(
+"a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
+                 start every swarmd manager with --allow-engine-managers".to_owned()));
+        }
+        if self.member.configuration().learners().next().is_some() {
+            return Err(Status::unavailable(
+                "cannot add a Docker Engine while another manager is catching up; try again",
+            ));
+        }
+        let raft_id = new_raft_id();
+        let joiner = RaftMember {
+            raft_id,
+            node_id: node_id.to_owned(),
+            addr,
+            status: None,
+        };
+        self.member
+            .change(ChangeKind::Add, joiner)
+            .await
+            .map_err(rejection)?;
+        tracing::info!(
+            node_id,
+            raft_id = format!("{raft_id:x}"),
+            "admitted Docker Engine manager"
+        );
+        Ok(raft_id)
+    }
+
+    fn admission(&self, raft_id: u64) -> Response<JoinResponse> {
+        Response::new(JoinResponse {
+            raft_id,
+            members: self.member.configuration().members().cloned().collect(),
+            ..Default::default()
+        })
     }
 
     /// Fails if another process still runs as this member at its previous address.
@@ -323,7 +376,10 @@ impl RaftMembership for MembershipService {
         self.check_leader().map_err(rejection)?;
         // Read before the probe, so that the joiner's log covers every acknowledgement in it.
         let before = self.member.status();
-        let found = self.probe_joiner(&caller.node_id, &addr).await?;
+        let Some(found) = self.probe_joiner(&caller.node_id, &addr).await? else {
+            let raft_id = self.admit_engine(&caller.node_id, addr).await?;
+            return Ok(self.admission(raft_id));
+        };
         let joiner = RaftMember {
             raft_id: found.raft_id,
             node_id: caller.node_id.clone(),
@@ -373,11 +429,7 @@ impl RaftMembership for MembershipService {
             raft_id = format!("{raft_id:x}"),
             "admitted manager"
         );
-        Ok(Response::new(JoinResponse {
-            raft_id,
-            members: self.member.configuration().members().cloned().collect(),
-            ..Default::default()
-        }))
+        Ok(self.admission(raft_id))
     }
 
     async fn leave(

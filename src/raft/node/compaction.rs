@@ -43,6 +43,8 @@ enum Cause {
     Size,
     /// An applied entry is unreadable. Nothing is kept; lagging peers get a snapshot.
     Corruption,
+    /// A peer cannot process an applied entry. Nothing is kept, so it gets a snapshot.
+    Unsupported,
 }
 
 /// The compaction schedule.
@@ -114,6 +116,13 @@ impl Compactor {
         true
     }
 
+    /// Schedules dropping all applied entries, unless a compaction is in progress.
+    pub fn request_full(&mut self) {
+        if self.syncing.is_none() {
+            self.requested.get_or_insert(Cause::Unsupported);
+        }
+    }
+
     /// Runs the periodic work. Call it once per tick.
     pub fn tick<L: LogStore>(
         &mut self,
@@ -182,7 +191,7 @@ impl Compactor {
             .syncing
             .take_if(|_| progress.synced >= self.started_at)?
         {
-            Cause::Corruption => return Some(progress.synced),
+            Cause::Corruption | Cause::Unsupported => return Some(progress.synced),
             Cause::Size => progress.retention.slow.min(OVERSIZED.slow),
             Cause::Interval => progress.retention.slow,
         };

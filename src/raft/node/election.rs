@@ -11,11 +11,16 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 
+/// The tick interval of Docker Engine managers.
+const ENGINE_TICK: Duration = Duration::from_secs(1);
+
 /// The tick clock, and the two cases in which a member campaigns before its election timeout: it
 /// is the sole voter, or its leader's process has exited.
 pub(super) struct ElectionTimer {
     tick: Duration,
     next_tick: Instant,
+    /// The next tick of raft-rs while the group has Docker Engines.
+    next_engine_tick: Instant,
     rng: SmallRng,
     /// The current randomized election timeout.
     timeout_ticks: usize,
@@ -29,6 +34,7 @@ impl ElectionTimer {
         ElectionTimer {
             tick: config.tick,
             next_tick: now + config.tick,
+            next_engine_tick: now,
             rng: SmallRng::seed_from_u64(config.seed),
             timeout_ticks: config.election_ticks,
             starting: true,
@@ -45,12 +51,29 @@ impl ElectionTimer {
         self.starting
     }
 
-    /// Ticks raft-rs if a tick is due, and returns whether it did.
-    pub fn tick_if_due<S: Storage>(&mut self, raw: &mut RawNode<S>, now: Instant) -> bool {
+    /// Ticks raft-rs if a tick is due, and returns whether one was.
+    ///
+    /// While the group has Docker Engines, raft-rs runs at their pace. A leader keeps sending
+    /// heartbeats to the other members at the usual pace, because they may not have met an Engine.
+    pub fn tick_if_due<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        is_engine: impl Fn(u64) -> bool,
+        now: Instant,
+    ) -> bool {
         if now < self.next_tick {
             return false;
         }
         self.next_tick = now + self.tick;
+        if now < self.next_engine_tick && raw.raft.prs().iter().any(|(id, _)| is_engine(*id)) {
+            let queued = raw.raft.msgs.len();
+            raw.ping();
+            let mut heartbeats = raw.raft.msgs.split_off(queued);
+            heartbeats.retain(|heartbeat| !is_engine(heartbeat.to));
+            raw.raft.msgs.extend(heartbeats);
+            return true;
+        }
+        self.next_engine_tick = now + ENGINE_TICK;
         // raft-rs draws its timeout from the thread's RNG. Override it so that a seed replays.
         if raw.raft.election_elapsed == 0 {
             let min = raw.raft.election_timeout();
@@ -189,6 +212,32 @@ impl RollbackGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn election_timeout_follows_the_presence_of_engines() {
+        let config = Config::new(1, Default::default());
+        let second = Duration::from_secs(1);
+        // How long an Engine is a member, and the bounds of the election timeout, in seconds.
+        for (engine_for, min, max) in [(0, 1, 2), (5, 5, 7), (60, 9, 20)] {
+            let storage = raft::storage::MemStorage::new_with_conf_state((vec![1, 2], vec![]));
+            let logger = crate::raft::logging::logger();
+            let mut raw = RawNode::new(&config.to_raft_rs(0), storage, &logger).unwrap();
+            let start = Instant::now();
+            let (mut timer, mut now) = (ElectionTimer::new(&config, start), start);
+            while raw.raft.state == StateRole::Follower {
+                now = timer.deadline();
+                timer.tick_if_due(
+                    &mut raw,
+                    |id| id == 2 && now - start < second * engine_for,
+                    now,
+                );
+            }
+            assert!(
+                (second * min..=second * max).contains(&(now - start)),
+                "{engine_for}"
+            );
+        }
+    }
 
     #[test]
     fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {

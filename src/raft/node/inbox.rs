@@ -67,6 +67,8 @@ pub enum Request {
     Transfer {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     },
+    /// Ask the leader to transfer leadership to this member.
+    Lead,
     /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
     /// A peer's process has exited.

@@ -239,7 +239,9 @@ impl<L: LogStore> Node<L> {
         for message in batch.messages {
             self.step_message(message, now);
         }
-        let ticked = self.timer.tick_if_due(&mut self.raw, now);
+        let ticked = self
+            .timer
+            .tick_if_due(&mut self.raw, |id| self.outbox.is_engine(id), now);
         if (ticked || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
             self.publish_disk_space();
         }
@@ -391,6 +393,10 @@ impl<L: LogStore> Node<L> {
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
                 Request::Transfer { reply } => self.begin_transfer(reply, now),
+                Request::Lead if self.pending.is_none() => {
+                    self.raw.transfer_leader(self.raw.raft.id)
+                }
+                Request::Lead => {}
                 Request::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
                 Request::Gone { raft_id } => {
                     self.timer
@@ -576,6 +582,15 @@ impl<L: LogStore> Node<L> {
                 learners::attach_report(message, self.apply.applied(), out_of_space);
             }
         }
+        // SwarmKit's forced recovery panics on a learner entry, so an Engine gets a snapshot.
+        messages.retain(|message| {
+            let withheld =
+                message.entries.iter().any(adds_learner) && self.outbox.is_engine(message.to);
+            if withheld {
+                self.compactor.request_full();
+            }
+            !withheld
+        });
         let messages = messages.into_iter().filter_map(convert::message_to_wire);
         self.outbox.send(messages.collect());
     }
@@ -795,7 +810,7 @@ impl<L: LogStore> Node<L> {
         self.transfer.finish(&result, drained);
     }
 
-    /// Returns the reachable voter with the longest log.
+    /// Returns the reachable voter with the longest log; a Docker Engine only as a last resort.
     fn transferee(&self) -> Result<u64, RaftError> {
         if !self.is_leader() {
             return Err(RaftError::LostLeadership);
@@ -806,7 +821,13 @@ impl<L: LogStore> Node<L> {
             .voters()
             .filter(|id| *id != raft.id && self.outbox.is_active(*id) != Some(false))
             // Ties break differently in each term, so that no voter is skipped forever.
-            .max_by_key(|id| (matched(*id), id.wrapping_mul(raft.term | 1)))
+            .max_by_key(|id| {
+                (
+                    !self.outbox.is_engine(*id),
+                    matched(*id),
+                    id.wrapping_mul(raft.term | 1),
+                )
+            })
             .ok_or(RaftError::NoClusterLeader)
     }
 
@@ -934,6 +955,7 @@ impl<L: LogStore> Node<L> {
                 Some(0) if !learner => self.leader_state.term_start().saturating_sub(1),
                 matched => matched.unwrap_or(0),
             },
+            engine: self.outbox.is_engine(raft_id),
             about: self.outbox.about(raft_id),
         }
     }
@@ -982,6 +1004,14 @@ impl<L: LogStore> Node<L> {
             result => Ok(result?),
         }
     }
+}
+
+fn adds_learner(entry: &Entry) -> bool {
+    entry.entry_type == EntryType::EntryConfChange
+        && matches!(
+            convert::decode_conf_change(entry.index, &entry.data),
+            Ok((ChangeKind::AddLearner, _))
+        )
 }
 
 fn unsupported(entry: &Entry, reason: impl ToString) -> Fatal {

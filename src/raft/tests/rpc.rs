@@ -107,7 +107,7 @@ async fn serve_member(subject: TestMember) -> Served {
     let server = Server::builder()
         .layer(tonic::service::InterceptorLayer::new(ByNode("node2")))
         .add_service(rpc.raft_server())
-        .add_service(rpc.membership_server(false))
+        .add_service(rpc.membership_server())
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
@@ -445,8 +445,8 @@ async fn addresses_and_membership() {
             "10.0.0.2:2",
             true,
             Code::FailedPrecondition,
-            "a Docker Engine cannot be a manager beside this product's managers: let it join as a \
-             worker, with a worker token",
+            "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
+             start every swarmd manager with --allow-engine-managers",
         ),
         (
             "10.0.0.2:3",

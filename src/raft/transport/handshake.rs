@@ -141,6 +141,21 @@ impl PeerDirectory {
         self.hello.request(message)
     }
 
+    /// Returns the handshake to assume for a Docker Engine, which sends none. It belongs to this
+    /// epoch unless a forced recovery left it behind and it has not joined since.
+    pub fn engine_hello(&self, members: &Members, node_id: &str) -> Hello {
+        let is_former = self
+            .epoch
+            .former_members
+            .iter()
+            .any(|member| member.node_id == node_id)
+            && members.members().all(|member| member.node_id != node_id);
+        Hello {
+            epoch: if is_former { 0 } else { self.epoch.id },
+            ..Hello::default()
+        }
+    }
+
     /// Checks a handshake with [`admit`] and remembers the caller's address.
     pub fn accept(&self, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
         let result = admit(self.epoch.id, members, hello, node_id);
@@ -278,6 +293,27 @@ pub async fn serves(channel: Channel) -> Result<bool, Status> {
 mod tests {
     use super::*;
     use crate::api::types::RaftMember;
+
+    #[test]
+    fn engine_left_behind_by_a_recovery_is_in_another_epoch() {
+        let mut epoch = Epoch::new(7);
+        for node_id in ["left", "rejoined"] {
+            epoch.former_members.push(crate::api::admin::FormerMember {
+                node_id: node_id.into(),
+                ..Default::default()
+            });
+        }
+        let rejoined = RaftMember {
+            raft_id: 2,
+            node_id: "rejoined".into(),
+            ..Default::default()
+        };
+        let members = Members::new(vec![rejoined], Vec::new());
+        let directory = PeerDirectory::new(epoch, 1, "one:1".into());
+        let epochs =
+            ["left", "rejoined", "new"].map(|id| directory.engine_hello(&members, id).epoch);
+        assert_eq!(epochs, [0, 7, 7]);
+    }
 
     #[test]
     fn only_admitted_peers_announce_an_address() {

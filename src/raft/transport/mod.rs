@@ -62,8 +62,8 @@ struct Shared {
     member: OnceLock<Handle>,
     /// The reachability of each peer.
     active: Mutex<BTreeMap<u64, bool>>,
-    /// The capabilities of each peer.
-    about: Mutex<BTreeMap<u64, Arc<Capabilities>>>,
+    /// The capabilities of each peer that was reached; `None` for a Docker Engine.
+    about: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
     directory: Arc<PeerDirectory>,
 }
 
@@ -85,13 +85,13 @@ impl Shared {
     }
 
     /// Records a peer's capabilities.
-    fn set_capabilities(&self, raft_id: u64, about: Capabilities) {
-        self.about.lock().insert(raft_id, Arc::new(about));
+    fn set_capabilities(&self, raft_id: u64, about: Option<Capabilities>) {
+        self.about.lock().insert(raft_id, about.map(Arc::new));
     }
 
     /// Records the fault that a peer reported in an acknowledgement.
     fn set_fault(&self, raft_id: u64, fault: String) {
-        if let Some(about) = self.about.lock().get_mut(&raft_id)
+        if let Some(Some(about)) = self.about.lock().get_mut(&raft_id)
             && about.fault != fault
         {
             Arc::make_mut(about).fault = fault;
@@ -244,7 +244,11 @@ impl Outbox for Transport {
     }
 
     fn about(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
-        self.shared.about.lock().get(&raft_id).cloned()
+        self.shared.about.lock().get(&raft_id)?.clone()
+    }
+
+    fn is_engine(&self, raft_id: u64) -> bool {
+        matches!(self.shared.about.lock().get(&raft_id), Some(None))
     }
 }
 
@@ -260,6 +264,11 @@ pub trait Outbox: Send + 'static {
     /// Returns whether a peer is reachable, if known.
     fn is_active(&self, _raft_id: u64) -> Option<bool> {
         None
+    }
+
+    /// Returns whether a peer is a Docker Engine. That is known before it receives any message.
+    fn is_engine(&self, _raft_id: u64) -> bool {
+        false
     }
 
     /// Returns a peer's capabilities, if known.

@@ -237,10 +237,13 @@ impl Worker {
                 Err(Status::unavailable("address is used by another member"))
             }
             Ok(Some(found)) => {
-                shared.set_capabilities(raft_id, found);
+                shared.set_capabilities(raft_id, Some(found));
                 self.stream(connected).await
             }
-            Ok(None) => self.send_unary(connected).await,
+            Ok(None) => {
+                shared.set_capabilities(raft_id, None);
+                self.send_unary(connected).await
+            }
             Err(status) => Err(status),
         };
         match ended {

@@ -60,6 +60,7 @@ pub struct RaftRpc {
     receiving: Arc<Slot>,
     is_known: Arc<KnownNodes>,
     directory: Arc<PeerDirectory>,
+    allow_engine_managers: bool,
 }
 
 impl RaftRpc {
@@ -78,6 +79,7 @@ impl RaftRpc {
             dial_back,
             is_known: Arc::new(|_| true),
             directory: Arc::default(),
+            allow_engine_managers: false,
         }
     }
 
@@ -86,13 +88,26 @@ impl RaftRpc {
         RaftRpc { directory, ..self }
     }
 
+    /// Sets whether Docker Engines may join the group.
+    pub fn allow_engine_managers(self, allow_engine_managers: bool) -> RaftRpc {
+        RaftRpc {
+            allow_engine_managers,
+            ..self
+        }
+    }
+
     /// Checks the handshake of a request that carries raft messages, and returns its caller. A
-    /// caller without a handshake belongs to epoch 0.
+    /// caller without a handshake belongs to epoch 0, unless Docker Engines are allowed.
     pub(in crate::raft) fn accept<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = Caller::of(request)?;
-        let hello = Hello::of(request)?.unwrap_or_default();
-        self.directory
-            .accept(&self.member.configuration(), &hello, &caller.node_id)?;
+        let members = self.member.configuration();
+        let hello = match Hello::of(request)? {
+            None if self.allow_engine_managers => {
+                self.directory.engine_hello(&members, &caller.node_id)
+            }
+            hello => hello.unwrap_or_default(),
+        };
+        self.directory.accept(&members, &hello, &caller.node_id)?;
         Ok(caller)
     }
 
@@ -115,16 +130,13 @@ impl RaftRpc {
     }
 
     /// Returns the `RaftMembership` server, which belongs behind the leader proxy.
-    pub fn membership_server(
-        &self,
-        allow_engine_managers: bool,
-    ) -> RaftMembershipServer<MembershipService> {
+    pub fn membership_server(&self) -> RaftMembershipServer<MembershipService> {
         RaftMembershipServer::new(MembershipService::new(
             self.member.clone(),
             self.directory.epoch().id,
             self.dial_back.clone(),
             self.is_known.clone(),
-            allow_engine_managers,
+            self.allow_engine_managers,
         ))
     }
 
@@ -453,6 +465,7 @@ impl Peer for PeerService {
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.fault = raft.fault();
+            capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::of(&request)? {
                 let node_id = Caller::of(&request)?.node_id;

@@ -65,6 +65,7 @@ pub struct AdminParts {
     pub liveness: Liveness,
     pub diagnostics: Diagnostics,
     pub lookup: LeaderLookup,
+    pub allow_engine_managers: bool,
 }
 
 impl AdminService {
@@ -338,7 +339,10 @@ impl AdminParts {
 
     fn member_status(&self, member: &MemberView) -> MemberStatus {
         let own = member.raft_id == self.member.raft_id();
-        let own = own.then(|| handshake::own(&self.node_id, 0, 0, self.member.tick()));
+        let own = own.then(|| handshake::Capabilities {
+            allows_engine_managers: self.allow_engine_managers,
+            ..handshake::own(&self.node_id, 0, 0, self.member.tick())
+        });
         let about = own.or_else(|| member.about.as_deref().cloned());
         let about = about.unwrap_or_default();
         MemberStatus {
@@ -358,6 +362,8 @@ impl AdminParts {
             version: about.version,
             feature_level: about.feature_level,
             raft_tick_ms: about.raft_tick_ms,
+            engine: member.engine,
+            allows_engine_managers: about.allows_engine_managers,
         }
     }
 }

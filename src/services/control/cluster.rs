@@ -19,12 +19,14 @@ use super::{
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
+use crate::identity::keys::ca_key;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
+use crate::services::members::engine_manager;
 use crate::storage::{By, StoreObject as _, Tx};
 
 /// Maximum number of nodes to name in an error.
@@ -102,6 +104,9 @@ impl ControlService {
                     }
                     let mut cluster = fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id)?;
                     set_version(&mut cluster, version);
+                    if let Some(root) = &new_root {
+                        check_key_encryption(tx, root.clone())?;
+                    }
                     replace_root(&mut cluster, new_root);
                     if abort {
                         abort_rotation(&mut cluster, ca_config(&spec).force_rotate);
@@ -169,6 +174,19 @@ fn check_engines(tx: &Tx) -> ControlResult<()> {
         old.len(),
         names.join(", ")
     )))
+}
+
+/// Rejects encrypted CA keys while a Docker Engine could become the leader.
+fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
+    if keys_of(&mut root).any(|key| ca_key::is_encrypted(key))
+        && let Some(id) = engine_manager(&tx.find(By::Role(NodeRole::Manager))?)
+    {
+        return Err(ControlError::precondition(format!(
+            "cannot change the root CA: manager {id} is a Docker Engine, which cannot sign with \
+             an encrypted key; finish the migration first"
+        )));
+    }
+    Ok(())
 }
 
 /// Replaces the root CA but keeps the join tokens.

@@ -9,11 +9,11 @@ use super::lookup::load_root_ca;
 use super::{ControlService, fetch_mut, required};
 use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;
-use crate::api::types::{Cluster, Resource};
+use crate::api::types::{Cluster, NodeRole, Resource};
 use crate::identity::JoinToken as TokenText;
 use crate::identity::enroll::token::id_of;
 use crate::services::ca::tokens::{self, State};
-use crate::services::records;
+use crate::services::{members, records};
 use crate::storage::{By, Tx};
 
 /// Maximum lifetime of a token.
@@ -124,6 +124,12 @@ fn create(
     request: CreateJoinTokenRequest,
     now: i64,
 ) -> ControlResult<CreateJoinTokenResponse> {
+    if let Some(id) = members::engine_manager(&tx.find(By::Role(NodeRole::Manager))?) {
+        return Err(ControlError::precondition(format!(
+            "cannot create join token: manager {id} is a Docker Engine, which would reject it; \
+             finish the migration first"
+        )));
+    }
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
     let internal = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
     let trusted = load_root_ca(&cluster)?;

@@ -45,6 +45,7 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use super::members::{METADATA_READ, Member, MembershipView, ReadFrom, check_removal};
 pub use error::{ControlError, ControlResult};
+pub(super) use node::check_engine_promotion;
 pub use node::gc::{DOWN_NODE_RETENTION_LABEL, NodeGc};
 pub use node::orphans::OrphanSweep;
 pub use service::MAX_REPLICAS_LABEL;
@@ -66,13 +67,15 @@ pub fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
     validate::service::check(spec)
 }
 
-/// Limits of the Control API.
+/// Settings of the Control API.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlOptions {
     /// Maximum encoded size of a List response, which is built in memory.
     pub list_bytes_max: usize,
     /// Maximum number of concurrent List requests. Further requests wait.
     pub lists_max: usize,
+    /// Whether Docker Engines may be promoted.
+    pub allow_engine_managers: bool,
 }
 
 impl Default for ControlOptions {
@@ -81,6 +84,7 @@ impl Default for ControlOptions {
         ControlOptions {
             list_bytes_max: 256 * 1_048_576,
             lists_max: 4,
+            allow_engine_managers: false,
         }
     }
 }

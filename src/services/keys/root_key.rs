@@ -5,8 +5,7 @@
 //! concurrent root change. The new key of a root rotation is covered too.
 //!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
-//! while an Engine is a manager. Engines are recognized by their node description. A manager
-//! without one counts as `swarmd`, because raft admission accepts no others.
+//! while an Engine is a manager. Engines are recognized by their node description.
 
 use std::sync::Arc;
 
@@ -14,10 +13,10 @@ use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
-use crate::api::naming::is_docker_engine;
 use crate::api::types::{Cluster, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
+use crate::services::members::engine_manager;
 use crate::services::server::store_status;
 use crate::storage::{By, Store, StoreError, Tx};
 
@@ -151,18 +150,13 @@ fn protect(
     if !changed {
         return Ok(false);
     }
-    if was_plain && let Some(node_id) = engine_among_managers(tx)? {
+    if was_plain
+        && let Some(node_id) = engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
+    {
         return Err(RootKeyError::Engine(node_id));
     }
     tx.update(cluster)?;
     Ok(true)
-}
-
-/// A manager that is a Docker Engine, if there is one.
-fn engine_among_managers(tx: &Tx) -> Result<Option<String>, StoreError> {
-    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
-    let found = managers.iter().find(|node| is_docker_engine(node));
-    Ok(found.map(|node| node.id.clone()))
 }
 
 /// Returns the current CA key and, during a rotation, the new one.

@@ -20,6 +20,7 @@ use super::{
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time};
+use crate::identity::keys::ca_key;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};
@@ -111,6 +112,7 @@ impl ControlService {
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let store = self.store.clone();
+        let allow_engines = self.options.allow_engine_managers;
         // Set the force flag before the role manager can observe the demotion.
         let forced = (force && desired_role == NodeRole::Worker)
             .then(|| members::of_node(members.as_deref()?, &request.node_id))
@@ -128,11 +130,11 @@ impl ControlService {
                             check_demotion(tx, node, members.as_deref(), force)?;
                         }
                         if !is_desired_manager(node) && desired_role == NodeRole::Manager {
-                            check_promotion(node)?;
+                            check_engine_promotion(tx, node, allow_engines)?;
                         }
                         Ok(())
                     };
-                    if let Some(id) = pair::swarmd_id(&node).filter(|_| merged) {
+                    if let Some(id) = pairs::hidden_swarmd(&node).filter(|_| merged) {
                         // The role belongs to the swarmd node; the Engine stays a worker.
                         let mut swarmd = fetch_mut::<Node>(tx, "node", id)?;
                         check_role(tx, &swarmd)?;
@@ -209,16 +211,31 @@ fn no_raft_access() -> ControlError {
     ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
 
-/// Rejects the promotion of an Engine, which would stop working while it tries to join raft.
-fn check_promotion(node: &Node) -> ControlResult<()> {
-    if is_docker_engine(node) {
-        return Err(ControlError::FailedPrecondition(format!(
-            "cannot promote node {}: a Docker Engine cannot be a manager of this cluster; \
-             run swarmd --pair-engine on that host and join with the manager token",
-            node_name(node)
-        )));
+/// Rejects the promotion of an Engine that could not join the raft group or sign certificates. It
+/// would stop working while it tries to join.
+pub(in crate::services) fn check_engine_promotion(
+    tx: &Tx,
+    node: &Node,
+    allowed: bool,
+) -> ControlResult<()> {
+    if !is_docker_engine(node) {
+        return Ok(());
     }
-    Ok(())
+    let reason = if !allowed {
+        "a Docker Engine cannot be a manager of this cluster; run swarmd --pair-engine on that \
+         host and join with the manager token"
+    } else if default_cluster(tx)?
+        .root_ca
+        .is_some_and(|root| ca_key::is_encrypted(&root.ca_key))
+    {
+        "a Docker Engine cannot sign with an encrypted root CA key; remove the passphrase first"
+    } else {
+        return Ok(());
+    };
+    Err(ControlError::precondition(format!(
+        "cannot promote node {}: {reason}",
+        node_name(node)
+    )))
 }
 
 fn check_demotion(

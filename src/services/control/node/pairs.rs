@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use crate::api::admin::PairEngineRequest;
+use crate::api::naming::is_docker_engine;
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::services::control::error::{ControlError, ControlResult};
@@ -19,7 +20,9 @@ pub(super) fn create(
 ) -> ControlResult<()> {
     let mut swarmd = fetch_mut::<Node>(tx, "node", manager_id)?;
     let mut engine = fetch_mut::<Node>(tx, "node", &request.engine_id)?;
-    if pair::swarmd_id(&engine) == Some(manager_id) {
+    // A node update by an Engine leader erases one side of the record.
+    if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
+    {
         return Ok(());
     }
     if swarmd.role() != NodeRole::Manager {
@@ -27,15 +30,18 @@ pub(super) fn create(
             "cannot pair node {manager_id}: not a manager"
         )));
     }
-    let is_worker = engine.role() == NodeRole::Worker && desired_role(&engine) == NodeRole::Worker;
-    if !is_worker || pair::engine_id(&engine).is_some() {
+    if !(is_worker(&engine) || is_docker_engine(&engine)) || pair::engine_id(&engine).is_some() {
         return Err(ControlError::precondition(format!(
-            "cannot pair with node {}: not an Engine worker",
+            "cannot pair with node {}: not a Docker Engine",
             engine.id
         )));
     }
-    dissolve(tx, &mut swarmd)?;
-    dissolve(tx, &mut engine)?;
+    if pair::engine_id(&swarmd) != Some(&engine.id) {
+        dissolve(tx, &mut swarmd)?;
+    }
+    if pair::swarmd_id(&engine) != Some(manager_id) {
+        dissolve(tx, &mut engine)?;
+    }
     pair::link(&mut swarmd, &mut engine);
     if request.activate {
         let availability = swarmd.spec.as_ref().map_or(0, |spec| spec.availability);
@@ -85,10 +91,14 @@ pub(super) fn merge(
     members: &[Member],
     mut node: Node,
 ) -> ControlResult<Option<Node>> {
-    if pair::engine_id(&node).is_some() {
+    if let Some(id) = pair::engine_id(&node)
+        && tx
+            .get::<Node>(id)?
+            .is_some_and(|engine| hidden_swarmd(&engine).is_some())
+    {
         return Ok(None);
     }
-    if let Some(id) = pair::swarmd_id(&node) {
+    if let Some(id) = hidden_swarmd(&node) {
         let mut swarmd = fetch::<Node>(tx, "node", id)?;
         members::fill_manager_status(members, &mut swarmd);
         node.role = swarmd.role;
@@ -98,6 +108,16 @@ pub(super) fn merge(
         node.manager_status = swarmd.manager_status;
     }
     Ok(Some(node))
+}
+
+/// Returns the `swarmd` node that the merged view hides behind an Engine. While the Engine is itself
+/// a manager, both are raft members and are shown.
+pub(super) fn hidden_swarmd(engine: &Node) -> Option<&str> {
+    pair::swarmd_id(engine).filter(|_| is_worker(engine))
+}
+
+fn is_worker(node: &Node) -> bool {
+    node.role() == NodeRole::Worker && desired_role(node) == NodeRole::Worker
 }
 
 fn desired_role(node: &Node) -> NodeRole {

@@ -324,6 +324,14 @@ impl Proxy {
             let request = call.outgoing(body::from_bytes(message.clone()));
             let mut changes = self.leader.changes();
             let reason = match self.link_for(call.method).send(&peer, request).await {
+                Sent::Response(response, _) if is_unknown_to_engine(path, &response) => {
+                    return Err(Status::unimplemented(format!(
+                        "{} is unavailable while a Docker Engine ({}) is the leader; finish the \
+                         migration with `swarmctl migrate run`",
+                        rpc_name(path),
+                        peer.addr
+                    )));
+                }
                 Sent::Response(response, deposed) if !is_not_leader(&response) => {
                     return Ok(self.relay(call.method, response, deposed, permits));
                 }
@@ -362,6 +370,14 @@ fn is_not_leader(response: &Response<Body>) -> bool {
                 .message()
                 .starts_with(forwarded::REDIRECT_ERROR_PREFIX)
     })
+}
+
+/// Returns whether the target is a Docker Engine that lacks one of our own services.
+fn is_unknown_to_engine(path: &str, response: &Response<Body>) -> bool {
+    path.starts_with("/swarmmanager.")
+        && Status::from_header_map(response.headers()).is_some_and(|status| {
+            status.code() == Code::Unimplemented && status.message().starts_with("unknown service")
+        })
 }
 
 /// Returns whether the response is a local, possibly stale read.

@@ -1,0 +1,206 @@
+//! The manager's side of a migration from and to Docker Engine managers.
+//!
+//! An Engine leader does not know about pairs, so it would evict the `node.role == manager` tasks
+//! of a paired Engine that is a worker. Engines therefore change their roles in one transaction:
+//! after the last has left the raft group, and before the first joins it. If a demotion is
+//! interrupted, the Engines that were removed are still managers and rejoin by themselves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tonic::{Request, Response, Status};
+
+use super::control::check_engine_promotion;
+use super::leader::{LeaderService, Ready, Term};
+use super::members::engine_manager;
+use super::server::store_status;
+use crate::api::admin::migration_server::{Migration, MigrationServer};
+use crate::api::admin::*;
+use crate::api::naming::is_docker_engine;
+use crate::api::pair;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Node, NodeRole};
+use crate::api::unknown::UnknownFields;
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
+use crate::raft::Handle;
+use crate::services::control::ControlResult;
+use crate::storage::{By, Store, StoreError, Tx};
+
+/// The wait for a removed Engine to stop its manager. After 16 s as a manager outside the group,
+/// an Engine starts to renew its certificate, and after 32 s it rejoins.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The `Migration` gRPC service. As a leader service, it reports unknown fields before any other
+/// service can rewrite them.
+#[derive(Clone)]
+pub(crate) struct MigrationService {
+    pub member: Handle,
+    pub store: Store,
+    pub security: Arc<SecurityConfig>,
+    pub allow_engine_managers: bool,
+}
+
+impl MigrationService {
+    pub fn server(&self) -> MigrationServer<MigrationService> {
+        MigrationServer::new(self.clone())
+    }
+
+    async fn unknown_fields(&self) -> Result<Vec<String>, StoreError> {
+        let store = self.store.clone();
+        let scan = tokio::task::spawn_blocking(move || {
+            let mut unknown = UnknownFields::default();
+            store.outgoing_snapshot()?.write(|chunk| {
+                unknown.scan("Snapshot", &chunk);
+                true
+            })?;
+            Ok(unknown.report())
+        });
+        scan.await.unwrap_or(Err(StoreError::Closed))
+    }
+
+    async fn demote(self) -> Result<(), Status> {
+        let managers = self
+            .store
+            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)));
+        let mut engines = managers.map_err(store_status)?;
+        engines.retain(|node| is_docker_engine(node));
+        let next_member = || {
+            let members = self.member.configuration();
+            let mut members = members.members();
+            members
+                .find(|member| engines.iter().any(|node| node.id == member.node_id))
+                .cloned()
+        };
+        for _ in &engines {
+            let Some(member) = next_member() else { break };
+            self.member
+                .remove_member(member.raft_id)
+                .await
+                .map_err(|error| {
+                    Status::unavailable(format!(
+                        "cannot remove manager {}: {error}",
+                        member.node_id
+                    ))
+                })?;
+            // An Engine erases its raft data only if it learns of the removal before the demotion.
+            let stopped = async {
+                while connect_manager(&self.security, &member.addr).await.is_ok() {
+                    tokio::time::sleep(STOP_POLL_INTERVAL).await;
+                }
+            };
+            let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
+        }
+        if let Some(member) = next_member() {
+            return Err(Status::aborted(format!(
+                "manager {} has rejoined",
+                member.node_id
+            )));
+        }
+        let demote = |tx: &mut Tx| {
+            engines
+                .iter()
+                .try_for_each(|node| set_role(tx, &node.id, NodeRole::Worker))
+        };
+        self.store.update(demote).await.map_err(store_status)?;
+        tracing::info!(count = engines.len(), "demoted the Docker Engine managers");
+        Ok(())
+    }
+
+    fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
+        for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
+            if is_docker_engine(&node) {
+                continue;
+            }
+            if let Some(id) = pair::engine_id(&node)
+                && let Some(engine) = tx.get::<Node>(id)?
+            {
+                check_engine_promotion(tx, &engine, self.allow_engine_managers)?;
+                set_role(tx, id, NodeRole::Manager)?;
+            }
+            // An Engine leader would schedule containers on it.
+            let mut node = Arc::unwrap_or_clone(node);
+            node.spec
+                .get_or_insert_default()
+                .set_availability(Availability::Drain);
+            tx.update(node)?;
+        }
+        Ok(())
+    }
+}
+
+/// Sets both the desired and the observed role, which the role manager would do node by node.
+fn set_role(tx: &mut Tx, id: &str, role: NodeRole) -> Result<(), StoreError> {
+    let mut node = Arc::unwrap_or_clone(tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?);
+    node.set_role(role);
+    node.spec.get_or_insert_default().set_desired_role(role);
+    tx.update(node).map(drop)
+}
+
+#[tonic::async_trait]
+impl Migration for MigrationService {
+    async fn find_unknown_fields(
+        &self,
+        _request: Request<FindUnknownFieldsRequest>,
+    ) -> Result<Response<FindUnknownFieldsResponse>, Status> {
+        let fields = self.unknown_fields().await.map_err(store_status)?;
+        Ok(Response::new(FindUnknownFieldsResponse { fields }))
+    }
+
+    async fn request_leadership(
+        &self,
+        _request: Request<RequestLeadershipRequest>,
+    ) -> Result<Response<RequestLeadershipResponse>, Status> {
+        self.member.request_leadership();
+        Ok(Response::new(RequestLeadershipResponse {}))
+    }
+
+    async fn demote_engines(
+        &self,
+        _request: Request<DemoteEnginesRequest>,
+    ) -> Result<Response<DemoteEnginesResponse>, Status> {
+        // Spawned so that it completes if the client disconnects.
+        let demotion = tokio::spawn(self.clone().demote());
+        demotion
+            .await
+            .map_err(|_| Status::aborted("the demotion was interrupted"))??;
+        Ok(Response::new(DemoteEnginesResponse {}))
+    }
+
+    async fn promote_engines(
+        &self,
+        _request: Request<PromoteEnginesRequest>,
+    ) -> Result<Response<PromoteEnginesResponse>, Status> {
+        self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
+        tracing::info!("promoted the paired Docker Engines");
+        Ok(Response::new(PromoteEnginesResponse {}))
+    }
+}
+
+impl LeaderService for MigrationService {
+    fn name(&self) -> &'static str {
+        "migration"
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let service = self.clone();
+        Box::pin(async move {
+            let managers = term.store.view(|tx| tx.find(By::Role(NodeRole::Manager)))?;
+            if engine_manager(&managers).is_some()
+                && let Some(fields) = term
+                    .cancel
+                    .run_until_cancelled(service.unknown_fields())
+                    .await
+            {
+                for field in fields? {
+                    tracing::warn!(field, "updates will drop a field of a newer Docker Engine");
+                }
+            }
+            ready.loaded();
+            term.cancel.cancelled().await;
+            Ok(())
+        })
+    }
+}
