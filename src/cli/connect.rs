@@ -1,5 +1,7 @@
 //! A gRPC channel over the control socket.
 
+use crate::identity::Clock;
+use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 use hyper_util::rt::TokioIo;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,4 +32,10 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
         }))
         .await?;
     Ok(channel)
+}
+
+/// Connects to the control socket of a Docker Engine manager, which requires TLS.
+pub async fn engine_control_socket(path: &Path) -> anyhow::Result<Channel> {
+    let security = TransportSecurity::unverified(&Clock::system())?;
+    Ok(connect(&Address::Unix(path.to_owned()), security).await?)
 }

@@ -6,6 +6,7 @@ mod cluster;
 mod data;
 mod events;
 mod explain;
+mod migrate;
 mod network;
 mod node;
 mod resolve;
@@ -120,6 +121,8 @@ enum Command {
     /// Backups: create, list, verify
     #[command(subcommand)]
     Backup(cluster::backup::Command),
+    /// Move a running swarm from Docker Engine managers to swarmd, or back
+    Migrate(migrate::Args),
     /// Print a completion script for a shell
     #[command(
         after_help = "Example:\n  swarmctl completion bash > /etc/bash_completion.d/swarmctl"
@@ -236,6 +239,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     {
         return Ok(());
     }
+    if let Command::Migrate(args) = &cli.command {
+        return migrate::run(&cli.socket, format, args).await;
+    }
     let channel = connect::control_socket(&cli.socket).await?;
     let mut context = Context {
         channel: channel.clone(),
@@ -264,7 +270,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
         Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
         Command::Backup(command) => cluster::backup::run(&mut context, command).await,
-        Command::Completion { .. } | Command::ManPages { .. } => Ok(()),
+        Command::Completion { .. } | Command::ManPages { .. } | Command::Migrate(_) => Ok(()),
     }
     .with_context(String::new)
 }

@@ -6,8 +6,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
+use tonic::transport::Channel;
 
 use crate::Context;
+use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::create_backup_response::Event;
 use swarm_manager::api::admin::{
     BackupInfo, BackupSchedule, CreateBackupRequest, ListBackupsRequest, ListBackupsResponse,
@@ -71,14 +73,18 @@ impl Command {
 
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Create { dir, passphrase } => create(context, dir, &passphrase).await,
+        Command::Create { dir, passphrase } => {
+            create(context.admin.clone(), context.format, dir, &passphrase).await
+        }
         Command::Ls { .. } => list(context).await,
         Command::Verify { path, passphrase } => verify(&path, &passphrase),
     }
 }
 
-async fn create(
-    context: &mut Context,
+/// Takes a backup and prints its path.
+pub async fn create(
+    mut admin: AdminClient<Channel>,
+    format: Format,
     dir: Option<PathBuf>,
     passphrase: &PassphraseArgs,
 ) -> anyhow::Result<()> {
@@ -96,7 +102,7 @@ async fn create(
         directory,
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
-    let status = context.admin.status(StatusRequest {}).await?.into_inner();
+    let status = admin.status(StatusRequest {}).await?.into_inner();
     if status.leader_raft_id == 0 && !status.locked {
         let since = now_unix_s().saturating_sub_unsigned(status.leaderless_seconds);
         eprintln!(
@@ -104,7 +110,7 @@ async fn create(
             swarm_manager::api::time::rfc3339_secs(since)
         );
     }
-    let mut event = context.admin.create_backup(request).await?.into_inner();
+    let mut event = admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
     let finished = loop {
         match event.message().await?.and_then(|message| message.event) {
@@ -116,7 +122,7 @@ async fn create(
         }
     };
     progress.finish();
-    match context.format {
+    match format {
         Format::Json => print_json(&message_json("swarmmanager.v1.BackupInfo", &finished)?)?,
         Format::Table => print_text(&format!("{}\n", finished.path))?,
     }

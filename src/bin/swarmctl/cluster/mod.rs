@@ -254,6 +254,11 @@ fn status_text(status: &StatusResponse) -> String {
     for part in &status.unhealthy {
         pairs.push(("Unhealthy", format!("{}: {}", part.name, part.reason)));
     }
+    if status.members.iter().any(|member| member.engine) {
+        let text = "Docker Engines are managers, so failover takes 10 to 20 s and some features \
+                    are off; see `swarmctl migrate plan`";
+        pairs.push(("Migration", text.to_owned()));
+    }
     if let Some(versions) = versions_text(status) {
         pairs.push(("Upgrade", versions));
     }
@@ -395,6 +400,7 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
         member.node_id.clone(),
         member.addr.clone(),
         match member.version.as_str() {
+            "" if member.engine => "Docker".to_string(),
             "" => "unknown".to_string(),
             version => version.to_string(),
         },

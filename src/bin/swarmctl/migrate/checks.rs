@@ -1,0 +1,273 @@
+//! The conditions that prevent a migration, or that the operator should know about.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::Serialize;
+use swarm_manager::api::naming::node_name;
+use swarm_manager::api::pair;
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::api::types::port_config::Protocol;
+use swarm_manager::api::types::task_spec::Runtime;
+use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_status};
+
+use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
+
+/// The port on which a promoted Engine listens by default.
+const ENGINE_PORT: u16 = 2377;
+/// The most names listed in one finding.
+const NAMES_MAX: usize = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    Note,
+    /// Blocks the migration unless it is forced.
+    Risk,
+    Blocker,
+}
+
+#[derive(Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    problem: &'static str,
+    objects: Vec<String>,
+    remedy: &'static str,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (shown, rest) = self.objects.split_at(self.objects.len().min(NAMES_MAX));
+        write!(
+            f,
+            "{:?}: {}: {}",
+            self.severity,
+            self.problem,
+            shown.join(", ").escape_debug()
+        )?;
+        if !rest.is_empty() {
+            write!(f, " and {} more", rest.len())?;
+        }
+        write!(f, "\n    {}", self.remedy)
+    }
+}
+
+/// The objects that are checked once, before the first step.
+#[derive(Default)]
+pub struct Inventory {
+    pub cluster: Cluster,
+    pub services: Vec<Service>,
+    pub volumes: Vec<String>,
+    pub unknown_fields: Vec<String>,
+}
+
+impl Inventory {
+    fn services(&self, matches: impl Fn(&Service) -> bool) -> Vec<String> {
+        let services = self.services.iter().filter(|service| matches(service));
+        services
+            .map(|service| service.spec().annotations().name.clone())
+            .collect()
+    }
+}
+
+#[derive(Default)]
+struct Findings(Vec<Finding>);
+
+impl Findings {
+    /// Adds a finding unless `objects` is empty.
+    fn add(
+        &mut self,
+        severity: Severity,
+        problem: &'static str,
+        objects: impl IntoIterator<Item = String>,
+        remedy: &'static str,
+    ) {
+        let objects = Vec::from_iter(objects);
+        if !objects.is_empty() {
+            self.0.push(Finding {
+                severity,
+                problem,
+                objects,
+                remedy,
+            });
+        }
+    }
+}
+
+/// Returns the findings, most severe first.
+pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<Finding> {
+    let mut findings = Findings::default();
+    findings.add(
+        Severity::Blocker,
+        "unreachable managers reduce the quorum margin",
+        nodes(state, is_unreachable),
+        "Start or demote them.",
+    );
+    findings.add(
+        Severity::Risk,
+        "nodes that are down cannot learn the new manager addresses",
+        nodes(state, |node| {
+            node.status().state() == node_status::State::Down
+        }),
+        "Start or remove them, or they will have to leave and join again.",
+    );
+    let rotation = inventory
+        .cluster
+        .root_ca
+        .as_ref()
+        .and_then(|root| root.root_rotation.as_ref());
+    findings.add(
+        Severity::Blocker,
+        "a root CA rotation is in progress in cluster",
+        rotation.map(|_| inventory.cluster.id.clone()),
+        "Wait for it to finish.",
+    );
+    let members = state.local.iter().flat_map(|local| &local.members);
+    findings.add(
+        Severity::Blocker,
+        "swarmd does not allow Engine managers",
+        members
+            .filter(|member| member.reachable && !member.engine && !member.allows_engine_managers)
+            .map(|member| member.addr.clone()),
+        "Restart it with --allow-engine-managers.",
+    );
+    findings.add(
+        Severity::Note,
+        "services mount the Docker socket",
+        inventory.services(|service| {
+            container(service).is_some_and(|spec| {
+                spec.mounts
+                    .iter()
+                    .any(|mount| mount.source.ends_with("/docker.sock"))
+            })
+        }),
+        "Their tasks on managers must restart after the socket has moved.",
+    );
+    match direction {
+        Direction::ToSwarmd => check_to_swarmd(&mut findings, state, inventory),
+        Direction::ToEngines => check_to_engines(&mut findings, state, inventory),
+    }
+    findings
+        .0
+        .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    findings.0
+}
+
+fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    findings.add(
+        Severity::Blocker,
+        "FIPS mode is mandatory in cluster",
+        inventory.cluster.fips.then(|| inventory.cluster.id.clone()),
+        "swarmd has no FIPS mode, so this cluster cannot migrate.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "swarmd does not support CSI volumes",
+        inventory.volumes.clone(),
+        "Remove them.",
+    );
+    findings.add(
+        Severity::Risk,
+        "swarmd would drop fields of a newer Engine",
+        inventory.unknown_fields.clone(),
+        "Upgrade swarmd, or stop using these settings.",
+    );
+    let addrs: BTreeSet<_> = state.swarmd_managers().filter_map(raft_addr).collect();
+    findings.add(
+        Severity::Blocker,
+        "services publish the port of a swarmd",
+        inventory.services(|service| addrs.iter().any(|addr| publishes(service, addr.port()))),
+        "Move swarmd or the services to another port.",
+    );
+    findings.add(
+        Severity::Note,
+        "every node must be able to reach",
+        addrs.iter().map(ToString::to_string),
+        "Open these TCP ports in your firewalls first.",
+    );
+}
+
+fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    let engines = state
+        .engine_managers()
+        .chain(state.paired_workers())
+        .count();
+    let swarmds = state.swarmd_managers().count();
+    findings.add(
+        if engines == 0 {
+            Severity::Blocker
+        } else {
+            Severity::Risk
+        },
+        "fewer managers would remain",
+        (engines < swarmds).then(|| format!("{engines} instead of {swarmds}")),
+        "Pair each swarmd manager with an Engine, or promote other Engines.",
+    );
+    let is_promoted = |id: &str| state.paired_workers().any(|engine| engine.id == id);
+    findings.add(
+        Severity::Risk,
+        "swarmd occupies port 2377, which its Engine will need",
+        nodes(state, |node| {
+            pair::engine_id(node).is_some_and(is_promoted)
+                && raft_addr(node).is_some_and(|addr| addr.port() == ENGINE_PORT)
+        }),
+        "Move swarmd to another port, one manager at a time.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "services publish port 2377",
+        inventory.services(|service| publishes(service, ENGINE_PORT)),
+        "Move them to another port.",
+    );
+    let root_key = state
+        .local
+        .as_ref()
+        .and_then(|local| local.root_key.as_ref());
+    findings.add(
+        Severity::Blocker,
+        "the root CA key is encrypted in cluster",
+        root_key
+            .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
+            .map(|_| inventory.cluster.id.clone()),
+        "Engines cannot sign with it. Remove the passphrase.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines cannot schedule process tasks",
+        inventory.services(|service| container(service).is_some_and(|spec| spec.image == "host")),
+        "Remove these services.",
+    );
+    findings.add(
+        Severity::Blocker,
+        "Engines would schedule containers on swarmd workers",
+        nodes(state, |node| {
+            is_swarmd(node)
+                && !is_manager(node)
+                && node.spec().availability() == Availability::Active
+        }),
+        "Drain them.",
+    );
+}
+
+fn nodes(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
+    state
+        .nodes
+        .iter()
+        .filter(|node| matches(node))
+        .map(node_name)
+        .collect()
+}
+
+fn container(service: &Service) -> Option<&ContainerSpec> {
+    match service.spec.as_ref()?.task.as_ref()?.runtime.as_ref()? {
+        Runtime::Container(spec) => Some(spec),
+        _ => None,
+    }
+}
+
+fn publishes(service: &Service, port: u16) -> bool {
+    let mut ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    ports.any(|config| {
+        config.protocol() == Protocol::Tcp && config.published_port == u32::from(port)
+    })
+}

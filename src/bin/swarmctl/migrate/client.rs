@@ -1,0 +1,184 @@
+//! The connection to a manager on this host: `swarmd` if it is one, or else the Docker Engine.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use swarm_manager::api::admin::admin_client::AdminClient;
+use swarm_manager::api::admin::migration_client::MigrationClient;
+use swarm_manager::api::admin::{
+    DemoteEnginesRequest, FindUnknownFieldsRequest, PromoteEnginesRequest,
+    RequestLeadershipRequest, StatusRequest,
+};
+use swarm_manager::api::naming::node_name;
+use swarm_manager::api::types::control_client::ControlClient;
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::api::types::{
+    ListClustersRequest, ListNodesRequest, ListServicesRequest, ListVolumesRequest, Node, NodeRole,
+    UpdateNodeRequest,
+};
+use swarm_manager::api::unknown::UnknownFields;
+use swarm_manager::cli::connect::{control_socket, engine_control_socket};
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+
+use super::checks::Inventory;
+use super::steps::{Direction, State, Step, is_desired_manager};
+use crate::RESPONSE_BYTES_MAX;
+
+/// Any list response of the Control API, with its objects still encoded.
+#[derive(prost::Message)]
+struct EncodedList {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    objects: Vec<Vec<u8>>,
+}
+
+pub struct Client {
+    channel: Channel,
+    is_swarmd: bool,
+}
+
+impl Client {
+    pub async fn connect(swarmd: &Path, engine: &Path) -> anyhow::Result<Client> {
+        let (channel, is_swarmd) = match control_socket(swarmd).await {
+            Ok(channel) => (channel, true),
+            Err(_) => {
+                let channel = engine_control_socket(engine).await.with_context(|| {
+                    format!("cannot reach swarmd at {} or a Docker Engine manager; run this as root on a manager", swarmd.display())
+                });
+                (channel?, false)
+            }
+        };
+        Ok(Client { channel, is_swarmd })
+    }
+
+    pub fn admin(&self) -> AdminClient<Channel> {
+        AdminClient::new(self.channel.clone())
+    }
+
+    fn control(&self) -> ControlClient<Channel> {
+        ControlClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
+    fn migration(&self) -> anyhow::Result<MigrationClient<Channel>> {
+        ensure!(self.is_swarmd, "no swarmd manager is running on this host");
+        Ok(MigrationClient::new(self.channel.clone()))
+    }
+
+    pub async fn state(&self) -> anyhow::Result<State> {
+        let mut nodes = self
+            .control()
+            .list_nodes(ListNodesRequest::default())
+            .await?
+            .into_inner()
+            .nodes;
+        nodes.sort_by_cached_key(node_name);
+        let local = if self.is_swarmd {
+            Some(
+                self.admin()
+                    .status(StatusRequest::default())
+                    .await?
+                    .into_inner(),
+            )
+        } else {
+            None
+        };
+        Ok(State { nodes, local })
+    }
+
+    pub async fn inventory(&self, direction: Direction) -> anyhow::Result<Inventory> {
+        let mut control = self.control();
+        let clusters = control
+            .list_clusters(ListClustersRequest::default())
+            .await?;
+        let services = control
+            .list_services(ListServicesRequest::default())
+            .await?;
+        let volumes = match control.list_volumes(ListVolumesRequest::default()).await {
+            // Engines before version 23 have no volumes.
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            response => response?.into_inner().volumes,
+        };
+        Ok(Inventory {
+            cluster: clusters.into_inner().clusters.pop().unwrap_or_default(),
+            services: services.into_inner().services,
+            volumes: volumes
+                .into_iter()
+                .filter_map(|volume| Some(volume.spec?.annotations?.name))
+                .collect(),
+            unknown_fields: match direction {
+                Direction::ToSwarmd => self.unknown_fields().await?,
+                Direction::ToEngines => Vec::new(),
+            },
+        })
+    }
+
+    async fn unknown_fields(&self) -> anyhow::Result<Vec<String>> {
+        if self.is_swarmd {
+            let response = self
+                .migration()?
+                .find_unknown_fields(FindUnknownFieldsRequest {})
+                .await?;
+            return Ok(response.into_inner().fields);
+        }
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut unknown = UnknownFields::default();
+        for kind in [
+            "Cluster", "Node", "Network", "Service", "Task", "Secret", "Config",
+        ] {
+            let path = format!("/docker.swarmkit.v1.Control/List{kind}s").parse()?;
+            let codec = tonic_prost::ProstCodec::<(), EncodedList>::default();
+            grpc.ready().await?;
+            let list = grpc.unary(Request::new(()), path, codec).await?;
+            for object in list.into_inner().objects {
+                unknown.scan(kind, &object);
+            }
+        }
+        Ok(unknown.report())
+    }
+
+    /// Requests the change that `step` needs, if any. Repeating it is harmless.
+    pub async fn perform(&self, step: &Step, state: &State) -> anyhow::Result<()> {
+        match step {
+            Step::Lead => {
+                self.migration()?
+                    .request_leadership(RequestLeadershipRequest {})
+                    .await?;
+            }
+            Step::DemoteEngines(_) => {
+                self.migration()?
+                    .demote_engines(DemoteEnginesRequest {})
+                    .await?;
+            }
+            Step::PromoteEngines(_) => {
+                self.migration()?
+                    .promote_engines(PromoteEnginesRequest {})
+                    .await?;
+            }
+            Step::DemoteSwarmd { id, .. } => {
+                if let Some(node) = state
+                    .nodes
+                    .iter()
+                    .find(|node| node.id == *id && is_desired_manager(node))
+                {
+                    self.demote(node.clone()).await?;
+                }
+            }
+            Step::Start(_) | Step::AwaitPairs | Step::AwaitWorkers | Step::AwaitManagers => {}
+        }
+        Ok(())
+    }
+
+    async fn demote(&self, node: Node) -> anyhow::Result<()> {
+        let mut spec = node.spec.unwrap_or_default();
+        spec.set_desired_role(NodeRole::Worker);
+        spec.set_availability(Availability::Drain);
+        let request = UpdateNodeRequest {
+            node_id: node.id,
+            node_version: node.meta.and_then(|meta| meta.version),
+            spec: Some(spec),
+        };
+        self.control().update_node(request).await?;
+        Ok(())
+    }
+}

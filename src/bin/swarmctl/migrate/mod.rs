@@ -1,0 +1,227 @@
+//! `swarmctl migrate`: moves a running swarm from Docker Engine managers to `swarmd`, and back.
+//!
+//! No progress is stored. Each iteration reads the cluster, derives the remaining steps and works on
+//! the first, so the command can be interrupted and repeated on any manager.
+
+mod checks;
+mod client;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Subcommand;
+use swarm_manager::cli::output::{Format, print_json, print_text};
+use swarm_manager::cli::passphrase::PassphraseArgs;
+
+use crate::cluster::backup;
+use checks::{Finding, Severity};
+use client::Client;
+use steps::{Direction, State, Step};
+
+/// Also the delay before each step, in which agents receive the current list of managers.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a step reports what it is waiting for.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Control socket of this host's Docker Engine, used while swarmd is not a manager
+    #[arg(
+        long,
+        global = true,
+        value_name = "PATH",
+        default_value = "/var/run/docker/swarm/control.sock"
+    )]
+    engine_control_socket: PathBuf,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// List the remaining steps and the blockers, without changing anything
+    #[command(after_help = "Example:\n  swarmctl migrate plan")]
+    Plan {
+        /// Plan the way back to Docker Engine managers
+        #[arg(long)]
+        revert: bool,
+    },
+    /// Replace the Docker Engine managers with the swarmd managers on their hosts
+    #[command(after_help = "Example:\n  swarmctl migrate run --backup-dir /var/backups/swarmd")]
+    Run(RunArgs),
+    /// Replace the swarmd managers with their paired Docker Engines
+    #[command(after_help = "Example:\n  swarmctl migrate revert --backup-dir /var/backups/swarmd")]
+    Revert(RunArgs),
+}
+
+#[derive(clap::Args)]
+struct RunArgs {
+    /// Directory for the backup that is taken first (default: the manager's --backup-dir)
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
+    /// Stop after one step
+    #[arg(long)]
+    step: bool,
+    /// Accept the risks that the plan lists, and demote Engines whose host has no swarmd
+    #[arg(long)]
+    force: bool,
+    /// Time limit for each step
+    #[arg(long, default_value = "2m")]
+    timeout: humantime::Duration,
+}
+
+pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<()> {
+    let direction = match args.command {
+        Command::Plan { revert: false } | Command::Run(_) => Direction::ToSwarmd,
+        Command::Plan { revert: true } | Command::Revert(_) => Direction::ToEngines,
+    };
+    let migration = Migration {
+        socket,
+        engine_socket: &args.engine_control_socket,
+        direction,
+    };
+    let (client, state) = migration.observe().await?;
+    let steps = state.steps(direction);
+    let findings = if steps.is_empty() {
+        Vec::new()
+    } else {
+        checks::check(direction, &state, &client.inventory(direction).await?)
+    };
+    let (Command::Run(args) | Command::Revert(args)) = &args.command else {
+        print_plan(format, direction, &steps, &findings)?;
+        return ensure_unblocked(&findings, false);
+    };
+    for finding in &findings {
+        eprintln!("{finding}");
+    }
+    ensure_unblocked(&findings, args.force)?;
+    if let Some(step @ Step::Start(_)) = steps.first()
+        && !args.force
+    {
+        bail!("cannot migrate yet: {step} (see docs/migration.md)");
+    }
+    // A manager that is already leaving could stop during the backup.
+    if !steps.is_empty() && state.is_local_manager() {
+        if args.backup_dir.is_none() {
+            let schedule = state
+                .local
+                .and_then(|status| status.backups)
+                .unwrap_or_default();
+            ensure!(
+                !schedule.directory.is_empty(),
+                "cannot take a backup: pass --backup-dir"
+            );
+        }
+        print_text("==> take a backup\n")?;
+        backup::create(
+            client.admin(),
+            Format::Table,
+            args.backup_dir.clone(),
+            &args.passphrase,
+        )
+        .await?;
+    }
+    migration.drive(args).await
+}
+
+fn print_plan(
+    format: Format,
+    direction: Direction,
+    steps: &[Step],
+    findings: &[Finding],
+) -> std::io::Result<()> {
+    let steps: Vec<String> = steps.iter().map(Step::to_string).collect();
+    if format == Format::Json {
+        return print_json(&serde_json::json!({ "steps": steps, "findings": findings }));
+    }
+    if steps.is_empty() {
+        return print_text(&format!("Nothing to do: {}.\n", direction.goal()));
+    }
+    print_text("Steps:\n")?;
+    for (number, step) in (1..).zip(steps) {
+        print_text(&format!("{number:>3}. {step}\n"))?;
+    }
+    findings
+        .iter()
+        .try_for_each(|finding| print_text(&format!("{finding}\n")))
+}
+
+fn ensure_unblocked(findings: &[Finding], force: bool) -> anyhow::Result<()> {
+    match findings.iter().map(|finding| finding.severity).max() {
+        Some(Severity::Blocker) => bail!("cannot migrate: resolve the blockers first"),
+        Some(Severity::Risk) if !force => {
+            bail!("cannot migrate: resolve the risks, or accept them with --force")
+        }
+        _ => Ok(()),
+    }
+}
+
+struct Migration<'a> {
+    socket: &'a Path,
+    engine_socket: &'a Path,
+    direction: Direction,
+}
+
+impl Migration<'_> {
+    /// Connects anew, because either manager on this host may have started or stopped.
+    async fn observe(&self) -> anyhow::Result<(Client, State)> {
+        let client = Client::connect(self.socket, self.engine_socket).await?;
+        let state = client.state().await?;
+        Ok((client, state))
+    }
+
+    async fn drive(&self, args: &RunArgs) -> anyhow::Result<()> {
+        let mut current = None;
+        while let Some(next) = self.complete(current.as_ref(), args).await? {
+            if args.step && current.is_some() {
+                return Ok(print_text(&format!("Next step: {next}.\n"))?);
+            }
+            print_text(&format!("==> {next}\n"))?;
+            current = Some(next);
+        }
+        Ok(print_text(&format!("Done: {}.\n", self.direction.goal()))?)
+    }
+
+    /// Works on `step` until it is no longer the first, and returns the one that is.
+    async fn complete(&self, step: Option<&Step>, args: &RunArgs) -> anyhow::Result<Option<Step>> {
+        let (started, timeout) = (Instant::now(), *args.timeout);
+        let mut reported = String::new();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let attempt = tokio::time::timeout(timeout, self.attempt(step, args.force)).await;
+            let reason = match attempt.context("the manager does not respond") {
+                Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
+                Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
+                Ok(Err(error)) | Err(error) => crate::one_line(&error),
+            };
+            ensure!(
+                started.elapsed() < timeout,
+                "timed out: {reason}; repeat the command to continue"
+            );
+            if started.elapsed() > QUIET_PERIOD && reason != reported {
+                eprintln!("waiting: {reason}");
+                reported = reason;
+            }
+        }
+    }
+
+    /// Returns the first remaining step, after performing it if it is `expected`.
+    async fn attempt(&self, expected: Option<&Step>, force: bool) -> anyhow::Result<Option<Step>> {
+        let (client, state) = self.observe().await?;
+        let mut steps = state.steps(self.direction).into_iter();
+        let next = steps.find(|step| !(force && matches!(step, Step::Start(_))));
+        if let Some(step) = expected
+            && next.as_ref() == expected
+        {
+            state.ensure_settled()?;
+            client.perform(step, &state).await?;
+        }
+        Ok(next)
+    }
+}

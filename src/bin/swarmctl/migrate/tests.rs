@@ -1,0 +1,173 @@
+//! Steps and findings for states that an interrupted or unusual migration can meet.
+
+use swarm_manager::api::admin::{MemberStatus, StatusResponse};
+use swarm_manager::api::pair;
+use swarm_manager::api::types::raft_member_status::Reachability;
+use swarm_manager::api::types::*;
+
+use super::checks::{Inventory, check};
+use super::ensure_unblocked;
+use super::steps::Direction::{self, ToEngines, ToSwarmd};
+use super::steps::{State, Step};
+
+fn manager(name: &str, version: &str, addr: &str) -> Node {
+    let mut node = Node {
+        id: name.into(),
+        role: NodeRole::Manager.into(),
+        ..Node::default()
+    };
+    node.spec.get_or_insert_default().desired_role = node.role;
+    node.status
+        .get_or_insert_default()
+        .set_state(node_status::State::Ready);
+    let description = node.description.get_or_insert_default();
+    description.hostname = name.into();
+    description.engine.get_or_insert_default().engine_version = version.into();
+    let status = node.manager_status.get_or_insert_default();
+    status.addr = addr.into();
+    status.set_reachability(Reachability::Reachable);
+    node
+}
+
+/// Returns two pairs whose four nodes are all managers, as seen by the leader `s1`.
+fn mixed() -> State {
+    let nodes = (1..=2).flat_map(|host| {
+        let mut engine = manager(&format!("e{host}"), "26.1", &format!("10.0.0.{host}:2377"));
+        let mut swarmd = manager(
+            &format!("s{host}"),
+            "swarmd/1",
+            &format!("10.0.0.{host}:2378"),
+        );
+        pair::link(&mut swarmd, &mut engine);
+        [engine, swarmd]
+    });
+    State {
+        nodes: nodes.collect(),
+        local: Some(StatusResponse {
+            node_id: "s1".into(),
+            is_leader: true,
+            ..Default::default()
+        }),
+    }
+}
+
+fn node<'a>(state: &'a mut State, id: &str) -> &'a mut Node {
+    state.nodes.iter_mut().find(|node| node.id == id).unwrap()
+}
+
+fn demote(node: &mut Node) {
+    node.set_role(NodeRole::Worker);
+    node.spec.get_or_insert_default().desired_role = node.role;
+    node.manager_status = None;
+}
+
+fn next(state: &State, direction: Direction) -> String {
+    state.steps(direction)[0].to_string()
+}
+
+fn findings(direction: Direction, state: &State, inventory: &Inventory) -> Vec<String> {
+    let findings = check(direction, state, inventory).into_iter();
+    findings
+        .map(|finding| finding.to_string().lines().take(1).collect())
+        .collect()
+}
+
+#[test]
+fn engines_are_demoted_only_when_all_are_paired() {
+    let mut state = mixed();
+    node(&mut state, "e1").manager_status = None;
+    assert_eq!(next(&state, ToSwarmd), "demote the Engine on e1, e2");
+    pair::unlink(node(&mut state, "e2"));
+    assert_eq!(state.steps(ToSwarmd)[0], Step::AwaitPairs);
+    state.local = None;
+    assert_eq!(state.steps(ToSwarmd)[0], Step::Lead);
+    demote(node(&mut state, "s2"));
+    assert_eq!(next(&state, ToSwarmd), "start a swarmd manager on e2");
+}
+
+#[test]
+fn swarmd_is_demoted_only_when_all_engines_have_joined() {
+    let mut state = mixed();
+    assert_eq!(next(&state, ToEngines), "demote s2");
+    node(&mut state, "e1").manager_status = None;
+    assert_eq!(state.steps(ToEngines)[0], Step::AwaitManagers);
+    demote(node(&mut state, "e2"));
+    assert_eq!(next(&state, ToEngines), "promote the Engine on e2");
+}
+
+#[test]
+fn steps_wait_for_lagging_members_and_disconnected_nodes() {
+    let mut state = mixed();
+    state.ensure_settled().unwrap();
+    state
+        .local
+        .as_mut()
+        .unwrap()
+        .members
+        .push(MemberStatus::default());
+    assert!(state.ensure_settled().is_err());
+
+    let mut state = mixed();
+    node(&mut state, "e2").status = None;
+    assert!(state.ensure_settled().is_err());
+}
+
+#[test]
+fn force_accepts_risks_but_not_blockers() {
+    let mut state = mixed();
+    let mut inventory = Inventory {
+        unknown_fields: vec!["field 99".into()],
+        ..Default::default()
+    };
+    let risky = check(ToSwarmd, &state, &inventory);
+    assert!(ensure_unblocked(&risky, false).is_err());
+    assert!(ensure_unblocked(&risky, true).is_ok());
+
+    let mut service = Service::default();
+    service
+        .spec
+        .get_or_insert_default()
+        .annotations
+        .get_or_insert_default()
+        .name = "web".into();
+    service
+        .endpoint
+        .get_or_insert_default()
+        .ports
+        .push(PortConfig {
+            published_port: 2378,
+            ..Default::default()
+        });
+    inventory.services.push(service);
+    inventory.volumes.push("data".into());
+    (inventory.cluster.id, inventory.cluster.fips) = ("c".into(), true);
+    node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
+    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), true).is_err());
+    assert_eq!(
+        findings(ToSwarmd, &state, &inventory),
+        [
+            "Blocker: unreachable managers reduce the quorum margin: e2",
+            "Blocker: FIPS mode is mandatory in cluster: c",
+            "Blocker: swarmd does not support CSI volumes: data",
+            "Blocker: services publish the port of a swarmd: web",
+            "Risk: swarmd would drop fields of a newer Engine: field 99",
+            "Note: every node must be able to reach: 10.0.0.1:2378, 10.0.0.2:2378",
+        ]
+    );
+}
+
+#[test]
+fn revert_needs_engines_with_a_free_port() {
+    let (mut state, inventory) = (mixed(), Inventory::default());
+    node(&mut state, "s1").manager_status = node(&mut state, "e1").manager_status.clone();
+    demote(node(&mut state, "e1"));
+    assert_eq!(
+        findings(ToEngines, &state, &inventory),
+        ["Risk: swarmd occupies port 2377, which its Engine will need: s1"]
+    );
+    state.nodes.retain(|node| node.id.starts_with('s'));
+    assert_eq!(
+        findings(ToEngines, &state, &inventory),
+        ["Blocker: fewer managers would remain: 0 instead of 2"]
+    );
+}
