@@ -270,6 +270,7 @@ fn start(
         control_socket: dir.join(format!("{name}.sock")),
         control_group: None,
         metrics: None,
+        ui: None,
         availability: Availability::Active,
         network: Default::default(),
         raft_tick: Duration::from_millis(100),

@@ -57,7 +57,7 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
 }
 
 /// Replaces control characters, which could inject terminal escapes or break a table row.
-pub(super) fn clean(cell: &str) -> String {
+pub fn clean(cell: &str) -> String {
     cell.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()

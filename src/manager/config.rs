@@ -31,6 +31,8 @@ pub struct ManagerConfig {
     pub control_group: Option<u32>,
     /// The address of the metrics endpoint.
     pub metrics: Option<SocketAddr>,
+    /// The loopback address of the status page.
+    pub ui: Option<SocketAddr>,
     /// The duration of a raft tick.
     pub raft_tick: Duration,
     /// Ticks between the leader's heartbeats.

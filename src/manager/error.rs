@@ -1,11 +1,10 @@
 //! Errors that prevent a manager from starting, or stop it.
 
-use std::net::SocketAddr;
-
 use super::join::JoinGroupError;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::start_mode::StartError;
 use crate::raft::{ForceError, RaftError};
+use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
 use crate::storage::log::LogError;
@@ -38,11 +37,8 @@ pub enum ManagerError {
     Control(#[from] ControlSocketError),
     #[error(transparent)]
     Serve(#[from] ServeError),
-    #[error("cannot listen on {address} for metrics: {source}")]
-    Metrics {
-        address: SocketAddr,
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Monitoring(#[from] BindError),
     #[error("joining failed at stage {stage}: {0}", stage = JoinStage::RaftJoin)]
     Join(#[from] JoinGroupError),
     #[error("rejoin failed (raft data unchanged): {0}")]

@@ -13,12 +13,10 @@ mod startup;
 mod terms;
 mod wiring;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -32,9 +30,9 @@ use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::reclaim;
 use crate::services::keys::autolock::Autolock;
 use crate::services::keys::rekey::Rekey;
+use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService, Liveness};
-use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::proxy::{LeaderLookup, Proxy};
 use crate::services::server::{self, Listener, ServeError};
 use crate::storage::backup::checkpoints::Checkpoints;
@@ -75,6 +73,7 @@ pub struct Manager {
     stop_terms: CancellationToken,
     terms: JoinHandle<()>,
     reclaim: JoinHandle<()>,
+    monitoring: JoinHandle<()>,
     serving: Vec<JoinHandle<Result<(), ServeError>>>,
     /// Set when a component fails.
     failed: watch::Receiver<Option<Failure>>,
@@ -87,7 +86,7 @@ impl Manager {
         let unlock_key = join::initial_unlock_key(&config).map_err(ManagerError::Key)?;
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
         // Bind first, so that a busy port fails the start before the group admits this member.
-        let metrics_listener = bind_metrics(config.metrics).await?;
+        let monitoring = Listeners::bind(config.metrics, config.ui).await?;
         let Started {
             member,
             store,
@@ -119,12 +118,6 @@ impl Manager {
         let (watched, watching) = (member.clone(), stop_serving.clone());
         tokio::spawn(async move { watching.run_until_cancelled(watched.detect_stalls()).await });
         let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
-        let running = metrics::Running {
-            store: store.clone(),
-            liveness: liveness.clone(),
-            state_dir: config.state_dir.path().to_owned(),
-        };
-        let metrics = start_metrics(&config, metrics_listener, running, &stop_serving);
         let rekey = Rekey::start(
             config.security.key_file().clone(),
             store.clone(),
@@ -177,6 +170,7 @@ impl Manager {
             wiring::managers(&config, &member),
             incoming,
         );
+        let monitoring = tokio::spawn(monitoring.serve(parts.collector(), stop_serving.clone()));
         if config.gossip {
             let rendezvous = wiring::rendezvous(&config, &member, &store);
             tokio::spawn(
@@ -233,7 +227,6 @@ impl Manager {
                 heartbeat_ticks: config.heartbeat_ticks,
                 election_ticks: config.election_ticks,
                 state_dir: config.state_dir.path().to_owned(),
-                metrics,
                 liveness,
             },
             stop_terms.clone(),
@@ -271,6 +264,7 @@ impl Manager {
         }));
         watch_member(member.clone(), failure, stop_serving.clone());
         Ok(Manager {
+            monitoring,
             reclaim: tokio::spawn(reclaim::run(store.clone(), stop_serving.clone())),
             member,
             store,
@@ -375,51 +369,15 @@ impl Manager {
         // The path is still ours: another process replaces only a socket that does not respond.
         let _ = std::fs::remove_file(&self.control_socket);
         let end = self.member.stop().await;
+        if let Err(error) = self.monitoring.await {
+            tracing::error!(%error, "monitoring server panicked");
+        }
         if let Err(error) = self.reclaim.await {
             tracing::error!(%error, "space reclamation failed");
         }
         self.store.close();
         Ok(end?)
     }
-}
-
-/// Binds the metrics port, if one is configured.
-async fn bind_metrics(address: Option<SocketAddr>) -> Result<Option<TcpListener>, ManagerError> {
-    let Some(address) = address else {
-        return Ok(None);
-    };
-    match TcpListener::bind(address).await {
-        Ok(listener) => Ok(Some(listener)),
-        Err(source) => Err(ManagerError::Metrics { address, source }),
-    }
-}
-
-/// Registers the gauges, and serves them if there is a listener.
-fn start_metrics(
-    config: &ManagerConfig,
-    metrics_listener: Option<TcpListener>,
-    running: metrics::Running,
-    stop: &CancellationToken,
-) -> Option<Arc<Metrics>> {
-    let metrics = match Metrics::global() {
-        Ok(metrics) => metrics,
-        Err(error) => {
-            tracing::warn!(%error, "failed to register metrics");
-            return None;
-        }
-    };
-    let credentials = config.security.current();
-    metrics.identify(credentials.cluster_id(), credentials.node_id());
-    metrics.manager.set(1);
-    if let Some(listener) = metrics_listener {
-        let serving = metrics::serve(listener, metrics.clone(), Some(running), stop.clone());
-        tokio::spawn(async move {
-            if let Err(error) = serving.await {
-                tracing::error!(%error, "metrics server failed");
-            }
-        });
-    }
-    Some(metrics)
 }
 
 /// Fails the manager if its raft member stops unexpectedly.

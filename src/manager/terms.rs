@@ -19,7 +19,6 @@ use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
 use crate::services::server::health::{Liveness, Unhealthy};
-use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
 
 /// The initial backoff after a failed term.
@@ -46,7 +45,6 @@ pub struct Terms {
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
     pub state_dir: PathBuf,
-    pub metrics: Option<Arc<Metrics>>,
     pub liveness: Liveness,
 }
 
@@ -55,12 +53,10 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
     let mut leadership = terms.member.leadership();
     let mut backoff = BACKOFF_MIN;
     while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {
-        terms.set_leader_gauge(true);
         let cancel = stop.child_token();
         let start = tokio::time::Instant::now();
         let running = terms.run_one(raft_term, cancel.clone());
         let end = while_leading(running, &mut leadership, raft_term, &cancel).await;
-        terms.set_leader_gauge(false);
         match end {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
@@ -164,12 +160,6 @@ impl Terms {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::error!(%error, "failed to re-encrypt the root CA key"),
             Err(_) => tracing::error!("re-encrypting the root CA key timed out"),
-        }
-    }
-
-    fn set_leader_gauge(&self, leads: bool) {
-        if let Some(metrics) = &self.metrics {
-            metrics.leader.set(leads.into());
         }
     }
 }

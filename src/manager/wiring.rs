@@ -42,6 +42,7 @@ use crate::services::leader::LeaderService;
 use crate::services::leader::role_manager::{GroupControl, RoleManager};
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
+use crate::services::monitor::{Collector, Sources};
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
@@ -61,6 +62,7 @@ pub struct Parts {
     admin: AdminService,
     allocator: Allocator,
     ca: CaService,
+    collector: Arc<Collector>,
     consistency: ConsistencyCheck,
     control: ControlService,
     dispatcher: Dispatcher,
@@ -107,23 +109,31 @@ impl Parts {
             security: config.security.clone(),
         };
         let consistency = ConsistencyCheck::new(Arc::new(peers), local.state_hashes.clone());
+        let admin = AdminService::new(AdminParts {
+            node_id: credentials.node_id().to_owned(),
+            cluster_id: credentials.cluster_id().to_owned(),
+            started,
+            state_dir: config.state_dir.path().to_owned(),
+            member: member.clone(),
+            store: store.clone(),
+            rekey: local.rekey.clone(),
+            backups: local.backups.clone(),
+            root_key: root_key.clone(),
+            consistency: consistency.clone(),
+            liveness: local.liveness.clone(),
+            diagnostics: local.diagnostics.clone(),
+            lookup: local.lookup.clone(),
+            allow_engine_managers: config.allow_engine_managers,
+        });
+        let dispatcher = Dispatcher::new(Settings::default(), managers);
         Parts {
-            admin: AdminService::new(AdminParts {
-                node_id: credentials.node_id().to_owned(),
-                cluster_id: credentials.cluster_id().to_owned(),
-                started,
-                state_dir: config.state_dir.path().to_owned(),
-                member: member.clone(),
-                store: store.clone(),
-                rekey: local.rekey.clone(),
-                backups: local.backups.clone(),
-                root_key: root_key.clone(),
-                consistency: consistency.clone(),
-                liveness: local.liveness.clone(),
-                diagnostics: local.diagnostics.clone(),
-                lookup: local.lookup.clone(),
-                allow_engine_managers: config.allow_engine_managers,
+            collector: Collector::running(Sources {
+                admin: admin.parts(),
+                security: config.security.clone(),
+                allocator: allocator.clone(),
+                dispatcher: dispatcher.clone(),
             }),
+            admin,
             consistency,
             ca: CaService::new(store.clone(), config.security.clone()),
             control: ControlService::new(
@@ -137,7 +147,7 @@ impl Parts {
             )
             .with_allocator(allocator.clone()),
             allocator,
-            dispatcher: Dispatcher::new(Settings::default(), managers),
+            dispatcher,
             logs: LogServices::default(),
             store: store.clone(),
             migration: MigrationService {
@@ -188,6 +198,11 @@ impl Parts {
         ]
     }
 
+    /// Returns the collector of monitoring facts.
+    pub(super) fn collector(&self) -> Arc<Collector> {
+        self.collector.clone()
+    }
+
     /// Returns the service that protects the root CA key.
     pub fn root_key(&self) -> RootKeyService {
         self.root_key.clone()
@@ -231,6 +246,7 @@ impl Parts {
             .add_service(self.ca.node_ca_server())
             .add_service(self.root_key.server())
             .add_service(self.explainer.server())
+            .add_service(self.collector.server())
             .add_service(WatchService::new(self.store.clone(), stop.clone()).server())
             .add_service(
                 DispatcherServer::new(self.dispatcher.clone())

@@ -35,6 +35,8 @@ pub struct NodeConfig {
     pub control_group: Option<u32>,
     /// The listen address of `/metrics` and `/healthz`.
     pub metrics: Option<SocketAddr>,
+    /// The loopback address of the status page.
+    pub ui: Option<SocketAddr>,
     /// The initial availability of a new node.
     pub availability: Availability,
     /// Network settings, used only when this node creates a cluster.

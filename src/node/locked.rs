@@ -1,8 +1,8 @@
 //! Autolock: a manager whose keys are encrypted with the unlock key.
 //!
 //! A wrong key at startup is an error. Without a key the node waits: the remote port stays closed,
-//! health reports NOT_SERVING, a gauge is set, and the control socket serves only `Admin.Status`
-//! and `Admin.Unlock`. Flags such as `--force-new-cluster` take effect after unlocking.
+//! health reports NOT_SERVING, a gauge is set, and the control socket serves only `Admin.Status`,
+//! `Admin.Unlock` and `Monitoring`. Flags such as `--force-new-cluster` act after unlocking.
 //!
 //! A forced leave needs no key and quarantines the encrypted state.
 
@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,11 +33,12 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
     Clock, Kek, KeyFile, NodePair, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
+use crate::services::monitor::Collector;
+use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
-use crate::services::server::metrics::disk_usage;
-use crate::services::server::metrics::{self, Metrics};
 use crate::services::server::{self, Listener, ServeError};
+use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
 
@@ -125,12 +125,12 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
     }
 }
 
-/// The control socket and metrics endpoint of a locked node.
+/// The control socket and monitoring ports of a locked node.
 pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
     stop: CancellationToken,
     control: JoinHandle<Result<(), ServeError>>,
-    metrics: JoinHandle<()>,
+    monitoring: JoinHandle<()>,
 }
 
 impl LockedServer {
@@ -140,6 +140,7 @@ impl LockedServer {
             .map_err(|error| NodeError::Manager(error.into()))?;
         let (sender, keys) = mpsc::channel(1);
         let stop = CancellationToken::new();
+        let collector = Collector::locked(describe(dir.path()));
         let control = tokio::spawn(server::serve(
             Listener::Control(socket),
             security.clone(),
@@ -149,10 +150,17 @@ impl LockedServer {
                 dir: dir.path().to_owned(),
                 started: Instant::now(),
                 keys: sender,
-            }),
+            })
+            .add_service(collector.server()),
             stop.clone(),
         ));
-        let metrics = tokio::spawn(serve_metrics(config.metrics, stop.clone()));
+        let (binding, cancel) = (Listeners::bind(config.metrics, config.ui), stop.clone());
+        let monitoring = tokio::spawn(async move {
+            match binding.await {
+                Ok(listeners) => listeners.serve(collector, cancel).await,
+                Err(error) => tracing::warn!(%error, "cannot serve monitoring while locked"),
+            }
+        });
         tracing::warn!(
             socket = %config.control_socket.display(),
             "node is locked, and needs a valid unlock key: run `swarmctl unlock`, or start it with \
@@ -162,7 +170,7 @@ impl LockedServer {
             keys,
             stop,
             control,
-            metrics,
+            monitoring,
         })
     }
 
@@ -174,7 +182,7 @@ impl LockedServer {
     /// Releases the socket and the port, which the manager binds next.
     pub async fn stop(self) {
         server::shutdown(self.control, &self.stop, DRAIN_TIMEOUT).await;
-        let _ = self.metrics.await;
+        let _ = self.monitoring.await;
     }
 }
 
@@ -218,24 +226,18 @@ fn locked_status() -> Status {
     Status::failed_precondition(LOCKED_MESSAGE)
 }
 
-/// Serves the metrics endpoint, if configured, with the `locked` gauge set.
-async fn serve_metrics(address: Option<std::net::SocketAddr>, stop: CancellationToken) {
-    let Ok(metrics) = Metrics::global() else {
-        return;
-    };
-    metrics.locked.set(1);
-    let served = async {
-        let Some(address) = address else {
-            stop.cancelled().await;
-            return Ok(());
-        };
-        let listener = TcpListener::bind(address).await?;
-        metrics::serve(listener, metrics.clone(), None, stop.clone()).await
-    };
-    if let Err(error) = served.await {
-        tracing::warn!(%error, "cannot serve metrics while locked");
+/// Returns the part of a locked node's status that does not change.
+fn describe(dir: &Path) -> StatusResponse {
+    let (node_id, cluster_id) = subject(dir).map_or_else(Default::default, |subject| {
+        (subject.node_id, subject.organization)
+    });
+    StatusResponse {
+        node_id,
+        cluster_id,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        locked: true,
+        ..Default::default()
     }
-    metrics.locked.set(0);
 }
 
 /// The `Admin` service of a locked node.
@@ -250,18 +252,10 @@ impl Admin for LockedAdmin {
     type CreateBackupStream = ReceiverStream<Result<CreateBackupResponse, Status>>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let subject = subject(&self.dir);
-        let (node_id, cluster_id) = subject.map_or_else(Default::default, |subject| {
-            (subject.node_id, subject.organization)
-        });
         Ok(Response::new(StatusResponse {
-            node_id,
-            cluster_id,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
-            locked: true,
             data_dir_bytes: disk_usage(&self.dir),
-            ..Default::default()
+            ..describe(&self.dir)
         }))
     }
 

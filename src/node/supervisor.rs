@@ -159,6 +159,7 @@ impl Supervisor {
             control_socket: config.control_socket.clone(),
             control_group: config.control_group,
             metrics: config.metrics,
+            ui: config.ui,
             raft_tick: config.raft_tick,
             heartbeat_ticks: config.heartbeat_ticks,
             election_ticks: config.election_ticks,

@@ -24,6 +24,7 @@ impl LogRateLimiter {
 }
 
 /// Returns the logger for raft-rs. It drops debug records unformatted; there is one per message.
+/// Info records, which dump internal state, are logged at debug level.
 pub fn logger() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())
 }
@@ -50,7 +51,7 @@ impl Drain for Bridge {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{}", text.0),
             Level::Warning => tracing::warn!(target: "raft", "{}", text.0),
             Level::Info | Level::Debug | Level::Trace => {
-                tracing::info!(target: "raft", "{}", text.0);
+                tracing::debug!(target: "raft", "{}", text.0);
             }
         }
         Ok(())
@@ -86,12 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn info_records_are_forwarded_with_their_fields() {
+    fn info_records_become_debug_records_with_their_fields() {
         let sink = Sink::default();
         let writer = sink.clone();
         let subscriber = tracing_subscriber::fmt()
             .with_writer(move || writer.clone())
             .with_ansi(false)
+            .with_max_level(tracing::Level::DEBUG)
             .finish();
         tracing::subscriber::with_default(subscriber, || {
             let logger = logger().new(slog::o!("raft_id" => 7));
@@ -100,7 +102,7 @@ mod tests {
         });
         let text = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
         assert!(
-            text.contains("INFO raft: became leader term=3 raft_id=7"),
+            text.contains("DEBUG raft: became leader term=3 raft_id=7"),
             "{text}"
         );
         assert!(!text.contains("not this one"), "{text}");

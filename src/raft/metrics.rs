@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use prometheus::IntCounter;
 
-use crate::storage::metrics::{LatencyHistogram, registered};
+use crate::storage::metrics::{LatencyHistogram, histogram, registered};
 
 /// The number of terms in which this member saw a leader.
 pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
@@ -29,3 +29,27 @@ pub static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
         "Number of times a corrupt applied entry was dropped from the raft log"
     ))
 });
+
+pub(super) static SNAPSHOTS: LatencyHistogram = LazyLock::new(|| {
+    histogram(
+        "swarm_raft_snapshot_latency_seconds",
+        "Time to send a snapshot to another manager",
+    )
+});
+
+pub(super) static SNAPSHOT_BYTES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+    registered(prometheus::register_int_counter!(
+        "swarm_raft_snapshot_sent_bytes_total",
+        "Size of the snapshots sent to other managers"
+    ))
+});
+
+/// Registers the metrics, so that they are exported before their first use.
+pub(crate) fn register() {
+    for counter in [&LEADERS, &LOG_REPAIRS, &SNAPSHOT_BYTES] {
+        LazyLock::force(counter);
+    }
+    for histogram in [&LOG_WRITES, &SNAPSHOTS] {
+        LazyLock::force(histogram);
+    }
+}

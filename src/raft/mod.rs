@@ -29,7 +29,7 @@ mod error;
 mod handle;
 mod logging;
 pub mod membership;
-mod metrics;
+pub(crate) mod metrics;
 mod node;
 mod storage;
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub mod leader;
 pub mod logbroker;
 pub mod members;
 pub(crate) mod migration;
+pub(crate) mod monitor;
 pub mod orchestrator;
 pub mod records;
 pub mod scheduler;

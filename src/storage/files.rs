@@ -88,9 +88,34 @@ pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
+/// Returns the allocated size of the files under `dir`, skipping any that vanish or are unreadable.
+pub fn disk_usage(dir: &Path) -> u64 {
+    use std::os::unix::fs::MetadataExt as _;
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
+    let sizes = entries.flatten().map(|entry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
+        // `st_blocks` is always in 512-byte units.
+        Ok(kind) if kind.is_file() => entry.metadata().map_or(0, |m| m.blocks() * 512),
+        _ => 0,
+    });
+    sizes.sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disk_usage_counts_all_levels() {
+        let dir = tempfile::tempdir().unwrap();
+        let deep = dir.path().join("a/b");
+        std::fs::create_dir_all(&deep).unwrap();
+        std::fs::write(deep.join("file"), vec![1; 10_000]).unwrap();
+        assert!(disk_usage(dir.path()) >= 10_000);
+        assert_eq!(disk_usage(&dir.path().join("missing")), 0);
+    }
 
     #[test]
     fn replace_is_atomic_and_leaves_no_temp_file() {

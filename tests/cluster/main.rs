@@ -35,6 +35,8 @@ mod leave;
 mod linearizability;
 mod membership;
 mod modes;
+#[cfg(feature = "failpoints")]
+mod monitoring;
 mod networks;
 mod nodes;
 mod offline;

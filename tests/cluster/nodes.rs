@@ -82,6 +82,7 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
             control_socket: dir.join(format!("{number}.sock")),
             control_group: None,
             metrics: None,
+            ui: None,
             availability: Availability::Active,
             network: Default::default(),
             raft_tick: Duration::from_millis(100),

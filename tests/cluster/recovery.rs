@@ -12,7 +12,7 @@ use crate::harness::members::{
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, scaled, wait_for};
-use swarm_manager::services::server::metrics::disk_usage;
+use swarm_manager::storage::files::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
 

@@ -1,11 +1,8 @@
-//! Dependencies, metrics and the threading model.
+//! Dependencies and the threading model.
 
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,39 +56,6 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
         let versions = packages.get(single).map_or(&[][..], Vec::as_slice);
         assert_eq!(versions.len(), 1, "{single}: {versions:?}");
     }
-}
-
-#[test]
-fn metrics_endpoint_exports_all_metrics() {
-    let address = format!("127.0.0.1:{}", free_port());
-    let node = Swarmd::start(&["--executor", "none", "--listen-metrics", &address]);
-    let page = wait_for("the page shows the first write", SOON, || {
-        let page = get(&address, "/metrics").map_err(|error| error.to_string())?;
-        if page.contains("\nswarm_manager_leader 1\n") {
-            Ok(page)
-        } else {
-            Err(page)
-        }
-    });
-    assert!(page.starts_with("HTTP/1.1 200"), "{page}");
-    for prefix in ["raft_engine_", "swarm_"] {
-        assert!(
-            page.lines().any(|line| line.starts_with(prefix)),
-            "nothing begins with {prefix}:\n{page}"
-        );
-    }
-    drop(node);
-}
-
-fn get(address: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-    )?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response)
 }
 
 /// Returns a thread's name, current syscall number and first argument, or `None` if it is running

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod data;
+mod doctor;
 mod events;
 mod explain;
 mod migrate;
@@ -83,6 +84,9 @@ enum Command {
     /// The cluster: state, settings, join tokens
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Check the cluster for problems and print how to fix them
+    #[command(after_help = doctor::HELP)]
+    Doctor,
     /// Root CA: show, rotate
     #[command(subcommand)]
     Ca(cluster::ca::Command),
@@ -258,6 +262,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     };
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
+        Command::Doctor => doctor::run(&context).await,
         Command::Ca(command) => cluster::ca::run(&mut context, command).await,
         Command::Token(command) => cluster::token::run(&mut context, command).await,
         Command::Node(command) => node::run(&mut context, command).await,

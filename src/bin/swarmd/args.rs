@@ -198,6 +198,9 @@ pub struct NodeFlags {
     /// Listen address for /metrics and /healthz, such as 127.0.0.1:9323
     #[arg(long)]
     pub listen_metrics: Option<std::net::SocketAddr>,
+    /// Loopback address for the read-only status page, such as 127.0.0.1:9324
+    #[arg(long, value_parser = loopback_address)]
+    pub listen_ui: Option<std::net::SocketAddr>,
     /// Task executor
     #[arg(long, value_enum, default_value_t)]
     pub executor: ExecutorName,
@@ -247,6 +250,15 @@ pub struct NodeFlags {
     /// Whether this manager introduces Engines to each other on port 7946, as overlays require
     #[arg(long, value_enum, default_value_t)]
     pub gossip: GossipMode,
+}
+
+fn loopback_address(text: &str) -> anyhow::Result<std::net::SocketAddr> {
+    let address: std::net::SocketAddr = text.parse()?;
+    anyhow::ensure!(
+        address.ip().is_loopback(),
+        "the status page has no authentication; use a loopback address and an SSH tunnel"
+    );
+    Ok(address)
 }
 
 const NETWORK_HEADING: &str = "Networks (new cluster only)";

@@ -1,6 +1,6 @@
 //! `swarmd dev`: a temporary one-node cluster.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use swarm_manager::docker_api::LocalNode;
 use swarm_manager::node::addresses::DEFAULT_REMOTE_PORT;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig};
 
+/// The preferred port of the status page.
+const UI_PORT: u16 = 9324;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow::Result<()> {
@@ -30,7 +32,9 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
     flags.state_dir = state_dir;
     flags.listen_control_api = socket.clone();
-    flags.listen_remote_api = format!("127.0.0.1:{}", free_port()?);
+    flags.listen_remote_api = format!("127.0.0.1:{}", free_port(DEFAULT_REMOTE_PORT)?);
+    let ui = SocketAddr::from(([127, 0, 0, 1], free_port(UI_PORT)?));
+    flags.listen_ui = Some(ui);
     let address = flags.listen_remote_api.clone();
     let daemon = Daemon::new(
         config(flags)?,
@@ -40,23 +44,31 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     let status = daemon.status();
     tokio::spawn(async move {
         let current = || status.borrow().clone();
-        while print_welcome(current(), &address, &socket).await.is_err() {
+        while print_welcome(current(), &address, &socket, ui)
+            .await
+            .is_err()
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     daemon.run(|| Ok(Vec::new())).await
 }
 
-/// Returns the default port if it is free, or else any free port.
-fn free_port() -> anyhow::Result<u16> {
-    let listener = TcpListener::bind(("127.0.0.1", DEFAULT_REMOTE_PORT))
+/// Returns `preferred` if it is free, or else any free port.
+fn free_port(preferred: u16) -> anyhow::Result<u16> {
+    let listener = TcpListener::bind(("127.0.0.1", preferred))
         .or_else(|_| TcpListener::bind(("127.0.0.1", 0)))
         .context("no port is free on 127.0.0.1")?;
     Ok(listener.local_addr()?.port())
 }
 
 /// Prints the join tokens and example commands. Fails until the node has registered.
-async fn print_welcome(node: LocalNode, address: &str, socket: &Path) -> anyhow::Result<()> {
+async fn print_welcome(
+    node: LocalNode,
+    address: &str,
+    socket: &Path,
+    ui: SocketAddr,
+) -> anyhow::Result<()> {
     anyhow::ensure!(!node.managers.is_empty(), "the node has not registered");
     let mut control = ControlClient::new(node.state.channel()?);
     let mut response = control
@@ -70,6 +82,7 @@ async fn print_welcome(node: LocalNode, address: &str, socket: &Path) -> anyhow:
     let tokens = tokens.context("the cluster has no join tokens")?;
     println!(
         "A one-node cluster is running. Stop it with Ctrl-C.\n\n\
+         Status page:    http://{ui}\n\
          Worker token:   {worker}\n\
          Manager token:  {manager}\n\n\
          A Docker Engine on this machine joins with:\n  \

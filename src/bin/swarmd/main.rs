@@ -140,6 +140,7 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
         .with_default_directive(level.directive().parse()?)
         .from_env_lossy()
+        .add_directive("raft_engine::engine=warn".parse()?)
         // raft-engine reports preallocated zeros as corruption. The log scan reports real damage.
         .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
     let builder = tracing_subscriber::fmt()
@@ -247,6 +248,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         control_socket: flags.listen_control_api,
         control_group,
         metrics: flags.listen_metrics,
+        ui: flags.listen_ui,
         raft_tick: flags.raft_tick,
         heartbeat_ticks: flags.heartbeat_tick,
         election_ticks: flags.election_tick,

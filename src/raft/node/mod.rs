@@ -657,7 +657,17 @@ impl<L: LogStore> Node<L> {
         let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
             .map_err(|error| unsupported(entry, error))?;
         let outcome = self.members.process(kind, &change);
-        tracing::info!(index = entry.index, ?outcome, "raft configuration change");
+        tracing::debug!(index = entry.index, ?outcome, "raft configuration change");
+        // The first entry only adds the manager that created the cluster.
+        if entry.index > 1 {
+            tracing::info!(
+                index = entry.index,
+                ?kind,
+                raft_id = format!("{:x}", change.node_id()),
+                applied = outcome.changes_configuration(),
+                "raft membership change"
+            );
+        }
         if outcome.changes_configuration()
             && let Some(change) = convert::conf_change_to_raft_rs(&change)
         {
@@ -731,11 +741,13 @@ impl<L: LogStore> Node<L> {
             };
             self.take_effect(effect, error)?;
         }
-        if self.leader().is_some()
+        if let Some(leader) = self.leader()
             && self.leader_state.saw_leader(term)
-            && let Some(counter) = &*LEADERS
         {
-            counter.inc();
+            tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
+            if let Some(counter) = &*LEADERS {
+                counter.inc();
+            }
         }
         self.shared.set_known_leader(self.leader());
         Ok(())
@@ -770,7 +782,7 @@ impl<L: LogStore> Node<L> {
                 self.outbox.follow(&self.members);
                 self.publish_status();
                 self.shared.announce(Leadership::Leader { term });
-                tracing::info!(term, "became raft leader");
+                tracing::debug!(term, "became raft leader");
             }
             Effect::Lose { began } => {
                 self.shared.inbox.accept(None);

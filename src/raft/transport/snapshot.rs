@@ -21,6 +21,8 @@ use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
+use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOTS};
+use crate::storage::metrics::observe;
 use crate::storage::{Store, StoreError};
 
 /// Pieces read ahead of the network.
@@ -43,6 +45,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
         return shared.snapshot_sent(raft_id, false);
     };
     tracing::info!(raft_id = id, "sending snapshot");
+    let start = std::time::Instant::now();
     let result = match resumable::send(&shared, &addr, message.clone()).await {
         Err(status) if status.code() == Code::Unimplemented => deliver(&shared, &addr, message)
             .await
@@ -52,6 +55,10 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     let delivered = match result {
         Ok(bytes) => {
             tracing::info!(raft_id = id, bytes, "sent snapshot");
+            observe(&SNAPSHOTS, start.elapsed());
+            if let Some(counter) = &*SNAPSHOT_BYTES {
+                counter.inc_by(bytes);
+            }
             true
         }
         Err(status) => {

@@ -26,7 +26,6 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::{RaftError, quorum};
 use crate::services::control::Member;
 use crate::services::leader::{LeaderService, Ready, Term};
-use crate::services::server::metrics::Metrics;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
@@ -171,7 +170,6 @@ impl ConsistencyCheck {
         let by_member: Vec<_> = members.iter().zip(&states).collect();
         let report = report(own.index, comparison, &by_member);
         log_report(comparison, &report);
-        update_metric(comparison != Comparison::Same);
         self.report.send_replace(Some(report));
         let has_diverged = by_member.iter().any(|(member, state)| {
             member.raft_id == self.group.raft_id() && comparison.contradicts(state)
@@ -203,8 +201,6 @@ impl ConsistencyCheck {
             }
         };
         cancel.run_until_cancelled(comparing).await;
-        // The next leader reports from now on.
-        update_metric(false);
     }
 }
 
@@ -248,12 +244,6 @@ fn report(
         unix_seconds: time::now().seconds,
         verdict: comparison.name().to_owned(),
         members: members.collect(),
-    }
-}
-
-fn update_metric(differ: bool) {
-    if let Ok(metrics) = Metrics::global() {
-        metrics.states_differ.set(differ.into());
     }
 }
 

@@ -21,7 +21,6 @@ use zeroize::Zeroizing;
 use super::keys::rekey::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
-use super::server::metrics::disk_usage;
 use super::server::proxy::{Group, LeaderLookup};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
@@ -37,6 +36,7 @@ use crate::raft::{Handle, MemberView};
 use crate::storage::backup::{
     BackupError, BackupStatus, Label, ListedBackup, Manifest, Passphrase,
 };
+use crate::storage::files::disk_usage;
 use crate::storage::rotation::RotationProgress;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
@@ -75,6 +75,10 @@ impl AdminService {
         }
     }
 
+    pub(crate) fn parts(&self) -> Arc<AdminParts> {
+        self.parts.clone()
+    }
+
     pub fn server(&self) -> AdminServer<AdminService> {
         AdminServer::new(self.clone())
     }
@@ -93,7 +97,10 @@ impl Admin for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         require_local(&request)?;
         let parts = self.parts.clone();
-        let response = tokio::task::spawn_blocking(move || parts.status());
+        let response = tokio::task::spawn_blocking(move || StatusResponse {
+            data_dir_bytes: disk_usage(&parts.state_dir),
+            ..parts.status()
+        });
         response
             .await
             .map(Response::new)
@@ -292,7 +299,8 @@ fn require_local<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 impl AdminParts {
-    fn status(&self) -> StatusResponse {
+    /// Returns the status without the disk usage, which takes a directory walk.
+    pub(super) fn status(&self) -> StatusResponse {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
         let members: Vec<_> = raft
@@ -326,7 +334,7 @@ impl AdminParts {
             epoch: self.diagnostics.directory.epoch().id,
             split_brain: self.diagnostics.directory.split_brain(),
             warnings: Group::warnings(&self.diagnostics),
-            data_dir_bytes: disk_usage(&self.state_dir),
+            data_dir_bytes: 0,
             feature_level: feature_level(&members),
             members,
             data_key_rotation: Some(data_key_rotation(&self.rekey.progress().borrow())),

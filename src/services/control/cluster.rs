@@ -24,6 +24,7 @@ use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
+use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
 use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
 use crate::services::members::engine_manager;
@@ -112,6 +113,7 @@ impl ControlService {
                         abort_rotation(&mut cluster, ca_config(&spec).force_rotate);
                     }
                     let root_ca = load_root_ca(&cluster)?;
+                    warn_if_heartbeat_reset(&cluster, &spec);
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
                     rotate_tokens(tx, &mut cluster, &root_ca, &rotation)?;
@@ -125,6 +127,18 @@ impl ControlService {
         Ok(Response::new(UpdateClusterResponse {
             cluster: Some(redacted(&cluster)),
         }))
+    }
+}
+
+/// Warns if `spec` drops a tuned heartbeat period, as clients that send partial specs do.
+fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
+    let tuned = |spec: &ClusterSpec| {
+        let period =
+            crate::api::time::to_std(spec.dispatcher.as_ref()?.heartbeat_period.as_ref()?)?;
+        (!period.is_zero() && period != HEARTBEAT_PERIOD).then_some(period)
+    };
+    if let (Some(previous), None) = (cluster.spec.as_ref().and_then(tuned), tuned(spec)) {
+        tracing::warn!(?previous, "cluster update resets the heartbeat period");
     }
 }
 

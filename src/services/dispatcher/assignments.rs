@@ -462,6 +462,10 @@ impl AssignmentStream {
         .await;
         add(&self.active.counters.assignment_messages, 1);
         add(
+            &self.active.counters.assignment_bytes,
+            prost::Message::encoded_len(&message),
+        );
+        add(
             &self.active.counters.assignment_changes,
             message.changes.len(),
         );

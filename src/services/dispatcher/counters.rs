@@ -1,7 +1,17 @@
 //! Dispatcher counters for metrics and inspection.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use crate::storage::metrics::{LatencyHistogram, histogram};
+
+pub(super) static SCHEDULING_DELAY: LatencyHistogram = LazyLock::new(|| {
+    histogram(
+        "swarm_dispatcher_scheduling_delay_seconds",
+        "Time from the creation of a task until it is reported as running",
+    )
+});
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),+ $(,)?) => {
@@ -40,6 +50,8 @@ counters!(
     /// Assignment messages, and the changes in them.
     assignment_messages,
     assignment_changes,
+    /// The encoded size of those messages.
+    assignment_bytes,
 );
 
 impl Counters {

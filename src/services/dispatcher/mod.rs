@@ -78,6 +78,7 @@ impl Dispatcher {
     /// Creates a stopped dispatcher. `managers` must list all managers with reachable addresses;
     /// sessions wait while it is empty.
     pub fn new(settings: Settings, managers: watch::Receiver<Vec<WeightedPeer>>) -> Dispatcher {
+        std::sync::LazyLock::force(&counters::SCHEDULING_DELAY);
         Dispatcher {
             shared: Arc::new(Shared {
                 settings,

@@ -10,9 +10,12 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::oneshot;
 
+use super::counters::SCHEDULING_DELAY;
 use super::error::DispatcherError;
+use crate::api::time;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
+use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
 /// A task status reported by a node.
@@ -177,6 +180,13 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
     }
     status.applied_by = context.applied_by.to_owned();
     status.applied_at = Some(context.now);
+    if status.state() == TaskState::Running
+        && stored_state < status.state
+        && let Some(created_at) = task.meta.as_ref().and_then(|meta| meta.created_at)
+        && let Some(delay) = time::to_std(&time::between(&created_at, &context.now))
+    {
+        observe(&SCHEDULING_DELAY, delay);
+    }
     let mut task = task.clone();
     task.status = Some(status);
     Some(task)

@@ -87,7 +87,7 @@ pub async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -> TermE
     let mut running = Vec::with_capacity(services.len());
     let end = match start_all(term, services, &mut running).await {
         Ok(()) => {
-            tracing::info!(
+            tracing::debug!(
                 term = term.raft_term,
                 services = running.len(),
                 "leader services are running"

@@ -6,12 +6,21 @@
 
 use std::fmt::Display;
 use std::io;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError, Error};
 
-use super::metrics::Metrics;
+use crate::storage::metrics::registered;
+
+pub(super) static FAILURES: LazyLock<Option<prometheus::IntCounterVec>> = LazyLock::new(|| {
+    registered(prometheus::register_int_counter_vec!(
+        "swarm_manager_join_failures_total",
+        "TLS handshakes that failed certificate verification",
+        &["reason"]
+    ))
+});
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -65,9 +74,8 @@ pub fn record(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
     let Some(cause) = Cause::of(error) else {
         return false;
     };
-    if let Ok(metrics) = Metrics::global() {
-        let reason = metrics.join_failures.with_label_values(&[cause.label()]);
-        reason.inc();
+    if let Some(failures) = &*FAILURES {
+        failures.with_label_values(&[cause.label()]).inc();
     }
     let mut last_logged = LAST_LOGGED.lock();
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {

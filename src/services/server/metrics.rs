@@ -1,321 +1,220 @@
-//! Prometheus metrics and the HTTP server for `/metrics` and `/healthz`.
+//! The standard `grpc_server_*` metrics, as a tower service.
 //!
-//! Metrics use the default registry, as raft-engine's do, so one page has them all. A scrape reads
-//! counters and file sizes, never objects.
+//! Only methods in the authorization table are counted, so clients cannot create series.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::HashMap;
+use std::sync::{LazyLock, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Instant;
 
-use arc_swap::ArcSwapOption;
-use axum::Router;
-use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::serve::ListenerExt as _;
-use parking_lot::Mutex;
-use prometheus::{Encoder, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use http::{HeaderMap, Request, Response};
+use http_body_util::BodyExt as _;
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, Opts};
+use tonic::Code;
+use tonic::body::Body;
+use tower::Service;
 
-use super::health::Liveness;
-use crate::identity::tls::connect::keep_alive;
-use crate::storage::{Store, Table};
+use crate::api::roles::{self, MethodAuth};
+use crate::storage::metrics::registered;
 
-/// Grace period for open requests at shutdown. It delays the start of an unlocked node.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The metrics of a manager. Names match SwarmKit's where it has an equivalent.
-pub struct Metrics {
-    registry: Registry,
-    /// 1 while this manager leads.
-    pub leader: IntGauge,
-    /// 1 while this node is a manager.
-    pub manager: IntGauge,
-    /// 1 while this node waits for its unlock key.
-    pub locked: IntGauge,
-    /// Start time of the latest complete backup in Unix seconds, or 0.
-    pub backup_time: IntGauge,
-    /// Size of the latest complete backup.
-    pub backup_bytes: IntGauge,
-    /// 1 if the last backup attempt failed.
-    pub backup_failed: IntGauge,
-    /// Disk usage of the state directory.
-    state_bytes: IntGauge,
-    /// 1 on the leader if the consistency check found diverged managers.
-    pub states_differ: IntGauge,
-    /// Failed certificate verifications, mostly of joining nodes, by reason: `clock` or
-    /// `authority`.
-    pub join_failures: IntCounterVec,
-    info: IntGaugeVec,
-    counts: Vec<(Table, IntGauge)>,
+/// The metrics of one method.
+struct Method {
+    started: IntCounter,
+    handled: IntCounterVec,
+    received: IntCounter,
+    sent: IntCounter,
+    /// `None` for streams, whose duration is not a latency.
+    latency: Option<Histogram>,
 }
 
-/// The process-wide instance, which outlives demotions and promotions.
-static GLOBAL: Mutex<Option<Arc<Metrics>>> = Mutex::new(None);
-
-impl Metrics {
-    /// Returns the process-wide metrics, registering them on first use.
-    pub fn global() -> Result<Arc<Metrics>, prometheus::Error> {
-        let mut slot = GLOBAL.lock();
-        if let Some(metrics) = &*slot {
-            return Ok(metrics.clone());
-        }
-        let metrics = Arc::new(Metrics::register(prometheus::default_registry())?);
-        *slot = Some(metrics.clone());
-        Ok(metrics)
+impl Method {
+    /// Returns the metrics for a request path, registering them on first use.
+    fn get(path: &str) -> Option<&'static Method> {
+        static METHODS: LazyLock<HashMap<&str, OnceLock<Option<Method>>>> = LazyLock::new(|| {
+            roles::all()
+                .iter()
+                .map(|method| (method.path, OnceLock::new()))
+                .collect()
+        });
+        METHODS
+            .get(path)?
+            .get_or_init(|| registered(Method::register(roles::lookup(path)?)))
+            .as_ref()
     }
 
-    /// Registers the metrics. Fails if they are already in `registry`.
-    pub fn register(registry: &Registry) -> Result<Metrics, prometheus::Error> {
-        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
+    fn register(method: &MethodAuth) -> prometheus::Result<Method> {
+        let (service, name) = method
+            .path
+            .trim_start_matches('/')
+            .split_once('/')
+            .unwrap_or_default();
+        let kind = match (method.client_stream, method.server_stream) {
+            (false, false) => "unary",
+            (true, false) => "client_stream",
+            (false, true) => "server_stream",
+            (true, true) => "bidi_stream",
         };
-        let info = IntGaugeVec::new(
-            Opts::new("swarm_node_info", "Identity of this node"),
-            &["swarm_id", "node_id"],
-        )?;
-        registry.register(Box::new(info.clone()))?;
-        let join_failures = IntCounterVec::new(
-            Opts::new(
-                "swarm_manager_join_failures_total",
-                "TLS handshakes that failed certificate verification",
-            ),
-            &["reason"],
-        )?;
-        registry.register(Box::new(join_failures.clone()))?;
-        let counted = [
-            (
-                Table::Service,
-                "swarm_manager_services_total",
-                "Services in the store",
-            ),
-            (
-                Table::Network,
-                "swarm_manager_networks_total",
-                "Networks in the store",
-            ),
-            (
-                Table::Secret,
-                "swarm_manager_secrets_total",
-                "Secrets in the store",
-            ),
-            (
-                Table::Config,
-                "swarm_manager_configs_total",
-                "Configs in the store",
-            ),
-        ];
-        let mut counts = Vec::with_capacity(counted.len());
-        for (table, name, help) in counted {
-            counts.push((table, gauge(name, help)?));
-        }
-        Ok(Metrics {
-            registry: registry.clone(),
-            leader: gauge(
-                "swarm_manager_leader",
-                "1 while this manager leads the group",
-            )?,
-            manager: gauge("swarm_node_manager", "1 while this node is a manager")?,
-            locked: gauge(
-                "swarm_node_locked",
-                "1 while this node waits for its unlock key",
-            )?,
-            backup_time: gauge(
-                "swarm_backup_last_timestamp_seconds",
-                "Start time of the latest complete backup",
-            )?,
-            backup_bytes: gauge(
-                "swarm_backup_last_bytes",
-                "Size of the latest complete backup",
-            )?,
-            backup_failed: gauge("swarm_backup_failed", "1 if the last backup attempt failed")?,
-            state_bytes: gauge(
-                "swarm_manager_state_bytes",
-                "Disk usage of the state directory: raft log, database and checkpoints",
-            )?,
-            states_differ: gauge(
-                "swarm_manager_states_differ",
-                "1 on the leader if managers hold different states",
-            )?,
-            join_failures,
-            info,
-            counts,
+        let opts = |metric: &str, help: &str| {
+            Opts::new(metric, help)
+                .const_label("grpc_type", kind)
+                .const_label("grpc_service", service)
+                .const_label("grpc_method", name)
+        };
+        let counter = |metric, help| prometheus::register_int_counter!(opts(metric, help));
+        let handled = opts("grpc_server_handled_total", "RPCs completed");
+        let latency = HistogramOpts::from(opts(
+            "grpc_server_handling_seconds",
+            "Latency of unary RPCs",
+        ));
+        Ok(Method {
+            started: counter("grpc_server_started_total", "RPCs started")?,
+            handled: prometheus::register_int_counter_vec!(handled, &["grpc_code"])?,
+            received: counter("grpc_server_msg_received_total", "Messages received")?,
+            sent: counter("grpc_server_msg_sent_total", "Messages sent")?,
+            latency: (kind == "unary")
+                .then(|| prometheus::register_histogram!(latency))
+                .transpose()?,
         })
     }
+}
 
-    /// Sets the labels of `swarm_node_info`.
-    pub fn identify(&self, cluster_id: &str, node_id: &str) {
-        self.info.with_label_values(&[cluster_id, node_id]).set(1);
-    }
+/// A call in progress, recorded when dropped. Without a status it counts as cancelled.
+struct Call {
+    method: &'static Method,
+    start: Instant,
+    code: Code,
+}
 
-    /// Refreshes object counts and disk usage, and encodes all metrics in the text format.
-    pub fn render(
-        &self,
-        store: Option<&Store>,
-        state_dir: Option<&Path>,
-    ) -> Result<Vec<u8>, prometheus::Error> {
-        let bytes = state_dir.map_or(0, disk_usage);
-        self.state_bytes
-            .set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        for (table, gauge) in &self.counts {
-            let count = store.map_or(0, |store| store.len(*table));
-            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+impl Call {
+    fn read_status(&mut self, headers: &HeaderMap) {
+        if let Some(code) = headers.get("grpc-status") {
+            self.code = Code::from_bytes(code.as_bytes());
         }
-        let mut page = Vec::new();
-        TextEncoder::new().encode(&self.registry.gather(), &mut page)?;
-        Ok(page)
+    }
+
+    /// Ties the call to its response body, which ends with the status.
+    fn attach(mut self, response: Response<Body>) -> Response<Body> {
+        self.read_status(response.headers());
+        let mut messages = MessageCounter::default();
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                if let Some(data) = frame.data_ref() {
+                    self.method.sent.inc_by(messages.count(data));
+                } else if let Some(trailers) = frame.trailers_ref() {
+                    self.read_status(trailers);
+                }
+                frame
+            }))
+        })
     }
 }
 
-/// The parts of a running manager that the endpoints read.
-pub struct Running {
-    pub store: Store,
-    pub liveness: Liveness,
-    pub state_dir: PathBuf,
-}
-
-type Shared = Arc<(Arc<Metrics>, ArcSwapOption<Running>)>;
-
-/// Serves `/metrics` and `/healthz` until cancelled. `running` is `None` on a locked node.
-pub async fn serve(
-    listener: TcpListener,
-    metrics: Arc<Metrics>,
-    running: Option<Running>,
-    cancel: CancellationToken,
-) -> std::io::Result<()> {
-    let running = ArcSwapOption::from(running.map(Arc::new));
-    let shared: Shared = Arc::new((metrics, running));
-    let router = Router::new()
-        .route("/metrics", get(scrape))
-        .route("/healthz", get(health))
-        .with_state(shared.clone());
-    let listener = listener.tap_io(|stream| {
-        if let Err(error) = keep_alive(stream) {
-            tracing::debug!(%error, "failed to enable keepalive on metrics connection");
+impl Drop for Call {
+    fn drop(&mut self) {
+        // The labels use grpc-go's spelling.
+        let code = match self.code {
+            Code::Ok => "OK",
+            Code::Cancelled => "Canceled",
+            code => &format!("{code:?}"),
+        };
+        self.method.handled.with_label_values(&[code]).inc();
+        if let Some(latency) = &self.method.latency {
+            latency.observe(self.start.elapsed().as_secs_f64());
         }
-    });
-    let serving = axum::serve(listener, router)
-        .with_graceful_shutdown(cancel.clone().cancelled_owned())
-        .into_future();
-    let deadline = async {
-        cancel.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
-    let result = tokio::select! {
-        result = serving => result,
-        () = deadline => Ok(()),
-    };
-    // Lingering connections must not keep the store open.
-    shared.1.store(None);
-    result
+    }
 }
 
-async fn scrape(State(shared): State<Shared>) -> Response {
-    let running = shared.1.load_full();
-    let store = running.as_ref().map(|running| &running.store);
-    let state_dir = running.as_ref().map(|running| running.state_dir.as_path());
-    match shared.0.render(store, state_dir) {
-        Ok(page) => {
-            let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
-            (kind, page).into_response()
+/// A counter of gRPC messages in a byte stream. Each has a flag byte and a 32-bit length.
+#[derive(Default)]
+struct MessageCounter {
+    prefix_bytes: u8,
+    length: u32,
+    payload_left: usize,
+}
+
+impl MessageCounter {
+    /// Returns the number of message prefixes that end in `data`.
+    fn count(&mut self, mut data: &[u8]) -> u64 {
+        let mut messages = 0;
+        loop {
+            let skipped = self.payload_left.min(data.len());
+            self.payload_left -= skipped;
+            let Some((byte, rest)) = data[skipped..].split_first() else {
+                return messages;
+            };
+            data = rest;
+            // The fifth byte shifts the flag out.
+            self.length = (self.length << 8) | u32::from(*byte);
+            self.prefix_bytes = (self.prefix_bytes + 1) % 5;
+            if self.prefix_bytes == 0 {
+                self.payload_left = self.length as usize;
+                messages += 1;
+            }
         }
-        Err(error) => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            format!("cannot encode metrics: {error}\n"),
-        )
-            .into_response(),
     }
 }
 
-/// Responds with 200 if healthy, or with 503 and one line per unhealthy component.
-async fn health(State(shared): State<Shared>) -> Response {
-    let Some(running) = shared.1.load_full() else {
-        let text = "locked: this node waits for its unlock key\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
-    };
-    let lines = running.liveness.unhealthy().into_iter();
-    let text: String = lines
-        .map(|found| format!("{}: {}\n", found.component, found.reason))
-        .collect();
-    if text.is_empty() {
-        "ok\n".into_response()
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
-    }
-}
+/// A service that records the calls of the inner one.
+#[derive(Clone)]
+pub(super) struct Measured<S>(pub S);
 
-/// Returns the allocated size of the files under `dir`, skipping any that vanish or are unreadable.
-pub fn disk_usage(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-    let Ok(entries) = std::fs::read_dir(dir) else {
-        return 0;
-    };
-    let sizes = entries.flatten().map(|entry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
-        // `st_blocks` is always in 512-byte units.
-        Ok(kind) if kind.is_file() => entry.metadata().map_or(0, |m| m.blocks() * 512),
-        _ => 0,
-    });
-    sizes.sum()
+impl<S> Service<Request<Body>> for Measured<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<'static, Result<Response<Body>, S::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let Some(method) = Method::get(request.uri().path()) else {
+            return self.0.call(request).boxed();
+        };
+        method.started.inc();
+        let call = Call {
+            method,
+            start: Instant::now(),
+            code: Code::Cancelled,
+        };
+        let mut messages = MessageCounter::default();
+        let request = request.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                if let Some(data) = frame.data_ref() {
+                    method.received.inc_by(messages.count(data));
+                }
+                frame
+            }))
+        });
+        self.0
+            .call(request)
+            .map_ok(|response| call.attach(response))
+            .boxed()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpStream;
-
     use super::*;
 
     #[test]
-    fn disk_usage_is_measured_on_each_scrape() {
-        let dir = tempfile::tempdir().unwrap();
-        let metrics = Metrics::register(&Registry::new()).unwrap();
-        let state_bytes = || {
-            let page = metrics.render(None, Some(dir.path())).unwrap();
-            let page = String::from_utf8(page).unwrap();
-            let mut lines = page.lines();
-            let found = lines.find_map(|line| line.strip_prefix("swarm_manager_state_bytes "));
-            found.unwrap().parse::<u64>().unwrap()
-        };
-        let before = state_bytes();
-        std::fs::write(dir.path().join("log"), vec![1; 100_000]).unwrap();
-        assert!(state_bytes() >= before + 100_000);
-    }
-
-    // After `swarmctl unlock`, startup waits for this server to stop.
-    #[tokio::test]
-    async fn stalled_client_does_not_block_shutdown() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let metrics = Arc::new(Metrics::register(&Registry::new()).unwrap());
-        let cancel = CancellationToken::new();
-        let serving = tokio::spawn(serve(listener, metrics, None, cancel.clone()));
-        let mut hanging = TcpStream::connect(address).await.unwrap();
-        hanging.write_all(b"GET /metrics HTT").await.unwrap();
-        // A response on a later connection proves that the first was accepted.
-        let mut other = TcpStream::connect(address).await.unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-        other.write_all(request).await.unwrap();
-        let mut page = String::new();
-        other.read_to_string(&mut page).await.unwrap();
-        assert!(page.contains("swarm_manager_leader 0"), "{page}");
-        cancel.cancel();
-        let ended = tokio::time::timeout(Duration::from_secs(30), serving).await;
-        ended.expect("shutdown").unwrap().unwrap();
-        drop(hanging);
-    }
-
-    #[test]
-    fn disk_usage_counts_all_levels() {
-        let dir = tempfile::tempdir().unwrap();
-        let deep = dir.path().join("a/b");
-        std::fs::create_dir_all(&deep).unwrap();
-        std::fs::write(deep.join("file"), vec![1; 10_000]).unwrap();
-        assert!(disk_usage(dir.path()) >= 10_000);
-        assert_eq!(disk_usage(&dir.path().join("missing")), 0);
+    fn messages_are_counted_across_frame_boundaries() {
+        let stream = [
+            &[0, 0, 0, 0, 0][..],
+            &[1, 0, 0, 1, 2],
+            &[0; 258],
+            &[0, 0, 0, 0, 1, 7],
+        ]
+        .concat();
+        for size in 1..=stream.len() {
+            let mut counter = MessageCounter::default();
+            let total: u64 = stream.chunks(size).map(|frame| counter.count(frame)).sum();
+            assert_eq!(total, 3, "frames of {size} bytes");
+        }
     }
 }

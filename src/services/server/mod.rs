@@ -9,13 +9,13 @@
 //!
 //! - [`accept`], [`stream`]: the accept loop and established connections.
 //! - [`control_socket`]: the socket file and its permissions.
-//! - [`health`], [`metrics`]: health checks and Prometheus metrics.
+//! - [`health`], [`metrics`]: health checks and RPC metrics.
 
 pub mod accept;
 pub mod control_socket;
 mod handshake_error;
 pub mod health;
-pub mod metrics;
+mod metrics;
 mod oversized;
 pub mod proxy;
 pub mod quota;
@@ -163,6 +163,7 @@ pub async fn serve(
         .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
         .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))
         .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
+        .layer(tower::layer::layer_fn(metrics::Measured))
         .layer(MapResponseLayer::new(oversized::map_status))
         .layer(ProxyLayer::new(proxy))
         .layer(AuthorizeLayer::new(authorizer))

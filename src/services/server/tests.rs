@@ -244,8 +244,8 @@ async fn foreign_certificates_are_rejected() {
 async fn verification_failures_are_counted() {
     let server = server().await;
     let count = |reason: &str| {
-        let metrics = super::metrics::Metrics::global().unwrap();
-        metrics.join_failures.with_label_values(&[reason]).get()
+        let failures = super::handshake_error::FAILURES.as_ref().unwrap();
+        failures.with_label_values(&[reason]).get()
     };
     const DAY: i64 = 24 * 3600;
     for (root, offset_secs, reason) in [

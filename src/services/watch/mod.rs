@@ -64,6 +64,8 @@ pub struct WatchService {
 impl WatchService {
     /// Creates a service whose streams end when `stop` is cancelled.
     pub fn new(store: Store, stop: CancellationToken) -> WatchService {
+        LazyLock::force(&OPEN);
+        LazyLock::force(&LAGGED);
         WatchService { store, stop }
     }
 

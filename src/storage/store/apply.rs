@@ -23,6 +23,7 @@ use super::tx::{Mode, ReplayError, Tx};
 use super::{MarkedState, Store};
 use crate::storage::db::{Applied, ColumnFamily, Db, meta};
 use crate::storage::membership::Membership;
+use crate::storage::metrics;
 use crate::storage::tables::keys::{Id, IndexKey};
 use crate::storage::tables::object::Table;
 use crate::storage::tables::{records, rows};
@@ -232,7 +233,7 @@ impl Store {
     /// retried, even after the term has ended.
     pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
         let _applier = self.inner.applier.lock();
-        let applied = self.apply_entries(entries);
+        let applied = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
         if applied.is_err() {
             self.inner.pipeline.lock().uncommit();
         }

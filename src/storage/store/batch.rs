@@ -14,6 +14,7 @@ use super::pipeline::{Outcome, TxStart};
 use super::proposal::{MAX_REQUEST_BYTES, REQUEST_ID_BYTES};
 use super::tx::{Savepoint, Tx};
 use super::{Store, Writer};
+use crate::storage::metrics;
 use crate::storage::{ProposeError, StoreError};
 
 /// Number of changes at which the open transaction is proposed.
@@ -32,6 +33,7 @@ pub struct Batch {
     store: Store,
     shared: Arc<Mutex<Shared>>,
     in_flight: VecDeque<Outcome>,
+    started_at: Instant,
 }
 
 /// State shared between a batch and other writers, which may propose its open part.
@@ -57,6 +59,7 @@ impl Batch {
             store,
             shared: Arc::default(),
             in_flight: VecDeque::new(),
+            started_at: Instant::now(),
         }
     }
 
@@ -188,7 +191,9 @@ impl Batch {
         let store = self.store.clone();
         let flush = |writer: &mut Writer| store.flush_open(writer, None);
         store.with_writer(flush).await?;
-        self.wait_in_flight(0).await
+        self.wait_in_flight(0).await?;
+        metrics::observe(&metrics::BATCHES, self.started_at.elapsed());
+        Ok(())
     }
 
     /// Waits until at most `in_flight` parts are unapplied. Returns the first error.

@@ -132,7 +132,7 @@ impl ReadTx {
     }
 
     pub fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        self.reader().get_as(id)
+        metrics::sampled(&metrics::LOOKUPS, || self.reader().get_as(id))
     }
 
     /// Returns the matching objects in index order, without duplicates.
@@ -217,7 +217,9 @@ impl Store {
 
     /// Runs `f` on the last committed state. Never blocks writers.
     pub fn view<R>(&self, f: impl FnOnce(&ReadTx) -> R) -> R {
-        f(&ReadTx::new(self.inner.state.load_full()))
+        metrics::sampled(&metrics::VIEWS, || {
+            f(&ReadTx::new(self.inner.state.load_full()))
+        })
     }
 
     /// Runs `f` as a transaction and waits until it is committed and applied locally.

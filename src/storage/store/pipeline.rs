@@ -21,6 +21,7 @@ use super::proposal::{self, MAX_REQUEST_BYTES, Proposal};
 use super::tx::{Mode, Tx};
 use super::{Store, Writer};
 use crate::api::time;
+use crate::storage::metrics;
 use crate::storage::tables::object::Action;
 use crate::storage::{ProposeError, StoreError};
 
@@ -263,6 +264,7 @@ impl Pipeline {
         let mut waiting = Vec::with_capacity(self.committed);
         let mut parts = Vec::new();
         for pending in self.pending.drain(..self.committed) {
+            metrics::observe(&metrics::PROPOSALS, pending.started_at.elapsed());
             self.pending_bytes -= pending.bytes;
             self.applied.push((pending.writer, pending.changes.clone()));
             if pending.is_batch_part {
@@ -312,7 +314,7 @@ impl Store {
             // The lock is usually held for microseconds, so blocking is cheaper than yielding.
             if let Some(mut writer) = self.inner.writer.try_lock_for(BLOCK_MAX) {
                 fail::fail_point!("store::writing");
-                return Ok(f(&mut writer));
+                return Ok(metrics::timed(&metrics::LOCK_HOLDS, || f(&mut writer)));
             }
             tokio::time::sleep(BLOCK_MAX).await;
         }

@@ -22,7 +22,6 @@ use zeroize::Zeroizing;
 use crate::identity::KeyFile;
 use crate::identity::UnlockKey;
 use crate::raft::Handle;
-use crate::services::server::metrics::Metrics;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
@@ -201,7 +200,6 @@ impl Backups {
                 .passphrase(passphrase, configured)
                 .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
             shared.record_result(&directory, &written);
-            shared.update_metrics();
             drop(busy);
             written
         });
@@ -232,7 +230,6 @@ impl Backups {
             return;
         };
         shared.find_newest(directory).await;
-        shared.update_metrics();
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -444,17 +441,6 @@ impl Shared {
                 small: backup::read_small_files(parts.state_dir.path())?,
             })
         })
-    }
-
-    fn update_metrics(&self) {
-        let Ok(metrics) = Metrics::global() else {
-            return;
-        };
-        let state = self.state.lock();
-        metrics.backup_time.set(state.newest_unix_s.unwrap_or(0));
-        let bytes = i64::try_from(state.newest_bytes).unwrap_or(i64::MAX);
-        metrics.backup_bytes.set(bytes);
-        metrics.backup_failed.set(state.error.is_some().into());
     }
 
     fn record_result(&self, directory: &Path, written: &Result<CompletedBackup, BackupFailure>) {

@@ -1,0 +1,142 @@
+# Prometheus alert rules for swarmd managers. Use one job per cluster, named swarmd or swarmd-NAME.
+groups:
+  # The checks of `swarmctl doctor`, which prints the details and the fix. Each finding carries its
+  # severity. Aggregation merges the reports of all managers into one alert.
+  - name: swarmd-doctor
+    rules:
+      - alert: SwarmQuorumLost
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="quorum_lost"})
+        for: 30s
+        annotations:
+          summary: A manager has no leader
+      - alert: SwarmSplitBrain
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="split_brain"})
+        for: 30s
+        annotations:
+          summary: Two copies of the cluster are running
+      - alert: SwarmStateDiverged
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="state_diverged"})
+        for: 30s
+        annotations:
+          summary: The managers hold different data
+      - alert: SwarmManagerLocked
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="manager_locked"})
+        for: 30s
+        annotations:
+          summary: Manager {{ $labels.subject }} waits for its unlock key
+      - alert: SwarmManagerUnhealthy
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="manager_unhealthy"})
+        for: 1m
+        annotations:
+          summary: A manager reports a fault ({{ $labels.subject }})
+      - alert: SwarmManagerUnreachable
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="manager_unreachable"})
+        for: 30s
+        annotations:
+          summary: Manager {{ $labels.subject }} is unreachable
+      - alert: SwarmFollowerLag
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="follower_lag"})
+        for: 5m
+        annotations:
+          summary: Manager {{ $labels.subject }} lags behind the leader
+      - alert: SwarmLowDisk
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="low_disk"})
+        for: 1m
+        annotations:
+          summary: Manager {{ $labels.subject }} is low on disk space
+      - alert: SwarmBackupFailed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="backup_failed"})
+        for: 5m
+        annotations:
+          summary: The last backup of {{ $labels.subject }} failed
+      - alert: SwarmBackupStale
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="backup_stale"})
+        for: 5m
+        annotations:
+          summary: The last backup of {{ $labels.subject }} is too old
+      - alert: SwarmCertificateExpiring
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="certificate_expiring"})
+        for: 5m
+        annotations:
+          summary: A certificate is about to expire ({{ $labels.subject }})
+      - alert: SwarmNodeDown
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="node_down"})
+        for: 30s
+        annotations:
+          summary: Node {{ $labels.subject }} is down
+      - alert: SwarmAddressesLow
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="addresses_low"})
+        for: 5m
+        annotations:
+          summary: Addresses are running out ({{ $labels.subject }})
+      - alert: SwarmSubnetExhausted
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="subnet_exhausted"})
+        for: 30s
+        annotations:
+          summary: Service {{ $labels.subject }} cannot get addresses
+      - alert: SwarmTasksPending
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="tasks_pending"})
+        for: 15s
+        annotations:
+          summary: Tasks of {{ $labels.subject }} cannot be scheduled
+      - alert: SwarmCrashLoop
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="crash_loop"})
+        for: 1m
+        annotations:
+          summary: Service {{ $labels.subject }} keeps failing
+      - alert: SwarmRestartsExhausted
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="restarts_exhausted"})
+        for: 1m
+        annotations:
+          summary: Failed tasks of {{ $labels.subject }} are not restarted
+      - alert: SwarmUpdateBlocked
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="update_blocked"})
+        for: 1m
+        annotations:
+          summary: The update of {{ $labels.subject }} is blocked
+
+  # Conditions that need a history or an outside observer.
+  - name: swarmd-trends
+    rules:
+      - alert: SwarmManagerDown
+        expr: up{job=~"swarmd.*"} == 0
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: Manager {{ $labels.instance }} cannot be scraped
+      - alert: SwarmAllManagersDown
+        expr: max by (job) (up{job=~"swarmd.*"}) == 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: No manager can be scraped
+      - alert: SwarmSeveralClusters
+        expr: count by (job) (count by (job, swarm_id) (swarm_node_info)) > 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: The managers belong to different clusters
+      - alert: SwarmFrequentElections
+        expr: max by (job) (increase(swarm_raft_leader_changes_total[15m])) > 4
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The leader changes frequently
+      - alert: SwarmSlowDisk
+        expr: histogram_quantile(0.99, rate(swarm_raft_log_write_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Raft log writes on {{ $labels.instance }} are slow
+      - alert: SwarmDiskFillingUp
+        expr: predict_linear(swarm_manager_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} will be full within four hours

@@ -1,0 +1,81 @@
+//! The `swarmctl doctor` command.
+
+use std::io::IsTerminal as _;
+
+use console::style;
+use serde_json::{Value, json};
+
+use crate::Context;
+use swarm_manager::api::admin::monitoring_client::MonitoringClient;
+use swarm_manager::api::admin::{DiagnoseRequest, Finding};
+use swarm_manager::cli::output::{Format, clean, print_json, print_text};
+
+pub const HELP: &str = "\
+Works on any manager, also without a quorum.
+
+Exit codes:
+  0  no findings
+  1  the manager could not be reached
+  4  warnings
+  5  critical findings";
+
+const EXIT_WARNING: i32 = 4;
+const EXIT_CRITICAL: i32 = 5;
+
+/// Prints the findings. If there are any, exits with the code of the most severe one.
+pub async fn run(context: &Context) -> anyhow::Result<()> {
+    let mut client = MonitoringClient::new(context.channel.clone());
+    let response = client.diagnose(DiagnoseRequest {}).await?.into_inner();
+    let findings = response.findings;
+    if context.format == Format::Json {
+        print_json(&Value::from_iter(findings.iter().map(to_json)))?;
+    } else {
+        print_text(&findings.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
+    }
+    for name in &response.unchecked_managers {
+        eprintln!(
+            "Manager {} did not respond and was not checked.",
+            clean(name)
+        );
+    }
+    match findings.first() {
+        Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
+        Some(_) => std::process::exit(EXIT_WARNING),
+        None if std::io::stdout().is_terminal() => eprintln!("No problems found."),
+        None => {}
+    }
+    Ok(())
+}
+
+fn is_critical(finding: &Finding) -> bool {
+    finding.severity == "critical"
+}
+
+fn to_text(finding: &Finding) -> String {
+    let severity = style(finding.severity.to_uppercase()).bold();
+    let severity = if is_critical(finding) {
+        severity.red()
+    } else {
+        severity.yellow()
+    };
+    let mut text = format!(
+        "{severity} {}: {}\n",
+        finding.check,
+        clean(&finding.message)
+    );
+    if !finding.task_error.is_empty() {
+        text += &format!("  Error: {}\n", clean(&finding.task_error));
+    }
+    text + &format!("  Fix: {}\n", clean(&finding.fix))
+}
+
+fn to_json(finding: &Finding) -> Value {
+    json!({
+        "check": finding.check,
+        "severity": finding.severity,
+        "subject": finding.subject,
+        "message": finding.message,
+        "task_error": finding.task_error,
+        "fix": finding.fix,
+    })
+}

@@ -1,0 +1,42 @@
+//! A cache that bounds the CPU time spent on monitoring.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::Mutex;
+use tonic::Status;
+
+/// The lifetime of a value, as a multiple of the time that it took to compute.
+const REUSE_FACTOR: u32 = 9;
+
+/// A value whose recomputation takes at most a tenth of one core, however large the cluster is and
+/// however many clients poll it.
+pub(super) struct Cache<T>(Arc<Mutex<Option<(T, Instant)>>>);
+
+impl<T: Clone + Send + 'static> Cache<T> {
+    pub fn new() -> Cache<T> {
+        Cache(Arc::default())
+    }
+
+    /// Returns the value, running `compute` on the blocking pool if it has expired.
+    pub async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+        let mut entry = self.0.clone().lock_owned().await;
+        if let Some((value, expiry)) = &*entry
+            && Instant::now() < *expiry
+        {
+            return Ok(value.clone());
+        }
+        // The task owns the lock, so cancelled requests cannot start concurrent computations.
+        let task = tokio::task::spawn_blocking(move || {
+            let start = Instant::now();
+            let value = compute();
+            *entry = Some((
+                value.clone(),
+                Instant::now() + start.elapsed() * REUSE_FACTOR,
+            ));
+            value
+        });
+        task.await
+            .map_err(|error| Status::internal(format!("cannot collect status: {error}")))
+    }
+}

@@ -1,0 +1,477 @@
+//! The health checks and their thresholds: a pure function from facts to findings.
+//!
+//! Commands name nodes by ID, because a node chooses its own hostname.
+
+use std::collections::BTreeMap;
+
+use super::facts::{Facts, Manager, Quorum};
+use super::workload::{ADDRESSES, FAILURE_WINDOW_SECS, Rollout, ServiceFacts};
+use crate::api::admin::{Finding, Validity};
+use crate::api::types::TaskState;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::node_status::State;
+use crate::api::types::update_status::UpdateState;
+
+pub(super) const WARNING: &str = "warning";
+pub(super) const CRITICAL: &str = "critical";
+
+const MINUTE: i64 = 60;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+
+/// Longer than an election takes, even with one-second ticks.
+const LEADERLESS_SECS_MAX: u64 = 30;
+const LAG_ENTRIES_MAX: u64 = 5000;
+const DISK_WARNING_BYTES: u64 = 1 << 30;
+/// Backups fail below this, and writes at 96 MiB.
+const DISK_CRITICAL_BYTES: u64 = 256 << 20;
+/// Node certificates are renewed with at least 20% of their lifetime left.
+const CERTIFICATE_LEFT_PERCENT: i64 = 15;
+/// Limits that share for long-lived roots.
+const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
+const PENDING_SECS_MAX: i64 = 30;
+/// Allows for pulling an image and stopping the previous task.
+const STARTING_SECS_MAX: i64 = 5 * MINUTE;
+const CRASH_LOOP_FAILURES: u64 = 3;
+/// The running time that ends a crash loop.
+const STABLE_SECS: i64 = 5 * MINUTE;
+/// Further findings of a check are merged into one.
+const FINDINGS_PER_CHECK_MAX: usize = 20;
+
+/// The subject of findings about no particular object.
+const CLUSTER: &str = "cluster";
+
+/// Returns the problems in `facts`, critical ones first.
+pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
+    let mut checks = Checks {
+        facts,
+        findings: Vec::new(),
+    };
+    checks.quorum();
+    checks.members();
+    checks.consistency();
+    for manager in facts.managers() {
+        checks.manager(manager);
+        checks.backups(manager);
+    }
+    checks.certificates();
+    checks.nodes();
+    checks.addresses();
+    for service in facts.workload.services.values() {
+        checks.failures(service);
+        checks.pending(service);
+        if let Some(rollout) = &service.rollout {
+            checks.rollout(&service.name, rollout);
+        }
+    }
+    checks.finish()
+}
+
+struct Checks<'a> {
+    facts: &'a Facts,
+    findings: Vec<Finding>,
+}
+
+impl Checks<'_> {
+    fn add(
+        &mut self,
+        check: &str,
+        severity: &str,
+        subject: &str,
+        message: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> &mut Finding {
+        self.findings.push_mut(Finding {
+            check: check.to_owned(),
+            severity: severity.to_owned(),
+            subject: subject.to_owned(),
+            message: message.into(),
+            fix: fix.into(),
+            task_error: String::new(),
+        })
+    }
+
+    fn finish(mut self) -> Vec<Finding> {
+        self.findings
+            .sort_by_key(|finding| finding.severity != CRITICAL);
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        self.findings.retain(|finding| {
+            let count = counts.entry(finding.check.clone()).or_default();
+            *count += 1;
+            *count <= FINDINGS_PER_CHECK_MAX
+        });
+        for (check, count) in counts {
+            if count > FINDINGS_PER_CHECK_MAX {
+                let message = format!(
+                    "{} more findings of this kind",
+                    count - FINDINGS_PER_CHECK_MAX
+                );
+                self.add(
+                    &check,
+                    WARNING,
+                    CLUSTER,
+                    message,
+                    "fix the others, then run `swarmctl doctor` again",
+                );
+            }
+        }
+        self.findings
+    }
+
+    fn quorum(&mut self) {
+        let group = self.facts.group();
+        let Quorum {
+            voters,
+            reachable,
+            needed,
+        } = self.facts.quorum();
+        if voters == 0 || group.leader_raft_id != 0 {
+            return;
+        }
+        let fix = if reachable < needed {
+            "start the missing managers; if they are lost for good, restart this one with \
+             `swarmd --force-new-cluster`"
+        } else if group.leaderless_seconds > LEADERLESS_SECS_MAX {
+            "compare `swarmctl cluster status` on all managers"
+        } else {
+            return;
+        };
+        let message =
+            format!("no leader: {reachable} of {voters} managers reachable, {needed} needed");
+        self.add("quorum_lost", CRITICAL, CLUSTER, message, fix);
+    }
+
+    fn members(&mut self) {
+        let facts = self.facts;
+        for member in facts
+            .group()
+            .members
+            .iter()
+            .filter(|member| !member.learner)
+        {
+            let (id, name) = (&member.node_id, facts.node_name(&member.node_id));
+            if !member.reachable {
+                let mut message = format!("manager {name} at {} is unreachable", member.addr);
+                let mut fix = "run `systemctl start swarmd` there".to_owned();
+                // A locked manager has no usable TLS key, so it looks like one that is down.
+                if facts.workload.autolock {
+                    message += " and may be locked";
+                    fix += ", then `swarmctl unlock`";
+                }
+                if facts.group().leader_raft_id != 0 {
+                    fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
+                }
+                self.add("manager_unreachable", WARNING, name, message, fix);
+            } else if let Some(lag) = facts.lag(member).filter(|lag| *lag > LAG_ENTRIES_MAX) {
+                let message = format!("manager {name} is {lag} log entries behind the leader");
+                let fix = "check its disk and network; `swarmctl cluster status` shows progress";
+                self.add("follower_lag", WARNING, name, message, fix);
+            }
+        }
+    }
+
+    fn consistency(&mut self) {
+        let facts = self.facts;
+        if let Some(other) = facts
+            .managers()
+            .find_map(|manager| manager.status.split_brain.first())
+        {
+            let message = format!("a separate copy of this cluster runs at {}", other.addr);
+            let fix = "restart the managers of the side to give up with \
+                       `swarmd --rejoin --join-addr ADDRESS`, naming a manager of the other side";
+            self.add("split_brain", CRITICAL, CLUSTER, message, fix);
+        }
+        if facts.states_differ() {
+            let fix = "find the diverged manager with `swarmctl cluster status` on the leader, and \
+                       restart it with `swarmd --rejoin`";
+            self.add(
+                "state_diverged",
+                CRITICAL,
+                CLUSTER,
+                "the managers hold different data",
+                fix,
+            );
+        }
+        if let Some(error) = &facts.store_error {
+            let message = format!("cannot read this manager's store: {error}");
+            let fix = "stop it and run `swarm-db verify` on its state directory";
+            self.add(
+                "manager_unhealthy",
+                CRITICAL,
+                &facts.local.status.node_id,
+                message,
+                fix,
+            );
+        }
+        for warning in &facts.local.status.warnings {
+            // These two have their own checks.
+            if !warning.starts_with("split brain") && !warning.contains("may be locked") {
+                self.add(
+                    "manager_unhealthy",
+                    WARNING,
+                    CLUSTER,
+                    warning,
+                    "see `swarmctl cluster status`",
+                );
+            }
+        }
+    }
+
+    fn manager(&mut self, manager: &Manager) {
+        let name = self.facts.node_name(&manager.status.node_id);
+        if manager.status.locked {
+            let message = "this manager is locked and takes no part in the cluster";
+            self.add(
+                "manager_locked",
+                CRITICAL,
+                name,
+                message,
+                "`swarmctl unlock`",
+            );
+        }
+        for part in &manager.status.unhealthy {
+            let message = format!("manager {name}: {}: {}", part.name, part.reason);
+            let fix = "read `journalctl -u swarmd` there, then `systemctl restart swarmd`";
+            self.add("manager_unhealthy", CRITICAL, name, message, fix);
+        }
+        if let Some(free) = manager
+            .disk_free_bytes
+            .filter(|free| *free < DISK_WARNING_BYTES)
+        {
+            let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
+            let fix = "free space for its state directory, for example with `docker image prune`";
+            self.add(
+                "low_disk",
+                critical_if(free < DISK_CRITICAL_BYTES),
+                name,
+                message,
+                fix,
+            );
+        }
+    }
+
+    fn backups(&mut self, manager: &Manager) {
+        let Some(backups) = &manager.status.backups else {
+            return;
+        };
+        let name = self.facts.node_name(&manager.status.node_id);
+        let fix = "check its backup directory, then run `swarmctl backup create` there";
+        if !backups.error.is_empty() {
+            let message = format!(
+                "the last backup of manager {name} failed: {}",
+                backups.error
+            );
+            self.add("backup_failed", WARNING, name, message, fix);
+        }
+        let interval = backups.interval_seconds as i64;
+        let age = manager
+            .backup_age()
+            .unwrap_or(manager.status.uptime_seconds as i64);
+        if interval > 0 && age > interval.saturating_mul(2).max(10 * MINUTE) {
+            let (age, interval) = (duration(age), duration(interval));
+            let message =
+                format!("manager {name} has had no backup for {age} (due every {interval})");
+            self.add("backup_stale", WARNING, name, message, fix);
+        }
+    }
+
+    fn certificates(&mut self) {
+        let facts = self.facts;
+        for manager in facts.managers() {
+            if let Some((severity, expiry)) = expiry(manager.node_certificate, manager.now) {
+                let id = &manager.status.node_id;
+                let name = facts.node_name(id);
+                let message = format!("the certificate of manager {name} {expiry}");
+                let fix = format!(
+                    "`swarmctl node renew {id}`; without a leader, stop the manager and run \
+                     `swarm-db renew-certs` on its state directory"
+                );
+                self.add("certificate_expiring", severity, name, message, fix);
+            }
+        }
+        if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
+            let message = format!("the root CA certificate {expiry}");
+            self.add(
+                "certificate_expiring",
+                severity,
+                CLUSTER,
+                message,
+                "`swarmctl ca rotate`",
+            );
+        }
+    }
+
+    /// Reports down workers. Draining a node marks its absence as planned.
+    fn nodes(&mut self) {
+        let members = &self.facts.group().members;
+        for (id, node) in &self.facts.workload.nodes {
+            let is_reported = members
+                .iter()
+                .any(|member| member.node_id == *id && !member.reachable);
+            if node.state == State::Down && node.availability != Availability::Drain && !is_reported
+            {
+                let fix = format!("start it, or remove it with `swarmctl node rm {id}`");
+                self.add(
+                    "node_down",
+                    WARNING,
+                    &node.name,
+                    format!("node {} is down", node.name),
+                    fix,
+                );
+            }
+        }
+    }
+
+    fn addresses(&mut self) {
+        let facts = self.facts;
+        for network in facts.leader().iter().flat_map(|leader| &leader.networks) {
+            let (name, free) = (&network.name, network.free);
+            let size = network.used.saturating_add(free);
+            if free <= size / 10 {
+                let message = format!("network {name} has {free} of {size} addresses free");
+                self.add("addresses_low", WARNING, name, message, LARGER_NETWORK);
+            }
+        }
+        let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
+        if used * 10 > size * 9 {
+            let fix = "remove unused networks with `swarmctl network rm`, or give new ones a \
+                       `--subnet` outside the pool";
+            self.add(
+                "addresses_low",
+                WARNING,
+                CLUSTER,
+                "over 90% of the default address pool is in use",
+                fix,
+            );
+        }
+    }
+
+    fn failures(&mut self, service: &ServiceFacts) {
+        let Some(failures) = &service.failures else {
+            return;
+        };
+        let name = &service.name;
+        let is_restarting = failures
+            .successor_uptime
+            .is_some_and(|uptime| uptime < STABLE_SECS);
+        let (check, message, flag) = if is_restarting && failures.recent >= CRASH_LOOP_FAILURES {
+            let (task, count, window) = (
+                &failures.task,
+                failures.recent,
+                duration(FAILURE_WINDOW_SECS),
+            );
+            (
+                "crash_loop",
+                format!("task {task} has failed at least {count} times in {window}"),
+                "",
+            )
+        } else if service.unfilled > 0 && service.age > PENDING_SECS_MAX {
+            let tasks = tasks(service.unfilled);
+            (
+                "restarts_exhausted",
+                format!("{tasks} of service {name} will not be restarted"),
+                " --force",
+            )
+        } else {
+            return;
+        };
+        let fix = format!(
+            "find the cause with `swarmctl service logs {name}`, then \
+             `swarmctl service update{flag} {name}`"
+        );
+        self.add(check, WARNING, name, message, fix).task_error = failures.error.clone();
+    }
+
+    fn pending(&mut self, service: &ServiceFacts) {
+        let name = &service.name;
+        for (reason, pending) in &service.pending {
+            let cause = if pending.error.is_empty() {
+                *reason
+            } else {
+                &pending.error
+            };
+            let (tasks, age) = (tasks(pending.count), duration(pending.age));
+            let message = format!("{tasks} of service {name} pending for {age}: {cause}");
+            if *reason == ADDRESSES {
+                self.add("subnet_exhausted", CRITICAL, name, message, LARGER_NETWORK);
+            } else if pending.age > PENDING_SECS_MAX {
+                let fix = format!("`swarmctl service explain {name}` lists what would help");
+                self.add("tasks_pending", WARNING, name, message, fix);
+            }
+        }
+    }
+
+    fn rollout(&mut self, name: &str, rollout: &Rollout) {
+        let (kind, remedy) = match rollout.state {
+            UpdateState::RollbackStarted | UpdateState::RollbackPaused => ("rollback", "update"),
+            _ => ("update", "rollback"),
+        };
+        let overdue = rollout.waiting.as_ref().filter(|task| match task.state {
+            TaskState::New | TaskState::Pending => task.age > PENDING_SECS_MAX,
+            _ => task.age > STARTING_SECS_MAX,
+        });
+        let cause = if matches!(
+            rollout.state,
+            UpdateState::Paused | UpdateState::RollbackPaused
+        ) {
+            "is paused after a failure".to_owned()
+        } else if let Some(task) = overdue {
+            format!(
+                "has waited {} for task {} to start",
+                duration(task.age),
+                task.name
+            )
+        } else {
+            return;
+        };
+        let fix = format!(
+            "remove the cause that `swarmctl service explain {name}` shows, or run \
+             `swarmctl service {remedy} {name}`"
+        );
+        self.add(
+            "update_blocked",
+            WARNING,
+            name,
+            format!("the {kind} of service {name} {cause}"),
+            fix,
+        );
+    }
+}
+
+const LARGER_NETWORK: &str = "free addresses with `swarmctl service scale`, or move services to a \
+                              larger network: `swarmctl network create --subnet 0.0.0.0/20 NAME`";
+
+fn critical_if(condition: bool) -> &'static str {
+    if condition { CRITICAL } else { WARNING }
+}
+
+/// Returns the severity and a description if a certificate is overdue for renewal.
+fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)> {
+    let Validity {
+        not_before,
+        not_after,
+    } = validity?;
+    let lifetime = not_after.saturating_sub(not_before);
+    let notice = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
+    match not_after.saturating_sub(now) {
+        ..=0 => Some((CRITICAL, "has expired".to_owned())),
+        left if left < notice => Some((
+            critical_if(left < notice / 5),
+            format!("expires in {}", duration(left)),
+        )),
+        _ => None,
+    }
+}
+
+fn tasks(count: u64) -> String {
+    format!("{count} task{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats seconds in the largest unit that fits twice, such as `36h` or `3d`.
+pub(super) fn duration(seconds: i64) -> String {
+    let mut units = [(DAY, 'd'), (HOUR, 'h'), (MINUTE, 'm')].into_iter();
+    let (size, unit) = units
+        .find(|(size, _)| seconds >= 2 * size)
+        .unwrap_or((1, 's'));
+    format!("{}{unit}", seconds.max(0) / size)
+}

@@ -1,0 +1,109 @@
+//! The input of all checks, gauges and the status page.
+
+use std::sync::Arc;
+
+use super::workload::Workload;
+use crate::api::admin::{ManagerFacts, MemberStatus, NetworkUsage, StatusResponse, Validity};
+use crate::raft;
+
+/// The state of the cluster as seen by one manager.
+#[derive(Default)]
+pub(super) struct Facts {
+    pub local: Manager,
+    /// The other managers that responded. Empty for a scrape: Prometheus scrapes them itself.
+    pub peers: Vec<Manager>,
+    /// Empty if the store is locked or unreadable.
+    pub workload: Arc<Workload>,
+    pub store_error: Option<String>,
+}
+
+/// The decoded form of [`ManagerFacts`].
+#[derive(Default)]
+pub(super) struct Manager {
+    pub status: StatusResponse,
+    pub now: i64,
+    pub disk_free_bytes: Option<u64>,
+    pub node_certificate: Option<Validity>,
+    pub root_certificate: Option<Validity>,
+    pub networks: Vec<NetworkUsage>,
+}
+
+impl From<ManagerFacts> for Manager {
+    fn from(facts: ManagerFacts) -> Manager {
+        Manager {
+            status: facts.status.unwrap_or_default(),
+            now: facts.unix_seconds,
+            disk_free_bytes: facts.disk_free_bytes,
+            node_certificate: facts.node_certificate,
+            root_certificate: facts.root_certificate,
+            networks: facts.networks,
+        }
+    }
+}
+
+impl Manager {
+    /// Returns the seconds since the latest complete backup began.
+    pub fn backup_age(&self) -> Option<i64> {
+        let last = self.status.backups.as_ref()?.last_unix_seconds;
+        (last > 0).then(|| self.now.saturating_sub(last))
+    }
+}
+
+/// Numbers of voters.
+#[derive(serde::Serialize)]
+pub(super) struct Quorum {
+    pub voters: usize,
+    pub reachable: usize,
+    pub needed: usize,
+}
+
+impl Facts {
+    pub fn managers(&self) -> impl Iterator<Item = &Manager> {
+        std::iter::once(&self.local).chain(&self.peers)
+    }
+
+    pub fn manager(&self, node_id: &str) -> Option<&Manager> {
+        self.managers()
+            .find(|manager| manager.status.node_id == node_id)
+    }
+
+    pub fn leader(&self) -> Option<&Manager> {
+        self.managers()
+            .filter(|manager| manager.status.is_leader)
+            .max_by_key(|manager| manager.status.term)
+    }
+
+    /// Returns the leader's view of the raft group if it is known, or else the local one.
+    pub fn group(&self) -> &StatusResponse {
+        &self.leader().unwrap_or(&self.local).status
+    }
+
+    pub fn quorum(&self) -> Quorum {
+        let voters = || self.group().members.iter().filter(|member| !member.learner);
+        Quorum {
+            voters: voters().count(),
+            reachable: voters().filter(|member| member.reachable).count(),
+            needed: raft::quorum(voters().count()),
+        }
+    }
+
+    /// Returns the number of committed entries that a member of [`Facts::group`] lacks. It is
+    /// unknown until the member has responded to the current leader.
+    pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
+        let commit = self.leader()?.status.commit_index;
+        (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
+    }
+
+    /// Returns whether the leader's last consistency check failed.
+    pub fn states_differ(&self) -> bool {
+        let report = self
+            .leader()
+            .and_then(|leader| leader.status.consistency.as_ref());
+        report.is_some_and(|report| report.verdict != "same")
+    }
+
+    /// Returns a node's name, or its ID if it is unknown.
+    pub fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
+        self.workload.nodes.get(id).map_or(id, |node| &node.name)
+    }
+}

@@ -1,0 +1,275 @@
+//! The Prometheus form of the facts. Names match SwarmKit's where it has an equivalent.
+//!
+//! These metrics are built for each scrape, so no series outlives its object. Counters and
+//! histograms of events live in the default registry, beside the code that they measure.
+
+use prometheus::{GaugeVec, IntCounter, Opts, Registry, Result};
+
+use super::checks::{self, CRITICAL, WARNING};
+use super::facts::Facts;
+use super::workload::{ALLOCATION, PENDING_REASONS, QUEUED};
+use crate::api::types::TaskState;
+use crate::api::types::node_status::State;
+use crate::services::dispatcher::Dispatcher;
+
+/// The metrics of one scrape.
+pub(super) struct Gauges(Registry);
+
+impl Gauges {
+    pub fn new(facts: &Facts) -> Result<Gauges> {
+        let gauges = Gauges(Registry::new());
+        gauges.add_manager(facts)?;
+        gauges.add_objects(facts)?;
+        gauges.add_findings(facts)?;
+        if !facts.local.status.locked {
+            gauges.add_raft(facts)?;
+            gauges.add_addresses(facts)?;
+        }
+        Ok(gauges)
+    }
+
+    /// Returns the metrics in the text format.
+    pub fn encode(&self) -> Result<String> {
+        prometheus::TextEncoder::new().encode_to_string(&self.0.gather())
+    }
+
+    fn family(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
+        let family = GaugeVec::new(Opts::new(name, help), labels)?;
+        self.0.register(Box::new(family.clone()))?;
+        Ok(family)
+    }
+
+    fn set(&self, name: &str, help: &str, value: impl Into<f64>) -> Result<()> {
+        self.family(name, help, &[])?
+            .with_label_values(&[])
+            .set(value.into());
+        Ok(())
+    }
+
+    fn add_manager(&self, facts: &Facts) -> Result<()> {
+        let (manager, status) = (&facts.local, &facts.local.status);
+        let info = self.family(
+            "swarm_node_info",
+            "Identity of this node",
+            &["swarm_id", "node_id"],
+        )?;
+        info.with_label_values(&[&status.cluster_id, &status.node_id])
+            .set(1.0);
+        self.set(
+            "swarm_node_manager",
+            "1 on a running manager",
+            !status.locked,
+        )?;
+        self.set(
+            "swarm_node_locked",
+            "1 while waiting for the unlock key",
+            status.locked,
+        )?;
+        self.set("swarm_manager_leader", "1 on the leader", status.is_leader)?;
+        if let Some(free) = manager.disk_free_bytes {
+            self.set(
+                "swarm_manager_disk_free_bytes",
+                "Space available to the state directory",
+                free as f64,
+            )?;
+        }
+        let expiry = self.family(
+            "swarm_certificate_expiry_timestamp_seconds",
+            "End of a certificate's validity",
+            &["certificate"],
+        )?;
+        for (name, validity) in [
+            ("node", manager.node_certificate),
+            ("root", manager.root_certificate),
+        ] {
+            if let Some(validity) = validity {
+                expiry
+                    .with_label_values(&[name])
+                    .set(validity.not_after as f64);
+            }
+        }
+        if let Some(backups) = &status.backups {
+            self.set(
+                "swarm_backup_last_timestamp_seconds",
+                "Start time of the latest complete backup, or 0",
+                backups.last_unix_seconds as f64,
+            )?;
+            self.set(
+                "swarm_backup_last_bytes",
+                "Size of the latest complete backup",
+                backups.last_bytes as f64,
+            )?;
+            self.set(
+                "swarm_backup_failed",
+                "1 if the last backup attempt failed",
+                !backups.error.is_empty(),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn add_raft(&self, facts: &Facts) -> Result<()> {
+        let (status, quorum) = (&facts.local.status, facts.quorum());
+        self.set("swarm_raft_term", "Current term", status.term as f64)?;
+        self.set(
+            "swarm_raft_commit_index",
+            "Highest committed log index",
+            status.commit_index as f64,
+        )?;
+        self.set(
+            "swarm_raft_applied_index",
+            "Highest applied log index",
+            status.applied_index as f64,
+        )?;
+        self.set(
+            "swarm_raft_quorum_margin",
+            "Reachable voters minus the quorum",
+            quorum.reachable as f64 - quorum.needed as f64,
+        )?;
+        self.set(
+            "swarm_raft_split_brain",
+            "1 if a manager of this cluster runs in another epoch",
+            !status.split_brain.is_empty(),
+        )?;
+        self.set(
+            "swarm_manager_states_differ",
+            "1 on the leader if managers hold different states",
+            facts.states_differ(),
+        )?;
+        let lags = self.family(
+            "swarm_raft_follower_lag_entries",
+            "Committed entries that a follower lacks",
+            &["node_id", "node"],
+        )?;
+        for member in status.members.iter().filter(|member| !member.leader) {
+            if let Some(lag) = facts.lag(member) {
+                lags.with_label_values(&[&member.node_id, facts.node_name(&member.node_id)])
+                    .set(lag as f64);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_objects(&self, facts: &Facts) -> Result<()> {
+        let workload = &facts.workload;
+        for table in ["service", "network", "secret", "config"] {
+            let count = facts
+                .local
+                .status
+                .object_counts
+                .get(table)
+                .map_or(0.0, |count| *count as f64);
+            self.set(
+                &format!("swarm_manager_{table}s_total"),
+                &format!("Number of {table}s"),
+                count,
+            )?;
+        }
+        let nodes = self.family("swarm_manager_nodes", "Number of nodes", &["state"])?;
+        for state in [
+            State::Unknown,
+            State::Down,
+            State::Ready,
+            State::Disconnected,
+        ] {
+            let count = workload
+                .nodes
+                .values()
+                .filter(|node| node.state == state)
+                .count();
+            nodes
+                .with_label_values(&[&state.as_str_name().to_lowercase()])
+                .set(count as f64);
+        }
+        let tasks = self.family("swarm_manager_tasks_total", "Number of tasks", &["state"])?;
+        for state in (0..=TaskState::Orphaned as i32).flat_map(TaskState::try_from) {
+            tasks
+                .with_label_values(&[&state.as_str_name().to_lowercase()])
+                .set(workload.tasks.observed(state) as f64);
+        }
+        let pending = self.family(
+            "swarm_manager_pending_tasks",
+            "Tasks that wait for the allocator or the scheduler",
+            &["reason"],
+        )?;
+        for reason in PENDING_REASONS
+            .iter()
+            .map(|(reason, _)| *reason)
+            .chain([ALLOCATION, QUEUED])
+        {
+            let groups = workload
+                .services
+                .values()
+                .filter_map(|service| service.pending.get(reason));
+            pending
+                .with_label_values(&[reason])
+                .set(groups.map(|group| group.count).sum::<u64>() as f64);
+        }
+        Ok(())
+    }
+
+    fn add_addresses(&self, facts: &Facts) -> Result<()> {
+        let networks = self.family(
+            "swarm_network_addresses",
+            "IPv4 addresses of a network",
+            &["network", "state"],
+        )?;
+        for network in &facts.local.networks {
+            for (state, count) in [("used", network.used), ("free", network.free)] {
+                networks
+                    .with_label_values(&[&network.name, state])
+                    .set(count as f64);
+            }
+        }
+        let ratio = facts.workload.pool_used as f64 / facts.workload.pool_size.max(1) as f64;
+        self.set(
+            "swarm_address_pool_used_ratio",
+            "Share of the default address pool that is assigned to networks",
+            ratio,
+        )
+    }
+
+    fn add_findings(&self, facts: &Facts) -> Result<()> {
+        let findings = checks::evaluate(facts);
+        let totals = self.family("swarm_doctor_findings", "Number of findings", &["severity"])?;
+        for severity in [WARNING, CRITICAL] {
+            let count = findings
+                .iter()
+                .filter(|finding| finding.severity == severity)
+                .count();
+            totals.with_label_values(&[severity]).set(count as f64);
+        }
+        let each = self.family(
+            "swarm_doctor_finding",
+            "1 for each finding of swarmctl doctor",
+            &["check", "severity", "subject"],
+        )?;
+        for finding in &findings {
+            each.with_label_values(&[&finding.check, &finding.severity, &finding.subject])
+                .set(1.0);
+        }
+        Ok(())
+    }
+
+    pub fn add_dispatcher(&self, dispatcher: &Dispatcher) -> Result<()> {
+        let totals = dispatcher.totals();
+        for (name, help, value) in [
+            ("registrations", "Sessions opened", totals.registrations),
+            ("heartbeat_timeouts", "Nodes marked down", totals.expiries),
+            (
+                "assignment_bytes",
+                "Size of the assignments sent",
+                totals.assignment_bytes,
+            ),
+        ] {
+            let counter = IntCounter::new(format!("swarm_dispatcher_{name}_total"), help)?;
+            counter.inc_by(value);
+            self.0.register(Box::new(counter))?;
+        }
+        self.set(
+            "swarm_dispatcher_sessions",
+            "Nodes with a session",
+            dispatcher.registered_count().unwrap_or(0) as f64,
+        )
+    }
+}

@@ -1,0 +1,276 @@
+//! The HTTP servers for `/metrics` and `/healthz`, and for the status page.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::serve::ListenerExt as _;
+use prometheus::{IntGauge, TextEncoder};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::gauges::Gauges;
+use super::{Collector, page};
+use crate::identity::tls::connect::keep_alive;
+use crate::storage::files::disk_usage;
+use crate::storage::metrics::registered;
+
+/// Grace period for open requests at shutdown. It delays the start of an unlocked node.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between walks of the state directory.
+const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
+
+static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
+    registered(prometheus::register_int_gauge!(
+        "swarm_manager_state_bytes",
+        "Disk usage of the state directory: raft log, database and checkpoints"
+    ))
+});
+
+/// A failure to bind a monitoring port.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address} for {purpose}: {source}")]
+pub struct BindError {
+    address: SocketAddr,
+    purpose: &'static str,
+    source: io::Error,
+}
+
+/// The bound monitoring ports.
+pub(crate) struct Listeners {
+    metrics: Option<TcpListener>,
+    ui: Option<TcpListener>,
+}
+
+impl Listeners {
+    pub async fn bind(
+        metrics: Option<SocketAddr>,
+        ui: Option<SocketAddr>,
+    ) -> Result<Listeners, BindError> {
+        Ok(Listeners {
+            metrics: bind(metrics, "metrics").await?,
+            ui: bind(ui, "the status page").await?,
+        })
+    }
+
+    /// Serves both ports until cancelled.
+    pub async fn serve(self, collector: Arc<Collector>, cancel: CancellationToken) {
+        // Weak, because lingering connections must not keep the store open.
+        let state = Arc::downgrade(&collector);
+        let metrics = async {
+            if let Some(listener) = self.metrics {
+                crate::storage::metrics::register();
+                crate::raft::metrics::register();
+                let router = Router::new()
+                    .route("/metrics", get(scrape))
+                    .route("/healthz", get(health));
+                tokio::join!(
+                    serve(listener, router.with_state(state.clone()), &cancel),
+                    cancel.run_until_cancelled(measure_disk_usage(&collector)),
+                );
+            }
+        };
+        let ui = async {
+            if let Some(listener) = self.ui {
+                serve(listener, page_router().with_state(state.clone()), &cancel).await;
+            }
+        };
+        tokio::join!(metrics, ui);
+    }
+}
+
+async fn bind(
+    address: Option<SocketAddr>,
+    purpose: &'static str,
+) -> Result<Option<TcpListener>, BindError> {
+    let Some(address) = address else {
+        return Ok(None);
+    };
+    TcpListener::bind(address)
+        .await
+        .map(Some)
+        .map_err(|source| BindError {
+            address,
+            purpose,
+            source,
+        })
+}
+
+async fn serve(listener: TcpListener, router: Router, cancel: &CancellationToken) {
+    let listener = listener.tap_io(|stream| {
+        if let Err(error) = keep_alive(stream) {
+            tracing::debug!(%error, "failed to enable keepalive on HTTP connection");
+        }
+    });
+    let serving =
+        axum::serve(listener, router).with_graceful_shutdown(cancel.clone().cancelled_owned());
+    let deadline = async {
+        cancel.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        // Never an error: axum retries failed accepts.
+        _ = serving.into_future() => {}
+        () = deadline => {}
+    }
+}
+
+async fn measure_disk_usage(collector: &Collector) {
+    let (Some(sources), Some(gauge)) = (collector.sources(), &*STATE_BYTES) else {
+        return;
+    };
+    loop {
+        let dir = sources.admin.state_dir.clone();
+        if let Ok(bytes) = tokio::task::spawn_blocking(move || disk_usage(&dir)).await {
+            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+        tokio::time::sleep(DISK_USAGE_INTERVAL).await;
+    }
+}
+
+/// A 503 response with its reason.
+struct Unavailable(String);
+
+impl<E: std::fmt::Display> From<E> for Unavailable {
+    fn from(reason: E) -> Unavailable {
+        Unavailable(format!("{reason}\n"))
+    }
+}
+
+impl IntoResponse for Unavailable {
+    fn into_response(self) -> Response {
+        (StatusCode::SERVICE_UNAVAILABLE, self.0).into_response()
+    }
+}
+
+const STOPPED: &str = "the manager has stopped";
+
+async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
+    let collector = collector.upgrade().ok_or(STOPPED)?;
+    let gauges = Gauges::new(&collector.local_facts().await?)?;
+    if let Some(sources) = collector.sources() {
+        gauges.add_dispatcher(&sources.dispatcher)?;
+    }
+    let mut text = gauges.encode()?;
+    TextEncoder::new().encode_utf8(&prometheus::gather(), &mut text)?;
+    Ok(([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response())
+}
+
+/// Responds with 200 if healthy, or with 503 and one line per unhealthy component.
+async fn health(State(collector): State<Weak<Collector>>) -> Result<&'static str, Unavailable> {
+    let sources = collector.upgrade().ok_or(STOPPED)?.sources();
+    let sources = sources.ok_or("locked: this node waits for its unlock key")?;
+    let unhealthy = sources.admin.liveness.unhealthy();
+    if unhealthy.is_empty() {
+        return Ok("ok\n");
+    }
+    let lines = unhealthy
+        .iter()
+        .map(|part| format!("{}: {}\n", part.component, part.reason));
+    Err(Unavailable(lines.collect()))
+}
+
+fn page_router() -> Router<Weak<Collector>> {
+    let mut router = Router::new().route("/status.json", get(status));
+    for (path, content_type, content) in page::ASSETS {
+        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], content)));
+    }
+    router.layer(middleware::from_fn(protect))
+}
+
+async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
+    let collector = collector.upgrade().ok_or(STOPPED)?;
+    let (facts, grid) = tokio::try_join!(collector.cluster_facts(), collector.grid())?;
+    let json = tokio::task::spawn_blocking(move || page::status(&facts, &grid).to_string()).await?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
+}
+
+/// Rejects foreign host names, through which a web site could read the page by DNS rebinding.
+async fn protect(request: Request, next: Next) -> Response {
+    let host = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    if !host.is_some_and(is_loopback_host) {
+        return (
+            StatusCode::FORBIDDEN,
+            "open this page as localhost or 127.0.0.1\n",
+        )
+            .into_response();
+    }
+    let headers = [
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "default-src 'self'; img-src data:; frame-ancestors 'none'",
+        ),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    (headers, next.run(request).await).into_response()
+}
+
+/// Returns whether a Host header names this machine. Any port is allowed, for SSH tunnels.
+fn is_loopback_host(header: &str) -> bool {
+    header.parse::<Authority>().is_ok_and(|authority| {
+        let host = authority.host().trim_matches(['[', ']']);
+        host.eq_ignore_ascii_case("localhost")
+            || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[test]
+    fn only_loopback_hosts_are_accepted() {
+        for host in ["localhost", "LOCALHOST:80", "127.0.0.1:9324", "[::1]:9324"] {
+            assert!(is_loopback_host(host), "{host}");
+        }
+        for host in [
+            "",
+            "localhost.example",
+            "127.0.0.1.example:80",
+            "0.0.0.0",
+            "localhost:1@example",
+        ] {
+            assert!(!is_loopback_host(host), "{host}");
+        }
+    }
+
+    // After `swarmctl unlock`, startup waits for this server to stop.
+    #[tokio::test]
+    async fn stalled_client_does_not_block_shutdown() {
+        let listeners = Listeners::bind("127.0.0.1:0".parse().ok(), None)
+            .await
+            .unwrap();
+        let address = listeners.metrics.as_ref().unwrap().local_addr().unwrap();
+        let cancel = CancellationToken::new();
+        let collector = Collector::locked(Default::default());
+        let serving = tokio::spawn(listeners.serve(collector.clone(), cancel.clone()));
+        let mut hanging = TcpStream::connect(address).await.unwrap();
+        hanging.write_all(b"GET /metrics HTT").await.unwrap();
+        // A response on a later connection proves that the first was accepted.
+        let mut other = TcpStream::connect(address).await.unwrap();
+        let request = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
+        other.write_all(request).await.unwrap();
+        let mut page = String::new();
+        other.read_to_string(&mut page).await.unwrap();
+        assert!(page.contains("swarm_manager_leader 0"), "{page}");
+        cancel.cancel();
+        let ended = tokio::time::timeout(Duration::from_secs(30), serving).await;
+        ended.expect("shutdown").unwrap();
+        assert_eq!(Arc::strong_count(&collector), 1);
+    }
+}

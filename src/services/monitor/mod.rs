@@ -1,0 +1,263 @@
+//! Monitoring: `swarmctl doctor`, the Prometheus gauges and the status page.
+//!
+//! All three are views of the same [`Facts`], and [`checks::evaluate`] is the only place that
+//! decides what is wrong. Facts are collected on request and need no quorum, so monitoring costs
+//! nothing while unused and works during an outage.
+//!
+//! - [`facts`], [`workload`]: the state of the managers, and a summary of the store.
+//! - [`checks`]: the pure function from facts to findings.
+//! - [`gauges`], [`page`], [`http`]: the output formats and their servers.
+
+mod cache;
+mod checks;
+mod facts;
+mod gauges;
+pub(crate) mod http;
+mod page;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tonic::{Request, Response, Status};
+
+use super::admin::AdminParts;
+use super::allocator::Allocator;
+use super::dispatcher::Dispatcher;
+use crate::api::admin::monitoring_client::MonitoringClient;
+use crate::api::admin::monitoring_server::{Monitoring, MonitoringServer};
+use crate::api::admin::{
+    DescribeRequest, DiagnoseRequest, DiagnoseResponse, ManagerFacts, NetworkUsage, StatusResponse,
+    Validity,
+};
+use crate::api::types::Network;
+use crate::api::{network, time};
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
+use crate::storage::{By, StoreError, files};
+use cache::Cache;
+use facts::Facts;
+use workload::Workload;
+
+/// The longest that an unresponsive manager delays a diagnosis.
+const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The components of a running manager that facts are read from.
+pub(crate) struct Sources {
+    pub admin: Arc<AdminParts>,
+    pub security: Arc<SecurityConfig>,
+    pub allocator: Allocator,
+    pub dispatcher: Dispatcher,
+}
+
+/// The collector of facts, and the `Monitoring` gRPC service.
+pub(crate) struct Collector {
+    state: State,
+    manager: Cache<ManagerFacts>,
+    workload: Cache<Result<Arc<Workload>, StoreError>>,
+    grid: Cache<Arc<page::Grid>>,
+}
+
+enum State {
+    Running(Arc<Sources>),
+    Locked(Box<StatusResponse>),
+}
+
+impl Collector {
+    pub fn running(sources: Sources) -> Arc<Collector> {
+        Collector::new(State::Running(Arc::new(sources)))
+    }
+
+    /// Creates the collector of a manager that waits for its unlock key.
+    pub fn locked(status: StatusResponse) -> Arc<Collector> {
+        Collector::new(State::Locked(Box::new(status)))
+    }
+
+    fn new(state: State) -> Arc<Collector> {
+        Arc::new(Collector {
+            state,
+            manager: Cache::new(),
+            workload: Cache::new(),
+            grid: Cache::new(),
+        })
+    }
+
+    pub fn server(self: &Arc<Self>) -> MonitoringServer<Collector> {
+        MonitoringServer::from_arc(self.clone())
+    }
+
+    fn sources(&self) -> Option<Arc<Sources>> {
+        match &self.state {
+            State::Running(sources) => Some(sources.clone()),
+            State::Locked(_) => None,
+        }
+    }
+
+    async fn manager_facts(&self) -> Result<ManagerFacts, Status> {
+        match &self.state {
+            State::Running(sources) => {
+                let sources = sources.clone();
+                self.manager.get(move || sources.describe()).await
+            }
+            State::Locked(status) => Ok(ManagerFacts {
+                status: Some(StatusResponse::clone(status)),
+                unix_seconds: time::now().seconds,
+                ..Default::default()
+            }),
+        }
+    }
+
+    /// Collects the facts that need no other manager.
+    async fn local_facts(&self) -> Result<Facts, Status> {
+        let mut facts = Facts {
+            local: self.manager_facts().await?.into(),
+            ..Default::default()
+        };
+        if let Some(sources) = self.sources() {
+            let read = move || {
+                sources
+                    .admin
+                    .store
+                    .view(|view| Workload::read(view, time::now().seconds))
+                    .map(Arc::new)
+            };
+            match self.workload.get(read).await? {
+                Ok(workload) => facts.workload = workload,
+                Err(error) => facts.store_error = Some(error.to_string()),
+            }
+        }
+        Ok(facts)
+    }
+
+    /// Collects the local facts and those of all reachable managers.
+    async fn cluster_facts(&self) -> Result<Facts, Status> {
+        let mut facts = self.local_facts().await?;
+        if let Some(sources) = self.sources() {
+            let status = &facts.local.status;
+            let peers = status
+                .members
+                .iter()
+                .filter(|member| member.reachable && member.raft_id != status.raft_id);
+            let requests: Vec<_> = peers
+                .map(|peer| sources.describe_peer(&peer.addr))
+                .collect();
+            facts.peers = join_all(requests)
+                .await
+                .into_iter()
+                .flatten()
+                .map(Into::into)
+                .collect();
+        }
+        Ok(facts)
+    }
+
+    /// Returns the tasks of each node. The grid is empty if the store is unreadable.
+    async fn grid(&self) -> Result<Arc<page::Grid>, Status> {
+        let Some(sources) = self.sources() else {
+            return Ok(Arc::default());
+        };
+        self.grid
+            .get(move || {
+                Arc::new(
+                    sources
+                        .admin
+                        .store
+                        .view(page::read_grid)
+                        .unwrap_or_default(),
+                )
+            })
+            .await
+    }
+}
+
+impl Sources {
+    /// Returns this manager's facts. Blocks.
+    fn describe(&self) -> ManagerFacts {
+        let credentials = self.security.current();
+        let (not_before, not_after) = credentials.validity();
+        let root = credentials
+            .root()
+            .roots()
+            .certificates()
+            .iter()
+            .max_by_key(|root| root.not_after);
+        // The workload scan reads the networks too, and reports an error.
+        let networks = self
+            .admin
+            .store
+            .view(|view| view.find::<Network>(By::All))
+            .unwrap_or_default();
+        ManagerFacts {
+            status: Some(self.admin.status()),
+            unix_seconds: time::now().seconds,
+            disk_free_bytes: files::free_bytes(&self.admin.state_dir).ok(),
+            node_certificate: Some(Validity {
+                not_before,
+                not_after,
+            }),
+            root_certificate: root.map(|root| Validity {
+                not_before: root.not_before,
+                not_after: root.not_after,
+            }),
+            networks: networks
+                .iter()
+                .filter_map(|network| self.usage(network))
+                .collect(),
+        }
+    }
+
+    fn usage(&self, network: &Network) -> Option<NetworkUsage> {
+        let mut subnets = self.allocator.network_status(&network.id)?.subnets;
+        subnets.retain(|status| !status.subnet.contains(':'));
+        (!subnets.is_empty()).then(|| NetworkUsage {
+            name: network::name(network).to_owned(),
+            used: subnets.iter().map(|subnet| subnet.in_use).sum(),
+            free: subnets.iter().map(|subnet| subnet.available).sum(),
+        })
+    }
+
+    async fn describe_peer(&self, addr: &str) -> Option<ManagerFacts> {
+        let request = async {
+            let channel = connect_manager(&self.security, addr).await.ok()?;
+            MonitoringClient::new(channel)
+                .describe(DescribeRequest {})
+                .await
+                .ok()
+        };
+        tokio::time::timeout(PEER_TIMEOUT, request)
+            .await
+            .ok()?
+            .map(Response::into_inner)
+    }
+}
+
+#[tonic::async_trait]
+impl Monitoring for Collector {
+    async fn describe(
+        &self,
+        _: Request<DescribeRequest>,
+    ) -> Result<Response<ManagerFacts>, Status> {
+        self.manager_facts().await.map(Response::new)
+    }
+
+    async fn diagnose(
+        &self,
+        _: Request<DiagnoseRequest>,
+    ) -> Result<Response<DiagnoseResponse>, Status> {
+        let facts = self.cluster_facts().await?;
+        let unchecked = facts
+            .group()
+            .members
+            .iter()
+            .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
+        Ok(Response::new(DiagnoseResponse {
+            findings: checks::evaluate(&facts),
+            unchecked_managers: unchecked
+                .map(|member| facts.node_name(&member.node_id).to_owned())
+                .collect(),
+        }))
+    }
+}

@@ -1,0 +1,171 @@
+//! The status page: static assets, and the JSON document that they poll.
+//!
+//! The page has no authentication, so the document lists its fields one by one. It has no specs,
+//! labels or errors of failed tasks, any of which can contain credentials.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde_json::{Value, json};
+
+use super::checks::{self, duration};
+use super::facts::{Facts, Manager};
+use super::workload::ServiceFacts;
+use crate::api::admin::MemberStatus;
+use crate::api::types::Node;
+use crate::services::orchestrator::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
+use crate::storage::tables::digest::TaskDigest;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// The path, content type and content of each asset.
+pub(super) const ASSETS: [(&str, &str, &str); 3] = [
+    ("/", "text/html; charset=utf-8", include_str!("index.html")),
+    (
+        "/page.css",
+        "text/css; charset=utf-8",
+        include_str!("page.css"),
+    ),
+    (
+        "/page.js",
+        "text/javascript; charset=utf-8",
+        include_str!("page.js"),
+    ),
+];
+
+/// The number of task groups sent per node. The page draws no more cells than this.
+const GROUPS_PER_NODE_MAX: usize = 36;
+
+/// Task counts by node ID, then by phase and service ID.
+pub(super) type Grid = HashMap<String, BTreeMap<(Phase, String), u64>>;
+
+/// The colour of a task. Unusual phases come first, so that truncation keeps them.
+#[derive(PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Phase {
+    Starting,
+    Stopping,
+    Failed,
+    Running,
+}
+
+impl Phase {
+    /// Returns `None` for tasks that have not been assigned or have ended normally.
+    fn of(task: &TaskDigest) -> Option<Phase> {
+        match task.state {
+            FAILED | REJECTED => Some(Phase::Failed),
+            ASSIGNED..=RUNNING if task.desired_state > COMPLETE => Some(Phase::Stopping),
+            RUNNING => Some(Phase::Running),
+            ASSIGNED..RUNNING => Some(Phase::Starting),
+            _ => None,
+        }
+    }
+}
+
+/// Counts the tasks of every node without decoding them.
+pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
+    let mut grid = Grid::new();
+    for node in view.find::<Node>(By::All)? {
+        let groups = grid.entry(node.id.clone()).or_default();
+        for (_, task) in view.task_digests(By::NodeId(node.id.clone()))? {
+            if let Some(phase) = Phase::of(&task) {
+                *groups.entry((phase, task.service_id)).or_default() += 1;
+            }
+        }
+    }
+    Ok(grid)
+}
+
+/// Returns the content of `/status.json`.
+pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
+    let (local, group) = (&facts.local.status, facts.group());
+    let findings = checks::evaluate(facts).into_iter().map(|finding| {
+        json!({
+            "check": finding.check,
+            "severity": finding.severity,
+            "message": finding.message,
+            "fix": finding.fix,
+        })
+    });
+    let managers = group.members.iter().map(|member| manager(facts, member));
+    json!({
+        "cluster": local.cluster_id,
+        "servedBy": facts.node_name(&local.node_id),
+        "version": local.version,
+        "term": group.term,
+        "quorum": facts.quorum(),
+        "findings": Value::from_iter(findings),
+        "managers": Value::from_iter(managers),
+        "services": Value::from_iter(facts.workload.services.values().map(service)),
+        "nodes": nodes(facts, grid),
+    })
+}
+
+fn manager(facts: &Facts, member: &MemberStatus) -> Value {
+    let role = match member {
+        MemberStatus {
+            reachable: false, ..
+        } => "unreachable",
+        MemberStatus { leader: true, .. } => "leader",
+        MemberStatus { learner: true, .. } => "learner",
+        _ => "follower",
+    };
+    let manager = facts.manager(&member.node_id);
+    json!({
+        "name": facts.node_name(&member.node_id),
+        "address": member.addr,
+        "role": role,
+        "lag": facts.lag(member),
+        "diskFree": manager.and_then(|manager| manager.disk_free_bytes),
+        "backup": manager.and_then(backup),
+    })
+}
+
+fn backup(manager: &Manager) -> Option<Value> {
+    let backups = manager.status.backups.as_ref()?;
+    let interval = backups.interval_seconds as i64;
+    Some(json!({
+        "age": manager.backup_age().map(duration),
+        "interval": (interval > 0).then(|| duration(interval)),
+        "failed": !backups.error.is_empty(),
+    }))
+}
+
+fn service(service: &ServiceFacts) -> Value {
+    let pending = service.pending.iter().map(|(reason, pending)| {
+        json!({ "reason": reason, "count": pending.count, "error": pending.error })
+    });
+    let rollout = service.rollout.as_ref().map(|rollout| {
+        json!({ "state": rollout.state.as_str_name().to_lowercase(), "updated": rollout.updated })
+    });
+    json!({
+        "name": service.name,
+        "desired": service.desired,
+        "running": service.running,
+        "pending": Value::from_iter(pending),
+        "rollout": rollout,
+    })
+}
+
+fn nodes(facts: &Facts, grid: &Grid) -> Value {
+    let workload = &facts.workload;
+    let nodes = workload.nodes.iter().filter(|(_, node)| !node.has_engine);
+    Value::from_iter(nodes.map(|(id, node)| {
+        let groups = || grid.get(id).into_iter().flatten();
+        let tasks = groups()
+            .take(GROUPS_PER_NODE_MAX)
+            .map(|((phase, service), count)| {
+                let name = workload
+                    .services
+                    .get(service)
+                    .map_or("", |service| &service.name);
+                json!([phase, name, count])
+            });
+        json!({
+            "id": id,
+            "name": node.name,
+            "state": node.state.as_str_name().to_lowercase(),
+            "availability": node.availability.as_str_name().to_lowercase(),
+            "total": groups().map(|(_, count)| count).sum::<u64>(),
+            "tasks": Value::from_iter(tasks),
+        })
+    }))
+}

@@ -1,0 +1,321 @@
+//! Tests of the checks, gauges and page against constructed facts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use prost_types::Timestamp;
+
+use super::facts::Facts;
+use super::gauges::Gauges;
+use super::workload::{NodeFacts, Rollout, ServiceFacts, WaitingTask, Workload};
+use super::{checks, page};
+use crate::api::admin::{BackupSchedule, ConsistencyReport, MemberStatus, NetworkUsage, Validity};
+use crate::api::time;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::*;
+use crate::storage::Store;
+use crate::storage::testutil::TestStore;
+
+const DAY: i64 = 86_400;
+
+/// Returns the facts of the leader of three managers, on day 10 of a 100-day certificate.
+fn healthy() -> Facts {
+    let mut facts = Facts::default();
+    facts.local.now = 10 * DAY;
+    facts.local.disk_free_bytes = Some(1 << 30);
+    facts.local.node_certificate = Some(Validity {
+        not_before: 0,
+        not_after: 100 * DAY,
+    });
+    let status = &mut facts.local.status;
+    (status.is_leader, status.leader_raft_id, status.commit_index) = (true, 1, 10_000);
+    status.members.extend((1..=3).map(|raft_id| MemberStatus {
+        raft_id,
+        node_id: format!("m{raft_id}"),
+        reachable: true,
+        match_index: 10_000,
+        ..Default::default()
+    }));
+    facts
+}
+
+/// Returns the findings after a change to a healthy cluster.
+fn findings(change: impl FnOnce(&mut Facts)) -> String {
+    let mut facts = healthy();
+    change(&mut facts);
+    let names = checks::evaluate(&facts).into_iter().map(|finding| {
+        assert!(finding.fix.contains('`'), "no command: {finding:?}");
+        let selector = format!("check=\"{}\"", finding.check);
+        assert!(include_str!("../../../packaging/monitoring/alerts.yml").contains(&selector));
+        assert!(include_str!("../../../docs/monitoring.md").contains(&finding.check));
+        format!("{} {}", finding.severity, finding.check)
+    });
+    names.collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn election_is_not_a_lost_quorum() {
+    let leaderless = |seconds, unreachable: usize| {
+        findings(|facts| {
+            let status = &mut facts.local.status;
+            (
+                status.is_leader,
+                status.leader_raft_id,
+                status.leaderless_seconds,
+            ) = (false, 0, seconds);
+            for member in &mut status.members[..unreachable] {
+                member.reachable = false;
+            }
+        })
+    };
+    assert_eq!(leaderless(2, 1), "warning manager_unreachable");
+    assert_eq!(leaderless(31, 0), "critical quorum_lost");
+    assert!(leaderless(0, 2).starts_with("critical quorum_lost"));
+}
+
+#[test]
+fn replication_problems_are_reported() {
+    let matched = |index| findings(|facts| facts.local.status.members[1].match_index = index);
+    assert_eq!(
+        [0, 4999, 5000].map(matched),
+        ["", "warning follower_lag", ""]
+    );
+    assert_eq!(
+        findings(|facts| facts.local.status.split_brain.push(Default::default())),
+        "critical split_brain"
+    );
+    let compared = |result: &str| {
+        let report = ConsistencyReport {
+            verdict: result.to_owned(),
+            ..Default::default()
+        };
+        findings(|facts| facts.local.status.consistency = Some(report))
+    };
+    assert_eq!(
+        ["same", "no majority"].map(compared),
+        ["", "critical state_diverged"]
+    );
+    assert_eq!(
+        findings(|facts| facts.store_error = Some("corrupt".into())),
+        "critical manager_unhealthy"
+    );
+}
+
+#[test]
+fn certificate_is_reported_only_after_its_renewal_window() {
+    let on_day = |day| findings(|facts| facts.local.now = day * DAY);
+    let (warning, critical) = (
+        "warning certificate_expiring",
+        "critical certificate_expiring",
+    );
+    assert_eq!(
+        [80, 86, 98, 101].map(on_day),
+        ["", warning, critical, critical]
+    );
+}
+
+#[test]
+fn backup_is_stale_after_two_intervals() {
+    let check = |interval: i64, last_unix_seconds, uptime: i64| {
+        findings(|facts| {
+            facts.local.status.uptime_seconds = uptime as u64;
+            facts.local.status.backups = Some(BackupSchedule {
+                interval_seconds: interval as u64,
+                last_unix_seconds,
+                ..Default::default()
+            });
+        })
+    };
+    assert_eq!(
+        [check(DAY, 8 * DAY, 0), check(DAY, 0, DAY), check(0, 1, 0)],
+        [""; 3]
+    );
+    assert_eq!(
+        [check(DAY, 7 * DAY, 0), check(DAY, 0, 3 * DAY)],
+        ["warning backup_stale"; 2]
+    );
+}
+
+#[test]
+fn nearly_full_network_is_reported() {
+    let with_free = |free| {
+        findings(|facts| {
+            facts.local.networks.push(NetworkUsage {
+                name: "app".into(),
+                used: 256 - free,
+                free,
+            })
+        })
+    };
+    assert_eq!([26, 25].map(with_free), ["", "warning addresses_low"]);
+}
+
+#[test]
+fn image_pull_does_not_count_as_a_blocked_update() {
+    let check = |update, state, age| {
+        let waiting = Some(WaitingTask {
+            name: "web.1".into(),
+            state,
+            age,
+        });
+        let rollout = Some(Rollout {
+            state: update,
+            updated: 0,
+            waiting,
+        });
+        let services = [(
+            "web".to_owned(),
+            ServiceFacts {
+                rollout,
+                ..Default::default()
+            },
+        )]
+        .into();
+        findings(|facts| {
+            facts.workload = Arc::new(Workload {
+                services,
+                ..Default::default()
+            })
+        })
+    };
+    let blocked = "warning update_blocked";
+    assert_eq!(check(UpdateState::Updating, TaskState::Preparing, 120), "");
+    assert_eq!(
+        check(UpdateState::Updating, TaskState::Preparing, 400),
+        blocked
+    );
+    assert_eq!(
+        check(UpdateState::Updating, TaskState::Pending, 120),
+        blocked
+    );
+    assert_eq!(check(UpdateState::Paused, TaskState::Ready, 0), blocked);
+}
+
+#[test]
+fn findings_of_one_check_are_bounded() {
+    let down = |id: u32| {
+        (
+            id.to_string(),
+            NodeFacts {
+                state: node_status::State::Down,
+                ..Default::default()
+            },
+        )
+    };
+    let workload = Arc::new(Workload {
+        nodes: (0..1000).map(down).collect(),
+        ..Default::default()
+    });
+    let findings = checks::evaluate(&Facts {
+        workload,
+        ..healthy()
+    });
+    assert_eq!(findings.len(), 21);
+    assert_eq!(findings[20].message, "980 more findings of this kind");
+}
+
+/// Returns a store with a service of one replica.
+async fn store_with_service() -> TestStore {
+    let spec = ServiceSpec {
+        annotations: Some(Annotations {
+            name: "web".into(),
+            ..Default::default()
+        }),
+        mode: Some(service_spec::Mode::Replicated(ReplicatedService {
+            replicas: 1,
+        })),
+        ..Default::default()
+    };
+    let service = Service {
+        id: "web".into(),
+        spec: Some(spec),
+        ..Default::default()
+    };
+    let store = TestStore::new();
+    store.store().update(|tx| tx.create(service)).await.unwrap();
+    store
+}
+
+/// Adds a task that entered `state` at `seconds`.
+async fn add_task(store: &Store, state: TaskState, seconds: i64) -> Arc<Task> {
+    let desired = if state == TaskState::Failed {
+        TaskState::Shutdown
+    } else {
+        TaskState::Running
+    };
+    let task = Task {
+        id: crate::api::ids::new_id(),
+        service_id: "web".into(),
+        service_annotations: Some(Annotations {
+            name: "web".into(),
+            ..Default::default()
+        }),
+        slot: 1,
+        desired_state: desired.into(),
+        status: Some(TaskStatus {
+            state: state.into(),
+            err: "invalid variable PASSWORD=hunter2".into(),
+            applied_at: Some(Timestamp { seconds, nanos: 0 }),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    store.update(|tx| tx.create(task)).await.unwrap()
+}
+
+fn facts_at(store: &Store, now: i64) -> Facts {
+    Facts {
+        workload: Arc::new(store.view(|view| Workload::read(view, now)).unwrap()),
+        ..healthy()
+    }
+}
+
+#[tokio::test]
+async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
+    let test = store_with_service().await;
+    let (store, now) = (test.store(), time::now().seconds + DAY);
+    let at = |time| findings(|facts| *facts = facts_at(&store, time));
+    for age in [3600, 20, 10] {
+        add_task(&store, TaskState::Failed, now - age).await;
+    }
+    assert_eq!(at(now), "warning restarts_exhausted");
+    add_task(&store, TaskState::Running, now).await;
+    assert_eq!(at(now), "");
+    add_task(&store, TaskState::Failed, now - 5).await;
+    assert_eq!([now, now + 300].map(at), ["warning crash_loop", ""]);
+
+    // Only the control socket reveals the error.
+    let facts = facts_at(&store, now);
+    assert!(checks::evaluate(&facts)[0].task_error.contains("hunter2"));
+    let page = page::status(&facts, &page::Grid::new()).to_string();
+    assert!(
+        page.contains("crash_loop") && !page.contains("hunter2"),
+        "{page}"
+    );
+}
+
+#[tokio::test]
+async fn failing_task_changes_exactly_two_gauges() {
+    let test = store_with_service().await;
+    let store = test.store();
+    let scrape = || -> BTreeSet<String> {
+        let text = Gauges::new(&facts_at(&store, 0)).unwrap().encode().unwrap();
+        text.lines().map(str::to_owned).collect()
+    };
+    let mut task = Task::clone(&*add_task(&store, TaskState::Running, 0).await);
+    let before = scrape();
+    task.status.as_mut().unwrap().set_state(TaskState::Failed);
+    store.update(|tx| tx.update(task)).await.unwrap();
+    let expected = [
+        "swarm_manager_tasks_total{state=\"failed\"} 1",
+        "swarm_manager_tasks_total{state=\"running\"} 0",
+    ];
+    assert_eq!(Vec::from_iter(&scrape() - &before), expected);
+    assert_eq!(
+        before
+            .iter()
+            .filter(|line| line.starts_with("swarm_manager_tasks_total"))
+            .count(),
+        14
+    );
+}

@@ -1,0 +1,343 @@
+//! `swarmctl doctor`, the metrics and the status page, under injected faults.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use serde_json::Value;
+
+use super::autolock::{key_flags, lock};
+use crate::harness::members::{IDLE, id_of, wait_converged};
+use crate::harness::mounts::SmallDisk;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, free_port, wait_for};
+
+const DAY: i64 = 86_400;
+
+/// Prepares a manager with a test clock and both monitoring ports.
+fn prepare(flags: &[&str]) -> Swarmd {
+    let mut node = Swarmd::prepare(flags);
+    // A small /dev/shm would be reported as a low disk.
+    node.dir = crate::harness::leftovers::directory_on_disk();
+    node.with_clock();
+    for port in ["metrics", "ui"] {
+        node.extra
+            .push(format!("--listen-{port}=127.0.0.1:{}", free_port()));
+    }
+    node
+}
+
+fn prepare_joiner(first: &Swarmd) -> Swarmd {
+    prepare(&[
+        "--executor=none",
+        "--join-addr",
+        &first.remote(),
+        "--join-token",
+        &first.token("manager"),
+    ])
+}
+
+fn start(flags: &[&str]) -> Swarmd {
+    let mut node = prepare(flags);
+    node.restart();
+    node
+}
+
+fn ctl(node: &Swarmd, command: &str) -> String {
+    node.ctl(&command.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Returns the complete HTTP response from the `metrics` or `ui` port.
+fn request(node: &Swarmd, port: &str, request: &str, host: &str) -> String {
+    let prefix = format!("--listen-{port}=");
+    let address = node
+        .extra
+        .iter()
+        .find_map(|flag| flag.strip_prefix(&prefix))
+        .unwrap();
+    let mut stream = wait_for("the port opens", SOON, || {
+        TcpStream::connect(address).map_err(|error| error.to_string())
+    });
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    let head = format!("{request} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    stream.write_all(head.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// Waits until a line of the metrics starts with `sample`, and returns the metrics.
+fn wait_metric(node: &Swarmd, sample: &str) -> String {
+    wait_for(sample, SOON, || {
+        let text = request(node, "metrics", "GET /metrics", "localhost");
+        if text.contains(&format!("\n{sample}")) {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    })
+}
+
+/// Waits until doctor reports exactly `checks` and exits with `code`. Returns the findings.
+fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
+    wait_for(&format!("doctor reports {checks:?}"), SOON, || {
+        let output = node.ctl_output(&["doctor", "--format", "json"]);
+        let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let found: BTreeSet<_> = findings
+            .iter()
+            .filter_map(|finding| finding["check"].as_str())
+            .collect();
+        if output.status.code() == Some(code)
+            && found == BTreeSet::from_iter(checks.iter().copied())
+        {
+            Ok(findings)
+        } else {
+            Err(format!("{output:?}"))
+        }
+    })
+}
+
+fn wait_silent(node: &Swarmd) {
+    wait_for("doctor is silent", SOON, || {
+        let output = node.ctl_output(&["doctor"]);
+        let is_silent =
+            output.status.success() && output.stdout.is_empty() && output.stderr.is_empty();
+        is_silent.then_some(()).ok_or(format!("{output:?}"))
+    });
+}
+
+#[test]
+fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
+    let mut nodes = vec![start(IDLE)];
+    nodes.push(prepare_joiner(&nodes[0]));
+    nodes[1].restart();
+    wait_converged(&nodes);
+    nodes.iter().for_each(wait_silent);
+    wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
+
+    let key = lock(&nodes);
+    nodes[1].kill();
+    nodes[1].spawn();
+    wait_findings(&nodes[1], 5, &["manager_locked"]);
+    wait_metric(&nodes[1], "swarm_node_locked 1\n");
+    let metrics = wait_metric(&nodes[1], "swarm_manager_networks_total 0\n");
+    let mut gauges = metrics
+        .lines()
+        .filter(|line| line.starts_with("swarm_manager_"));
+    assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
+    let findings = wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
+    assert!(
+        findings[1]["fix"].to_string().contains("swarmctl unlock"),
+        "{findings:?}"
+    );
+    wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
+
+    let [flag, file] = key_flags(&nodes[1], &key);
+    nodes[1].ctl(&["unlock", &flag, &file]);
+    nodes.iter().for_each(wait_silent);
+
+    // Without a quorum, the 90-day certificate cannot be renewed.
+    nodes[1].kill();
+    wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
+    nodes[0].set_clock(85 * DAY);
+    wait_findings(
+        &nodes[0],
+        5,
+        &["quorum_lost", "manager_unreachable", "certificate_expiring"],
+    );
+}
+
+#[test]
+fn doctor_reports_low_disk_of_another_manager() {
+    let first = start(IDLE);
+    let mut second = prepare_joiner(&first);
+    let Some(disk) = SmallDisk::mount(&second.state_dir(), "2g") else {
+        return;
+    };
+    second.extra.push("--hostname=small".to_owned());
+    second.restart();
+    let nodes = [first, second];
+    wait_converged(&nodes);
+    disk.resize(600 << 20);
+    let subject = wait_findings(&nodes[0], 4, &["low_disk"]).remove(0)["subject"].take();
+    assert!(
+        subject == "small" || subject == id_of(&nodes[1]),
+        "{subject}"
+    );
+    disk.resize(220 << 20);
+    wait_findings(&nodes[0], 5, &["low_disk"]);
+    disk.resize(2 << 30);
+    wait_silent(&nodes[0]);
+    drop(disk);
+}
+
+#[test]
+fn doctor_reports_stale_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
+    let node = start(&["--executor=none", "--backup-dir", backups.to_str().unwrap()]);
+    // A request is rejected while a scheduled backup runs.
+    let back_up = || {
+        wait_for("a backup", SOON, || {
+            crate::harness::stdout(node.ctl_output(&["backup", "create"]))
+        })
+    };
+    back_up();
+    wait_silent(&node);
+
+    wait_for("a file replaces the directory", SOON, || {
+        let _ = std::fs::remove_dir_all(&moved);
+        std::fs::rename(&backups, &moved)
+            .and_then(|()| std::fs::write(&backups, ""))
+            .map_err(|error| error.to_string())
+    });
+    node.set_clock(3 * DAY);
+    assert!(!node.ctl_output(&["backup", "create"]).status.success());
+    wait_findings(&node, 4, &["backup_failed", "backup_stale"]);
+
+    // Backups are stamped with the real time.
+    node.set_clock(0);
+    std::fs::remove_file(&backups).unwrap();
+    back_up();
+    wait_silent(&node);
+}
+
+#[test]
+fn doctor_reports_exhausted_subnet() {
+    let node = start(&["--executor=sim"]);
+    ctl(&node, "network create --subnet 10.9.0.0/29 tiny");
+    ctl(
+        &node,
+        "service create -d --name web --network tiny --replicas 8 web:1",
+    );
+    wait_findings(&node, 5, &["subnet_exhausted", "addresses_low"]);
+    wait_metric(
+        &node,
+        "swarm_network_addresses{network=\"tiny\",state=\"free\"} 0\n",
+    );
+    ctl(&node, "service rm web");
+    wait_silent(&node);
+}
+
+#[test]
+fn doctor_reports_crash_loop_and_page_hides_credentials() {
+    let node = start(&[]);
+    ctl(
+        &node,
+        "service create -d --name loop --restart-delay 100ms --env KEY=hunter2 --label key=hunter2 host false hunter2",
+    );
+    let findings = wait_findings(&node, 4, &["crash_loop"]);
+    assert_ne!(findings[0]["task_error"], "");
+    wait_metric(
+        &node,
+        "swarm_doctor_finding{check=\"crash_loop\",severity=\"warning\",subject=\"loop\"} 1",
+    );
+    let page = request(&node, "ui", "GET /status.json", "localhost:8000");
+    assert!(page.contains("\"loop\""), "{page}");
+    assert!(
+        !page.contains("hunter2") && !page.contains("SWMTKN"),
+        "{page}"
+    );
+    for (line, host, status) in [
+        ("GET /", "127.0.0.1", 200),
+        ("GET /", "attacker.example", 403),
+        ("GET /status.json", "attacker.example", 403),
+        ("POST /status.json", "localhost", 405),
+    ] {
+        let response = request(&node, "ui", line, host);
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{response}"
+        );
+    }
+    ctl(
+        &node,
+        "service update -d --args=1000 --entrypoint=sleep loop",
+    );
+    wait_silent(&node);
+}
+
+#[test]
+fn doctor_reports_blocked_update() {
+    let node = start(&["--executor=sim"]);
+    ctl(&node, "service create -d --name web web:1");
+    wait_metric(&node, "swarm_manager_tasks_total{state=\"running\"} 1\n");
+    ctl(&node, "service update -d --reserve-memory 100t web");
+    wait_metric(
+        &node,
+        "swarm_manager_pending_tasks{reason=\"resources\"} 1\n",
+    );
+    node.set_clock(60);
+    wait_findings(&node, 4, &["update_blocked", "tasks_pending"]);
+    ctl(&node, "service rollback -d web");
+    wait_silent(&node);
+}
+
+#[test]
+fn status_page_requires_loopback() {
+    let output = Swarmd::prepare(&["--listen-ui=0.0.0.0:0"])
+        .command()
+        .output()
+        .unwrap();
+    assert!(
+        crate::harness::stdout(output)
+            .unwrap_err()
+            .contains("loopback")
+    );
+}
+
+#[test]
+fn exported_metrics_match_the_documentation() {
+    let node = start(IDLE);
+    ctl(&node, "secret ls");
+    let labels = "grpc_method=\"ListSecrets\",grpc_service=\"docker.swarmkit.v1.Control\",grpc_type=\"unary\"";
+    wait_metric(
+        &node,
+        &format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels}}} 1\n"),
+    );
+    for name in [
+        "started_total",
+        "msg_received_total",
+        "msg_sent_total",
+        "handling_seconds_count",
+    ] {
+        wait_metric(&node, &format!("grpc_server_{name}{{{labels}}} 1\n"));
+    }
+    let docs = include_str!("../../docs/monitoring.md");
+    let rows = docs
+        .lines()
+        .filter(|line| line.starts_with("| `swarm_") && !line.contains('†'));
+    for name in rows.filter_map(|row| row.split('`').nth(1)) {
+        wait_metric(&node, &format!("# TYPE {name} "));
+    }
+    let metrics = wait_metric(&node, "raft_engine_");
+    for name in metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE swarm_")?.split(' ').next())
+    {
+        assert!(
+            docs.contains(&format!("`swarm_{name}`")),
+            "swarm_{name} is undocumented"
+        );
+    }
+}
+
+#[test]
+fn restart_is_quiet_and_keeps_the_heartbeat_period() {
+    let mut node = start(IDLE);
+    ctl(&node, "cluster update --dispatcher-heartbeat 30s");
+    ctl(&node, "cluster update --task-history-limit 3");
+    node.stop();
+    node.restart();
+    let info: Vec<_> = node
+        .seen
+        .iter()
+        .filter(|line| line.contains(" INFO "))
+        .collect();
+    assert!(
+        info.len() <= 8 && !info.iter().any(|line| line.contains('{')),
+        "{info:#?}"
+    );
+    ctl(&node, "cluster update --dispatcher-heartbeat 5s");
+    node.wait_line("resets the heartbeat period previous=30s");
+}

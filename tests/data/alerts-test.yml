@@ -1,0 +1,49 @@
+# Unit tests of the alert rules, for `promtool test rules`.
+rule_files: [../../packaging/monitoring/alerts.yml]
+evaluation_interval: 15s
+tests:
+  - name: a finding alerts once, survives a change of reporter, and resolves
+    interval: 15s
+    input_series:
+      - series: swarm_doctor_finding{instance="a",check="node_down",severity="warning",subject="w"}
+        values: 1 1 1 stale
+      - series: swarm_doctor_finding{instance="b",check="node_down",severity="warning",subject="w"}
+        values: _ _ 1 1 stale
+    alert_rule_test:
+      - {alertname: SwarmNodeDown, eval_time: 15s}
+      - alertname: SwarmNodeDown
+        eval_time: 30s
+        exp_alerts: &down
+          - exp_labels: {severity: warning, subject: w}
+            exp_annotations: {summary: Node w is down}
+      - {alertname: SwarmNodeDown, eval_time: 45s, exp_alerts: *down}
+      - {alertname: SwarmNodeDown, eval_time: 1m}
+
+  - name: trends alert only for the unhealthy cluster
+    interval: 1m
+    input_series:
+      - {series: 'up{job="swarmd-ok"}', values: 1+0x60}
+      - {series: 'up{job="swarmd"}', values: 0+0x60}
+      - {series: 'up{job="other"}', values: 0+0x60}
+      - {series: 'swarm_node_info{job="swarmd-ok",swarm_id="a",node_id="1"}', values: 1+0x60}
+      - {series: 'swarm_node_info{job="swarmd-ok",swarm_id="a",node_id="2"}', values: 1+0x60}
+      - {series: 'swarm_node_info{job="swarmd",swarm_id="b"}', values: 1+0x60}
+      - {series: 'swarm_node_info{job="swarmd",swarm_id="c"}', values: 1+0x60}
+      - {series: 'swarm_raft_leader_changes_total{job="swarmd-ok"}', values: 1+0x50 4+0x10}
+      - {series: 'swarm_raft_leader_changes_total{job="swarmd"}', values: 1+1x60}
+      - {series: 'swarm_manager_disk_free_bytes{job="swarmd-ok"}', values: 1000-1x60}
+      - {series: 'swarm_manager_disk_free_bytes{job="swarmd"}', values: 1000-10x60}
+      - {series: 'swarm_raft_log_write_seconds_bucket{job="swarmd-ok",le="0.1"}', values: 0+9x60}
+      - {series: 'swarm_raft_log_write_seconds_bucket{job="swarmd-ok",le="+Inf"}', values: 0+9x60}
+      - {series: 'swarm_raft_log_write_seconds_bucket{job="swarmd",le="1"}', values: 0+1x60}
+      - {series: 'swarm_raft_log_write_seconds_bucket{job="swarmd",le="+Inf"}', values: 0+9x60}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="SwarmManagerDown",job="swarmd"}', value: 1}
+          - {labels: '{alertname="SwarmAllManagersDown",job="swarmd"}', value: 1}
+          - {labels: '{alertname="SwarmSeveralClusters",job="swarmd"}', value: 1}
+          - {labels: '{alertname="SwarmFrequentElections",job="swarmd"}', value: 1}
+          - {labels: '{alertname="SwarmDiskFillingUp",job="swarmd"}', value: 1}
+          - {labels: '{alertname="SwarmSlowDisk",job="swarmd"}', value: 1}
