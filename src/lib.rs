@@ -2,6 +2,7 @@
 //!
 //! Each module depends only on those listed before it:
 //!
+//! - `runtime` – the blocking pool, deadlines and backoff
 //! - [`api`] – generated wire types and shared helpers for IDs, names and time
 //! - [`storage`] – the raft log, the object store, snapshots and backups
 //! - [`identity`] – CA, certificates, join tokens, TLS, key file, caller authorization
@@ -21,6 +22,7 @@ pub mod identity;
 pub mod manager;
 pub mod node;
 pub mod raft;
+mod runtime;
 pub mod services;
 pub mod storage;
 

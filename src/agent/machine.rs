@@ -6,15 +6,8 @@ use crate::api::types::{NodeDescription, Platform, Resources};
 
 /// Returns the host's name, platform, CPUs and memory.
 pub(crate) fn describe() -> io::Result<NodeDescription> {
-    let system = rustix::system::uname();
-    let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
     let cpus = std::thread::available_parallelism()?;
     Ok(NodeDescription {
-        hostname: text(system.nodename()),
-        platform: Some(Platform {
-            architecture: text(system.machine()),
-            os: text(system.sysname()).to_lowercase(),
-        }),
         resources: Some(Resources {
             nano_cpus: i64::try_from(cpus.get())
                 .unwrap_or(i64::MAX)
@@ -22,8 +15,22 @@ pub(crate) fn describe() -> io::Result<NodeDescription> {
             memory_bytes: total_memory_bytes()?,
             generic: Vec::new(),
         }),
-        ..Default::default()
+        ..platform()
     })
+}
+
+/// Returns the host's name and platform.
+pub(crate) fn platform() -> NodeDescription {
+    let system = rustix::system::uname();
+    let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
+    NodeDescription {
+        hostname: text(system.nodename()),
+        platform: Some(Platform {
+            architecture: text(system.machine()),
+            os: text(system.sysname()).to_lowercase(),
+        }),
+        ..Default::default()
+    }
 }
 
 /// Returns the engine version that the built-in executors report.

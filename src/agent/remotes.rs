@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::api::types::{Peer, WeightedPeer};
+use crate::runtime::blocking;
 
 /// Bound on the magnitude of weights and observations.
 pub const WEIGHT_MAX: i64 = 256;
@@ -217,15 +218,8 @@ impl SharedRemotes {
         loop {
             let current = list.borrow_and_update().clone();
             let target = path.clone();
-            let written = tokio::task::spawn_blocking(move || save(&target, &current)).await;
-            match written {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(path = %path.display(), %error, "failed to save manager list");
-                }
-                Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "failed to save manager list");
-                }
+            if let Err(error) = blocking(move || save(&target, &current)).await {
+                tracing::warn!(path = %path.display(), %error, "failed to save manager list");
             }
             if list.changed().await.is_err() {
                 return;

@@ -21,6 +21,7 @@ use super::session::{Context, Session, SessionEnd};
 use super::view::{ClusterView, NodeChanges};
 use super::worker::{LeaveOutcome, Worker};
 use crate::api::types::NodeTlsInfo;
+use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Timeout for removing all tasks when the node leaves.
@@ -210,14 +211,11 @@ async fn open_db(
 ) -> Result<(TaskDb, Vec<super::db::StoredTask>), AgentError> {
     let path = config.worker_dir.join("tasks");
     let key = config.worker_key.clone();
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = blocking(move || {
         let on_status = Arc::new(move |id: &str, status: &_| reporter.put(id, status));
         TaskDb::open_or_replace(&path, &key, on_status)
     });
-    match opened.await {
-        Ok(opened) => Ok(opened?),
-        Err(_) => Err(AgentError::Stopped),
-    }
+    Ok(opened.await?)
 }
 
 /// The loop that reopens sessions with backoff.

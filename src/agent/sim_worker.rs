@@ -22,6 +22,7 @@ use crate::agent::worker::{self, AssignmentKind, LeaveOutcome, Request, Worker};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{AssignmentChange, ContainerStatus, Task, TaskState, TaskStatus};
+use crate::runtime::sleep_until;
 
 /// Starts a worker with no tasks.
 pub(crate) fn start(executor: &SimExecutor, reporter: Arc<Reporter>) -> (Worker, JoinHandle<()>) {
@@ -79,13 +80,6 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
                 return;
             }
         }
-    }
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 

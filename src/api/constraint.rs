@@ -7,11 +7,12 @@
 //!
 //! Matching does not allocate.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::types::{EngineDescription, Node, NodeDescription, NodeRole, TaskSpec};
+use super::types::{Node, NodeRole, TaskSpec};
 
 /// A constraint parse error. The messages match SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -142,21 +143,19 @@ impl Constraint {
 
     /// Returns true if the node satisfies this constraint.
     pub fn matches(&self, node: &Node) -> bool {
+        let description = node.description();
+        let label_equals = |labels: &BTreeMap<String, String>, key: &str| {
+            self.equals(labels.get(key).map_or("", String::as_str))
+        };
         let equal = match &self.key {
             Key::Unknown | Key::Address(Addresses::Invalid) => return false,
             Key::Id => self.equals(&node.id),
-            Key::Hostname => self.equals(description_field(node, |node| Some(&node.hostname))),
+            Key::Hostname => self.equals(&description.hostname),
             Key::Role => self.equals(role_name(super::pair::role(node))),
-            Key::Os => self.equals(description_field(node, |node| {
-                Some(&node.platform.as_ref()?.os)
-            })),
-            Key::Architecture => self.equals(description_field(node, |node| {
-                Some(&node.platform.as_ref()?.architecture)
-            })),
-            Key::NodeLabel(label) => self.equals(node_label(node, label)),
-            Key::EngineLabel(label) => self.equals(description_field(node, |node| {
-                engine_label(node.engine.as_ref()?, label)
-            })),
+            Key::Os => self.equals(&description.platform().os),
+            Key::Architecture => self.equals(&description.platform().architecture),
+            Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),
+            Key::EngineLabel(key) => label_equals(&description.engine().labels, key),
             Key::Address(addresses) => addresses.contain(node),
         };
         equal != self.negated
@@ -208,11 +207,7 @@ impl Addresses {
 
     /// Returns true if the node's observed address is known and matches.
     fn contain(self, node: &Node) -> bool {
-        let Some(actual) = node
-            .status
-            .as_ref()
-            .and_then(|status| status.addr.parse::<IpAddr>().ok())
-        else {
+        let Ok(actual) = node.status().addr.parse::<IpAddr>() else {
             return false;
         };
         match self {
@@ -237,24 +232,6 @@ fn canonical_network(network: IpNet) -> IpNet {
     IpNet::new(address.into(), prefix_len).unwrap_or(network)
 }
 
-fn description_field<'a>(
-    node: &'a Node,
-    part: impl FnOnce(&'a NodeDescription) -> Option<&'a String>,
-) -> &'a str {
-    node.description.as_ref().and_then(part).map_or("", |s| s)
-}
-
-fn engine_label<'a>(engine: &'a EngineDescription, label: &str) -> Option<&'a String> {
-    engine.labels.get(label)
-}
-
-fn node_label<'a>(node: &'a Node, label: &str) -> &'a str {
-    node.spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref()?.labels.get(label))
-        .map_or("", |value| value)
-}
-
 fn role_name(role: i32) -> &'static str {
     match NodeRole::try_from(role) {
         Ok(NodeRole::Worker) => "worker",
@@ -264,7 +241,7 @@ fn role_name(role: i32) -> &'static str {
 }
 
 /// Strips a prefix case-insensitively. Returns `None` if the remainder is empty.
-fn after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a str> {
+pub(crate) fn after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a str> {
     let (head, tail) = key.split_at_checked(prefix.len())?;
     (head.eq_ignore_ascii_case(prefix) && !tail.is_empty()).then_some(tail)
 }

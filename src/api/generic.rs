@@ -7,8 +7,6 @@
 //! The scheduler keeps a list of each node's available resources and uses these functions to move
 //! entries to and from tasks, in list order.
 
-use std::collections::BTreeSet;
-
 use super::types::generic_resource::Resource;
 use super::types::{DiscreteGenericResource, GenericResource, NamedGenericResource};
 use super::validate::Invalid;
@@ -187,87 +185,6 @@ pub fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericResource]
     }
 }
 
-/// Releases a task's resources, then reconciles `available` with what the node now advertises.
-pub fn reclaim(
-    available: &mut Vec<GenericResource>,
-    returned: &[GenericResource],
-    advertised: &[GenericResource],
-) {
-    for entry in returned {
-        match &entry.resource {
-            Some(Resource::DiscreteResourceSpec(returned)) => release_discrete(available, returned),
-            Some(Resource::NamedResourceSpec(_)) => available.push(entry.clone()),
-            None => {}
-        }
-    }
-    sanitize(available, advertised);
-}
-
-fn release_discrete(available: &mut Vec<GenericResource>, returned: &DiscreteGenericResource) {
-    match of_kind(available, &returned.kind).count() {
-        0 => available.push(discrete(returned.kind.clone(), returned.value)),
-        1 => {
-            let mut entries = available.iter_mut().filter_map(as_discrete_mut);
-            if let Some(have) = entries.find(|have| have.kind == returned.kind) {
-                have.value = have.value.saturating_add(returned.value);
-            }
-        }
-        // The node has named members of that kind now.
-        _ => {}
-    }
-}
-
-/// Reconciles `available` with what the node advertises, for example after a hardware change. Kinds
-/// that no longer match are replaced by their advertised entries, at the end of the list.
-pub fn sanitize(available: &mut Vec<GenericResource>, advertised: &[GenericResource]) {
-    let mut replaced = BTreeSet::new();
-    let mut replacements = Vec::new();
-    available.retain(|entry| {
-        let kind = kind(entry);
-        match sanitize_action(entry, advertised) {
-            SanitizeAction::Keep => !replaced.contains(kind),
-            SanitizeAction::Drop => false,
-            SanitizeAction::Replace => {
-                if replaced.insert(kind.to_owned()) {
-                    replacements.extend(of_kind(advertised, kind).cloned());
-                }
-                false
-            }
-        }
-    });
-    available.append(&mut replacements);
-}
-
-/// The action that [`sanitize`] takes for one entry.
-enum SanitizeAction {
-    Keep,
-    Drop,
-    Replace,
-}
-
-fn sanitize_action(entry: &GenericResource, advertised: &[GenericResource]) -> SanitizeAction {
-    let mut same_kind = of_kind(advertised, kind(entry));
-    match (&entry.resource, same_kind.next(), same_kind.next()) {
-        (Some(Resource::DiscreteResourceSpec(entry)), Some(only), None) => {
-            match as_discrete(only) {
-                Some(advertised) if entry.value <= advertised.value => SanitizeAction::Keep,
-                _ => SanitizeAction::Replace,
-            }
-        }
-        (Some(Resource::DiscreteResourceSpec(_)), _, _) => SanitizeAction::Replace,
-        (Some(Resource::NamedResourceSpec(_)), Some(first), _) => {
-            if as_discrete(first).is_some() {
-                SanitizeAction::Replace
-            } else if advertised.contains(entry) {
-                SanitizeAction::Keep
-            } else {
-                SanitizeAction::Drop
-            }
-        }
-        _ => SanitizeAction::Drop,
-    }
-}
-
 /// Parses `kind=value,kind=value`. A kind with a single integer value is discrete; a kind with only
 /// non-integer values is named.
 pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
@@ -303,6 +220,7 @@ pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
 
 /// Formats assigned resources as `<PREFIX>_<KIND>=v1,v2` environment variables, one per kind, in
 /// order of first occurrence.
+#[cfg(test)]
 pub fn environment(entries: &[GenericResource], prefix: &str) -> Vec<String> {
     let mut variables: Vec<(&str, Vec<String>)> = Vec::new();
     for entry in entries {

@@ -15,6 +15,7 @@ use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::start::remove_pending_ca_key;
 use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::{Handle, Leadership};
+use crate::runtime::Backoff;
 use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
@@ -51,7 +52,7 @@ pub struct Terms {
 /// Runs terms until `stop` fires.
 pub async fn run(terms: Terms, stop: CancellationToken) {
     let mut leadership = terms.member.leadership();
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {
         let cancel = stop.child_token();
         let start = tokio::time::Instant::now();
@@ -61,8 +62,9 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
                 if start.elapsed() >= BACKOFF_RESET {
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                 }
+                let backoff = backoff.next_delay();
                 tracing::error!(
                     term = raft_term,
                     service,
@@ -85,7 +87,6 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
                     () = stop.cancelled() => {}
                 }
                 terms.liveness.set_service_failure(None);
-                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
     }

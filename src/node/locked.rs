@@ -33,6 +33,7 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
     Clock, Kek, KeyFile, NodePair, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
+use crate::runtime::blocking;
 use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
@@ -267,13 +268,11 @@ impl Admin for LockedAdmin {
         let keys = UnlockKey::parse_all(&text);
         let keys = keys.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let dir = self.dir.clone();
-        let key = tokio::task::spawn_blocking(move || select_key(&dir, &keys)).await;
-        let key = key
-            .map_err(|_| Status::aborted("the node is stopping"))?
-            .map_err(|error| {
-                tracing::warn!("rejected wrong unlock key");
-                Status::permission_denied(error.to_string())
-            })?;
+        let key = blocking(move || select_key(&dir, &keys)).await;
+        let key = key.map_err(|error| {
+            tracing::warn!("rejected wrong unlock key");
+            Status::permission_denied(error.to_string())
+        })?;
         // If the channel is full, a concurrent request has already unlocked the node.
         let _ = self.keys.try_send(key);
         Ok(Response::new(UnlockResponse {}))

@@ -25,6 +25,7 @@ use crate::api::roles::Role;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
 use crate::identity::{JoinToken, SecurityConfig};
+use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::state_dir::{StateDir, create_dir};
 
@@ -203,8 +204,7 @@ impl Node {
         if tasks_left > 0 && !force {
             return Err(LeaveError::Tasks(tasks_left).into());
         }
-        let wiped = tokio::task::spawn_blocking(move || leave::wipe(&state_dir)).await;
-        wiped.map_err(|_| NodeError::Interrupted)??;
+        blocking(move || leave::wipe(&state_dir)).await?;
         Ok(tasks_left)
     }
 

@@ -86,7 +86,8 @@ impl From<DbError> for RotationError {
 }
 
 /// The phase of a rotation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Phase {
     /// No rotation has started.
     #[default]
@@ -107,15 +108,7 @@ pub enum Phase {
 
 impl Phase {
     pub fn name(self) -> &'static str {
-        match self {
-            Phase::Idle => "idle",
-            Phase::Pending => "pending",
-            Phase::Switched => "switched",
-            Phase::Rows => "rows",
-            Phase::Merging => "merging",
-            Phase::Finishing => "finishing",
-            Phase::Done => "done",
-        }
+        self.into()
     }
 }
 

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::{Controller, Executor, ExecutorError, TaskError};
-use crate::api::types::{
-    EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
-};
+use crate::agent::machine;
+use crate::api::types::{EngineDescription, NodeDescription, PluginDescription, Resources, Task};
 
 /// An executor that rejects every task.
 #[derive(Debug, Clone, Copy, Default)]
@@ -17,14 +16,7 @@ pub struct NoneExecutor;
 
 impl Executor for NoneExecutor {
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        let system = rustix::system::uname();
-        let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
         let description = NodeDescription {
-            hostname: text(system.nodename()),
-            platform: Some(Platform {
-                architecture: text(system.machine()),
-                os: text(system.sysname()).to_lowercase(),
-            }),
             resources: Some(Resources::default()),
             engine: Some(EngineDescription {
                 engine_version: format!("swarmd/{}", env!("CARGO_PKG_VERSION")),
@@ -34,7 +26,7 @@ impl Executor for NoneExecutor {
                 }],
                 ..Default::default()
             }),
-            ..Default::default()
+            ..machine::platform()
         };
         Box::pin(std::future::ready(Ok(description)))
     }

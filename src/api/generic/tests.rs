@@ -111,69 +111,6 @@ fn claim_moves_resources_to_task() {
 }
 
 #[test]
-fn reclaim_is_capped_by_node_description() {
-    let described = [discrete("apple", 6)];
-    let mut node = Vec::new();
-    reclaim(&mut node, &[discrete("apple", 2)], &described);
-    assert_eq!(show(&node), "apple=2");
-    reclaim(&mut node, &[discrete("apple", 3)], &described);
-    assert_eq!(show(&node), "apple=5");
-    reclaim(&mut node, &[discrete("apple", 3)], &described);
-    assert_eq!(show(&node), "apple=6", "never more than the node has");
-
-    let oranges = names("orange", &["red", "green"]);
-    let mut node = Vec::new();
-    reclaim(&mut node, &oranges, &oranges);
-    assert_eq!(show(&node), "orange=red orange=green");
-    reclaim(&mut node, &names("orange", &["blue"]), &oranges);
-    assert_eq!(
-        show(&node),
-        "orange=red orange=green",
-        "blue is not described any more"
-    );
-}
-
-#[test]
-fn sanitize_follows_node_description() {
-    let sanitized = |available: &[GenericResource], described: &[GenericResource]| {
-        let mut available = available.to_vec();
-        sanitize(&mut available, described);
-        show(&available)
-    };
-    let orange = |value| discrete("orange", value);
-    assert_eq!(sanitized(&[orange(4)], &[]), "");
-    assert_eq!(sanitized(&[orange(4)], &[orange(6)]), "orange=4");
-    assert_eq!(sanitized(&[orange(4)], &[orange(2)]), "orange=2");
-    assert_eq!(
-        sanitized(
-            &[
-                orange(2),
-                discrete("cake", 2),
-                discrete("apple", 4),
-                discrete("banana", 8)
-            ],
-            &[orange(2), discrete("banana", 6), discrete("cake", 6)],
-        ),
-        "orange=2 cake=2 banana=6"
-    );
-    let colours = names("orange", &["red", "green", "blue"]);
-    assert_eq!(sanitized(&colours, &[]), "");
-    assert_eq!(
-        sanitized(&colours, &names("orange", &["blue", "red"])),
-        "orange=red orange=blue"
-    );
-    // A type change in either direction replaces the kind exactly once.
-    assert_eq!(sanitized(&colours, &[orange(5)]), "orange=5");
-    assert_eq!(
-        sanitized(
-            &[discrete("apple", 1), orange(5)],
-            &[&colours[..], &[discrete("apple", 2)]].concat()
-        ),
-        "apple=1 orange=red orange=green orange=blue"
-    );
-}
-
-#[test]
 fn parse_resource_list() {
     for (text, parsed) in [
         ("apple=3", "apple=3"),

@@ -59,7 +59,8 @@ pub enum PassphraseError {
 }
 
 /// The encryption state of a stored CA key, relative to this manager's passphrases.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Protection {
     /// Not encrypted.
     Plain,
@@ -73,12 +74,7 @@ pub enum Protection {
 
 impl Protection {
     pub fn name(self) -> &'static str {
-        match self {
-            Protection::Plain => "plain",
-            Protection::Current => "current",
-            Protection::Previous => "previous",
-            Protection::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -202,7 +202,7 @@ fn endpoint(protection: &TransportSecurity) -> Endpoint {
     Endpoint::from_static(origin).initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 type DialedIo = TokioIo<Box<dyn Io>>;
@@ -307,24 +307,19 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// Returns the innermost cause, since transport errors are uninformative on their own.
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().unwrap_or(error).to_string()
 }
 
 fn is_refused(error: &(dyn Error + 'static)) -> bool {
-    let mut cause = Some(error);
-    while let Some(found) = cause {
-        let kind = found.downcast_ref::<io::Error>().map(io::Error::kind);
-        if kind == Some(io::ErrorKind::ConnectionRefused) {
-            return true;
-        }
-        cause = found.source();
-    }
-    false
+    causes(error)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Describes a TLS error, with readable timestamps for validity errors.
@@ -353,17 +348,7 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
 
 /// Finds the rustls error wrapped by an I/O error in the source chain.
 pub(crate) fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    let mut cause = Some(error);
-    while let Some(found) = cause {
-        let inner = found
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref);
-        if let Some(tls_failure) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-            return Some(tls_failure);
-        }
-        cause = found.source();
-    }
-    None
+    causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref())
 }
 
 /// The peer of an accepted connection, attached to each request as an extension. Cheap to clone.

@@ -13,7 +13,7 @@ pub mod connect;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -26,7 +26,8 @@ use rustls::server::{
 };
 use rustls::sign::CertifiedKey;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme,
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, ServerConfig,
+    SignatureScheme, WantsVerifier,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::sync::watch;
@@ -56,8 +57,38 @@ fn config_error(error: impl std::fmt::Display) -> TlsError {
     TlsError(error.to_string())
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+
+/// Implements the handshake signature checks, which are the same for every certificate verifier.
+macro_rules! signature_verification {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            let algorithms = &PROVIDER.signature_verification_algorithms;
+            rustls::crypto::verify_tls12_signature(message, cert, dss, algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            let algorithms = &PROVIDER.signature_verification_algorithms;
+            rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            PROVIDER
+                .signature_verification_algorithms
+                .supported_schemes()
+        }
+    };
 }
 
 /// The certified key and verifiers for one set of credentials.
@@ -79,7 +110,7 @@ impl Handshake {
             .iter()
             .map(|certificate| CertificateDer::from(certificate.der.clone()))
             .collect();
-        let key = CertifiedKey::from_der(chain, key, &provider()).map_err(config_error)?;
+        let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(config_error)?;
         let (clients, servers) = verifiers(root, verified)?;
         Ok(Handshake {
             key: Arc::new(key),
@@ -113,12 +144,12 @@ fn verifiers(root: &RootCa, own: &Verified) -> Result<Verifiers, TlsError> {
     let trusted = root.roots().certificates().iter().chain(cross_signed);
     let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
     let store = Arc::new(trusted.to_store());
-    let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), provider())
+    let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
         .allow_unauthenticated()
         .clear_root_hint_subjects()
         .build()
         .map_err(config_error)?;
-    let servers = WebPkiServerVerifier::builder_with_provider(store, provider())
+    let servers = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
         .build()
         .map_err(config_error)?;
     Ok((clients, servers))
@@ -173,29 +204,7 @@ impl ClientCertVerifier for Current {
         clients.verify_client_cert(end_entity, intermediates, now)
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let clients = self.0.load().handshake.clients.clone();
-        clients.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let clients = self.0.load().handshake.clients.clone();
-        clients.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.load().handshake.clients.supported_verify_schemes()
-    }
+    signature_verification!();
 }
 
 impl ServerCertVerifier for Current {
@@ -211,35 +220,13 @@ impl ServerCertVerifier for Current {
         servers.verify_server_cert(end_entity, intermediates, server_name, ocsp, now)
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let servers = self.0.load().handshake.servers.clone();
-        servers.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let servers = self.0.load().handshake.servers.clone();
-        servers.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.load().handshake.servers.supported_verify_schemes()
-    }
+    signature_verification!();
 }
 
 /// A verifier that accepts any certificate but checks possession of its key. Used for local sockets
 /// and for the root download, which is verified by digest instead.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AnyServer;
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
@@ -253,29 +240,7 @@ impl ServerCertVerifier for AnyServer {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, cert, dss, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
+    signature_verification!();
 }
 
 /// Builds the server configuration for the remote API and the control socket.
@@ -284,7 +249,7 @@ pub(super) fn server_config(
     clock: &Clock,
 ) -> Result<ServerConfig, TlsError> {
     let current = Arc::new(Current(credentials));
-    let mut config = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+    let mut config = ServerConfig::builder_with_details(PROVIDER.clone(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
         .map_err(config_error)?
         .with_client_cert_verifier(current.clone())
@@ -301,9 +266,7 @@ pub(super) fn node_client_config(
     clock: &Clock,
 ) -> Result<ClientConfig, TlsError> {
     let current = Arc::new(Current(credentials));
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_safe_default_protocol_versions()
-        .map_err(config_error)?
+    let config = client_builder(clock)?
         .dangerous()
         .with_custom_certificate_verifier(current.clone())
         .with_client_cert_resolver(current);
@@ -316,9 +279,7 @@ pub(super) fn external_ca_client_config(
     roots: &Roots,
     clock: &Clock,
 ) -> Result<ClientConfig, TlsError> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_safe_default_protocol_versions()
-        .map_err(config_error)?
+    let config = client_builder(clock)?
         .with_root_certificates(roots.to_store())
         .with_client_cert_resolver(Arc::new(Current(credentials)));
     let mut config = finish(config);
@@ -328,9 +289,7 @@ pub(super) fn external_ca_client_config(
 
 /// Builds a client configuration without a certificate, for a node that is joining.
 pub fn anonymous_client_config(root: &RootCa, clock: &Clock) -> Result<ClientConfig, TlsError> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_safe_default_protocol_versions()
-        .map_err(config_error)?
+    let config = client_builder(clock)?
         .with_root_certificates(root.roots().to_store())
         .with_no_client_auth();
     Ok(finish(config))
@@ -343,9 +302,7 @@ pub fn client_config_with(
     key: PrivateKeyDer<'static>,
     clock: &Clock,
 ) -> Result<ClientConfig, TlsError> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_safe_default_protocol_versions()
-        .map_err(config_error)?
+    let config = client_builder(clock)?
         .with_root_certificates(root.roots().to_store())
         .with_client_auth_cert(certificates, key)
         .map_err(config_error)?;
@@ -354,13 +311,17 @@ pub fn client_config_with(
 
 /// Builds a client configuration without server verification or a certificate.
 pub fn unverified_client_config(clock: &Clock) -> Result<ClientConfig, TlsError> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_safe_default_protocol_versions()
-        .map_err(config_error)?
+    let config = client_builder(clock)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer(provider())))
+        .with_custom_certificate_verifier(Arc::new(AnyServer))
         .with_no_client_auth();
     Ok(finish(config))
+}
+
+fn client_builder(clock: &Clock) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, TlsError> {
+    ClientConfig::builder_with_details(PROVIDER.clone(), Arc::new(clock.clone()))
+        .with_safe_default_protocol_versions()
+        .map_err(config_error)
 }
 
 fn finish(mut config: ClientConfig) -> ClientConfig {

@@ -22,6 +22,7 @@ use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
 use crate::raft::error::RaftError;
+use crate::runtime::Backoff;
 
 /// The timeout for sending a message, including connecting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +73,7 @@ impl Peer {
         let worker = Worker {
             link: link.clone(),
             responded: false,
-            backoff: BACKOFF_MIN,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
         let cancel = CancellationToken::new();
         let stop = cancel.clone();
@@ -135,7 +136,7 @@ struct Worker {
     link: Arc<PeerLink>,
     /// Whether the peer has responded on this connection.
     responded: bool,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 /// A channel with its own close notification, so that an abandoned connection cannot affect the
@@ -187,8 +188,7 @@ impl Worker {
         );
         link.failing.store(true, Ordering::Relaxed);
         link.shared.set_reachable(link.raft_id, false);
-        tokio::time::sleep(self.backoff).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(self.backoff.next_delay()).await;
         // The queued messages are stale, and raft-rs retransmits.
         link.queue.clear();
     }
@@ -197,7 +197,7 @@ impl Worker {
     fn on_response(&mut self) {
         self.responded = true;
         self.link.failing.store(false, Ordering::Relaxed);
-        self.backoff = BACKOFF_MIN;
+        self.backoff.reset();
         self.link.shared.set_reachable(self.link.raft_id, true);
     }
 

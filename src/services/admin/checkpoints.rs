@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::types::RaftConfig;
+use crate::runtime::blocking;
 use crate::services::bootstrap::default_cluster;
 use crate::storage::Store;
 use crate::storage::backup::checkpoints::{Checkpoints, KEPT_MAX};
@@ -123,8 +124,7 @@ async fn run(
             continue;
         }
         let (checkpoints, store) = (checkpoints.clone(), store.clone());
-        let work = tokio::task::spawn_blocking(move || take_step(next, &checkpoints, &store));
-        if let Err(error) = work.await.unwrap_or(Err(BackupError::Cancelled)) {
+        if let Err(error) = blocking(move || take_step(next, &checkpoints, &store)).await {
             tracing::error!(%error, "failed to update checkpoints; will retry");
             delay = RETRY_AFTER;
         }

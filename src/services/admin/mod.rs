@@ -33,6 +33,7 @@ use crate::api::admin::{
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::raft::{Handle, MemberView};
+use crate::runtime::blocking;
 use crate::storage::backup::{
     BackupError, BackupStatus, Label, ListedBackup, Manifest, Passphrase,
 };
@@ -97,14 +98,11 @@ impl Admin for AdminService {
     ) -> Result<Response<StatusResponse>, Status> {
         require_local(&request)?;
         let parts = self.parts.clone();
-        let response = tokio::task::spawn_blocking(move || StatusResponse {
+        let response = blocking(move || StatusResponse {
             data_dir_bytes: disk_usage(&parts.state_dir),
             ..parts.status()
         });
-        response
-            .await
-            .map(Response::new)
-            .map_err(|error| Status::internal(format!("cannot collect status: {error}")))
+        Ok(Response::new(response.await))
     }
 
     async fn rotate_data_key(
@@ -116,9 +114,8 @@ impl Admin for AdminService {
         let failed = |error: &dyn std::fmt::Display| {
             Status::internal(format!("cannot request data key rotation: {error}"))
         };
-        tokio::task::spawn_blocking(move || rekey.request())
+        blocking(move || rekey.request())
             .await
-            .map_err(|error| failed(&error))?
             .map_err(|error| failed(&error))?;
         Ok(Response::new(RotateDataKeyResponse {}))
     }

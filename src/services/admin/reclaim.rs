@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::runtime::blocking;
 use crate::storage::Store;
 
 /// The interval between checks.
@@ -32,13 +33,10 @@ pub async fn run(store: Store, stop: CancellationToken) {
         }
         checked = applied;
         let (store, stop) = (store.clone(), stop.clone());
-        match tokio::task::spawn_blocking(move || store.reclaim_space(&|| stop.is_cancelled()))
-            .await
-        {
-            Ok(Ok(true)) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "failed to reclaim database space"),
-            Err(_) => return,
+        match blocking(move || store.reclaim_space(&|| stop.is_cancelled())).await {
+            Ok(true) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to reclaim database space"),
         }
         not_before = start + start.elapsed() * PAUSE_FACTOR;
     }

@@ -49,6 +49,7 @@ use crate::api::types::{
     NodeCertificateStatusRequest, NodeCertificateStatusResponse, Version,
 };
 use crate::identity::{Caller, Clock, SecurityConfig};
+use crate::runtime::sleep_until;
 use crate::storage::{Action, Interest, RecvError, Store, StoreError, StoreObject, Table};
 use attempts::Attempts;
 
@@ -356,12 +357,5 @@ fn parse_timeout(text: &str) -> Option<Duration> {
         "u" => Some(Duration::from_micros(count)),
         "n" => Some(Duration::from_nanos(count)),
         _ => None,
-    }
-}
-
-async fn sleep_until(deadline: Option<tokio::time::Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }

@@ -3,7 +3,7 @@
 use super::rotation::Issuer;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_status::State as NodeState;
-use crate::api::types::{Cluster, IssuanceStatus, Node};
+use crate::api::types::{Cluster, Node};
 
 /// The progress of a root rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +59,7 @@ impl PendingNode {
 
 /// Explains why a node is pending, with a remedy if it needs one.
 fn reason(node: &Node) -> String {
-    let status = node.status.as_ref();
-    let state = status.map_or(NodeState::Unknown, |status| status.state());
+    let state = node.status().state();
     if node.description.is_none() {
         return "has never registered; remove it if it is gone".to_owned();
     }
@@ -71,15 +70,11 @@ fn reason(node: &Node) -> String {
     if lacks_rotation_support(node) {
         return "does not report its certificate issuer: its engine is too old".to_owned();
     }
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
-    match status.map_or(State::Unknown, IssuanceStatus::state) {
+    let status = node.certificate().status();
+    match status.state() {
         State::Rotate => "was asked to renew its certificate".to_owned(),
         State::Renew | State::Pending => "is waiting for its certificate to be signed".to_owned(),
-        State::Failed => {
-            let error = status.map_or("", |status| status.err.as_str());
-            format!("failed to renew its certificate: {error}")
-        }
+        State::Failed => format!("failed to renew its certificate: {}", status.err),
         State::Unknown | State::Issued => "is queued for renewal".to_owned(),
     }
 }

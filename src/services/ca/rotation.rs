@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::signer::{desired_root, without_tokens};
 use super::tokens::delete_stale;
 use crate::api::types::issuance_status::State;
-use crate::api::types::{Cluster, IssuanceStatus, JoinTokens, Node, RootCa as StoredRoot};
+use crate::api::types::{Cluster, JoinTokens, Node, RootCa as StoredRoot};
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
@@ -305,11 +305,8 @@ fn expiry_of(roots: &[u8]) -> Option<i64> {
 
 /// Returns whether the node is not already renewing or asked to renew.
 fn is_idle(node: &Node) -> bool {
-    let status = node.certificate().status.as_ref();
-    !matches!(
-        status.map(IssuanceStatus::state),
-        Some(State::Renew | State::Pending | State::Rotate)
-    )
+    let state = node.certificate().status().state();
+    !matches!(state, State::Renew | State::Pending | State::Rotate)
 }
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {

@@ -248,11 +248,9 @@ impl Reconciler for SigningLoop {
 }
 
 fn needs_certificate(node: &Node) -> bool {
-    let accepted = node.spec().membership() == Membership::Accepted;
-    let status = node.certificate().status.as_ref();
-    match status.map(IssuanceStatus::state) {
-        Some(State::Renew) => true,
-        Some(State::Pending) => accepted,
+    match node.certificate().status().state() {
+        State::Renew => true,
+        State::Pending => node.spec().membership() == Membership::Accepted,
         _ => false,
     }
 }

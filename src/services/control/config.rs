@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
+use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
 use super::secret::reject_in_use;
 use super::{ControlService, fetch, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
-use crate::storage::{By, ReadTx, StoreError, Tx};
+use crate::storage::{By, ReadTx, Tx};
 
 /// Exclusive upper bound on the size of a config's data.
 const CONFIG_BYTES_LIMIT: usize = 1000 * 1024;
@@ -22,23 +23,13 @@ impl ControlService {
     ) -> ControlResult<Response<CreateConfigResponse>> {
         let spec = present(request.spec)?;
         check_spec(&spec)?;
-        let store = self.store.clone();
+
         let config = Config {
             id: ids::new_id(),
             spec: Some(spec),
             ..Default::default()
         };
-        let config = self
-            .write(async move {
-                let name = name_of(config.spec.as_ref()).to_owned();
-                match store.update(|tx: &mut Tx| tx.create(config)).await {
-                    Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
-                        "config {name} already exists"
-                    ))),
-                    result => Ok(result?),
-                }
-            })
-            .await?;
+        let config = self.update(|tx| create_named(tx, config)).await?;
         let config = Some(Arc::unwrap_or_clone(config));
         Ok(Response::new(CreateConfigResponse { config }))
     }
@@ -64,25 +55,21 @@ impl ControlService {
         required(&request.config_id)?;
         let version = present(request.config_version)?;
         let spec = present(request.spec)?;
-        let store = self.store.clone();
-        let config = self
-            .write(async move {
-                let update = |tx: &mut Tx| -> ControlResult<Arc<Config>> {
-                    let mut config = fetch_mut::<Config>(tx, "config", &request.config_id)?;
-                    let stored = config.spec.get_or_insert_default();
-                    let has_changed = name_of(Some(stored)) != name_of(Some(&spec))
-                        || !(spec.data.is_empty() || stored.data == spec.data);
-                    if has_changed {
-                        return Err(ControlError::invalid("only updates to Labels are allowed"));
-                    }
-                    stored.annotations.get_or_insert_default().labels =
-                        spec.annotations.unwrap_or_default().labels;
-                    set_version(&mut config, version);
-                    Ok(tx.update(config)?)
-                };
-                store.update(update).await
-            })
-            .await?;
+
+        let update = move |tx: &mut Tx| -> ControlResult<Arc<Config>> {
+            let mut config = fetch_mut::<Config>(tx, "config", &request.config_id)?;
+            let stored = config.spec.get_or_insert_default();
+            let has_changed = stored.annotations().name != spec.annotations().name
+                || !(spec.data.is_empty() || stored.data == spec.data);
+            if has_changed {
+                return Err(ControlError::invalid("only updates to Labels are allowed"));
+            }
+            stored.annotations.get_or_insert_default().labels =
+                spec.annotations.unwrap_or_default().labels;
+            set_version(&mut config, version);
+            Ok(tx.update(config)?)
+        };
+        let config = self.update(update).await?;
         let config = Some(Arc::unwrap_or_clone(config));
         Ok(Response::new(UpdateConfigResponse { config }))
     }
@@ -98,8 +85,7 @@ impl ControlService {
             let names =
                 NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
             for config in tx.find::<Config>(names.union())? {
-                let annotations = config.spec.as_ref().and_then(|s| s.annotations.as_ref());
-                if labels_match(&filters.labels, annotations.map(|a| &a.labels)) {
+                if labels_match(&filters.labels, Some(&config.spec().annotations().labels)) {
                     let mut config = Arc::unwrap_or_clone(config);
                     if omit_data {
                         config.spec.get_or_insert_default().data = Vec::new();
@@ -123,7 +109,7 @@ impl ControlService {
             let id = request.config_id.as_str();
             let config = fetch_mut::<Config>(tx, "config", id)?;
             let services = super::lookup::services_using(tx, By::ReferencedConfig, id)?;
-            reject_in_use("config", name_of(config.spec.as_ref()), &services)?;
+            reject_in_use("config", &config.spec().annotations().name, &services)?;
             Ok(tx.delete::<Config>(id)?)
         };
         self.update(remove).await?;
@@ -132,18 +118,13 @@ impl ControlService {
 }
 
 fn check_spec(spec: &ConfigSpec) -> ControlResult<()> {
-    validate::secret_name(name_of(Some(spec)))?;
+    validate::secret_name(&spec.annotations().name)?;
     if spec.data.is_empty() || spec.data.len() >= CONFIG_BYTES_LIMIT {
         return Err(ControlError::InvalidArgument(format!(
             "config data must be larger than 0 and less than {CONFIG_BYTES_LIMIT} bytes"
         )));
     }
     Ok(())
-}
-
-fn name_of(spec: Option<&ConfigSpec>) -> &str {
-    spec.and_then(|spec| spec.annotations.as_ref())
-        .map_or("", |annotations| &annotations.name)
 }
 
 #[cfg(test)]

@@ -260,6 +260,17 @@ fn fetch_mut<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlRe
     Ok(Arc::unwrap_or_clone(object))
 }
 
+/// Stores a new object, or returns `AlreadyExists` if its name is taken.
+fn create_named<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<Arc<T>> {
+    let name = object.name().unwrap_or_default().into_owned();
+    tx.create(object).map_err(|error| match error {
+        crate::storage::StoreError::NameConflict => {
+            ControlError::AlreadyExists(format!("{} {name} already exists", T::TABLE.name()))
+        }
+        error => error.into(),
+    })
+}
+
 /// Sets the version that the store compares with the stored one on update.
 fn set_version<T: StoreObject>(object: &mut T, version: Version) {
     object.meta_mut().get_or_insert_default().version = Some(version);

@@ -7,13 +7,14 @@ use subtle::ConstantTimeEq;
 use tonic::Response;
 use zeroize::Zeroize;
 
+use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
 use super::{ControlService, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
-use crate::storage::{By, ReadTx, StoreError, Tx};
+use crate::storage::{By, ReadTx, Tx};
 
 impl ControlService {
     pub(super) async fn create_secret(
@@ -27,23 +28,13 @@ impl ControlService {
         {
             return Err(ControlError::InvalidArgument(error.to_string()));
         }
-        let store = self.store.clone();
+
         let secret = Secret {
             id: ids::new_id(),
             spec: Some(spec),
             ..Default::default()
         };
-        let secret = self
-            .write(async move {
-                let name = name_of(secret.spec.as_ref()).to_owned();
-                match store.update(|tx: &mut Tx| tx.create(secret)).await {
-                    Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
-                        "secret {name} already exists"
-                    ))),
-                    result => Ok(result?),
-                }
-            })
-            .await?;
+        let secret = self.update(|tx| create_named(tx, secret)).await?;
         Ok(Response::new(CreateSecretResponse {
             secret: Some(redacted(&secret)),
         }))
@@ -71,26 +62,22 @@ impl ControlService {
         required(&request.secret_id)?;
         let version = present(request.secret_version)?;
         let mut spec = present(request.spec)?;
-        let store = self.store.clone();
-        let secret = self
-            .write(async move {
-                let update = |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
-                    let mut secret = fetch_mut::<Secret>(tx, "secret", &request.secret_id)?;
-                    let stored = secret.spec.get_or_insert_default();
-                    let has_changed = name_of(Some(stored)) != name_of(Some(&spec))
-                        || !(spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data)));
-                    spec.data.zeroize();
-                    if has_changed {
-                        return Err(ControlError::invalid("only updates to Labels are allowed"));
-                    }
-                    stored.annotations.get_or_insert_default().labels =
-                        spec.annotations.unwrap_or_default().labels;
-                    set_version(&mut secret, version);
-                    Ok(tx.update(secret)?)
-                };
-                store.update(update).await
-            })
-            .await?;
+
+        let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
+            let mut secret = fetch_mut::<Secret>(tx, "secret", &request.secret_id)?;
+            let stored = secret.spec.get_or_insert_default();
+            let has_changed = stored.annotations().name != spec.annotations().name
+                || !(spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data)));
+            spec.data.zeroize();
+            if has_changed {
+                return Err(ControlError::invalid("only updates to Labels are allowed"));
+            }
+            stored.annotations.get_or_insert_default().labels =
+                spec.annotations.unwrap_or_default().labels;
+            set_version(&mut secret, version);
+            Ok(tx.update(secret)?)
+        };
+        let secret = self.update(update).await?;
         Ok(Response::new(UpdateSecretResponse {
             secret: Some(redacted(&secret)),
         }))
@@ -106,8 +93,8 @@ impl ControlService {
             let names =
                 NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
             for secret in tx.find::<Secret>(names.union())? {
-                let annotations = secret.spec.as_ref().and_then(|s| s.annotations.as_ref());
-                let matches = labels_match(&filters.labels, annotations.map(|a| &a.labels));
+                let matches =
+                    labels_match(&filters.labels, Some(&secret.spec().annotations().labels));
                 if matches && !secret.internal {
                     found.push(redacted(&secret))?;
                 }
@@ -127,7 +114,7 @@ impl ControlService {
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.secret_id.as_str();
             let secret = fetch_mut::<Secret>(tx, "secret", id)?;
-            let name = name_of(secret.spec.as_ref());
+            let name = &secret.spec().annotations().name;
             let services = super::lookup::services_using(tx, By::ReferencedSecret, id)?;
             reject_in_use("secret", name, &services)?;
             reject_used_by_volume(tx, id, name)?;
@@ -147,12 +134,10 @@ pub(super) fn reject_in_use(
     if services.is_empty() {
         return Ok(());
     }
-    let service_name = |service: &Arc<Service>| {
-        let spec = service.spec.as_ref();
-        let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-        annotations.map_or(String::new(), |annotations| annotations.name.clone())
-    };
-    let names: Vec<String> = services.iter().map(service_name).collect();
+    let names: Vec<&str> = services
+        .iter()
+        .map(|service| service.spec().annotations().name.as_str())
+        .collect();
     let plural = if names.len() == 1 { "" } else { "s" };
     Err(ControlError::InvalidArgument(format!(
         "{kind} '{name}' is in use by the following service{plural}: {}",
@@ -176,7 +161,7 @@ fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
 }
 
 fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
-    validate::secret_name(name_of(Some(spec)))?;
+    validate::secret_name(&spec.annotations().name)?;
     if let Some(driver) = &spec.driver {
         if driver.name.is_empty() {
             return Err(ControlError::invalid("secret driver must have a name"));
@@ -189,11 +174,6 @@ fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
         )));
     }
     Ok(())
-}
-
-fn name_of(spec: Option<&SecretSpec>) -> &str {
-    spec.and_then(|spec| spec.annotations.as_ref())
-        .map_or("", |annotations| &annotations.name)
 }
 
 /// Returns a copy without the data.

@@ -403,8 +403,7 @@ fn read_and_watch(store: &Store, cluster_id: &str) -> (Result<Loaded, StoreError
 }
 
 fn is_down(node: &Node) -> bool {
-    let state = node.status.as_ref().map(|status| status.state);
-    state == Some(NodeState::Down as i32)
+    node.status().state() == NodeState::Down
 }
 
 /// Converts the result of a background task into the result of the term.

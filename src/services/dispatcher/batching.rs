@@ -68,10 +68,7 @@ impl Batching {
 
     /// Waits until the batch is due. Never completes while it is empty.
     pub async fn due(&self) {
-        match self.due {
-            Some(due) => tokio::time::sleep_until(due).await,
-            None => std::future::pending().await,
-        }
+        crate::runtime::sleep_until(self.due).await;
     }
 
     /// Starts a new batch.

@@ -101,11 +101,7 @@ fn truncate_messages(status: &mut TaskStatus) {
         return;
     }
     for text in [&mut status.message, &mut status.err] {
-        let mut end = text.len().min(STATUS_TEXT_BYTES_MAX);
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(STATUS_TEXT_BYTES_MAX));
     }
 }
 

@@ -205,9 +205,7 @@ pub fn orphaned(task: &Task, node_id: &str) -> Option<Task> {
 
 /// Returns a task's observed state.
 pub fn observed(task: &Task) -> i32 {
-    task.status
-        .as_ref()
-        .map_or(TaskState::New as i32, |status| status.state)
+    task.status().state
 }
 
 #[cfg(test)]

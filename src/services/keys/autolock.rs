@@ -19,6 +19,7 @@ use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::keys::key_file::{KekChange, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKeyError;
 use crate::identity::{Kek, KeyFile, SecurityConfig, UnlockKey};
+use crate::runtime::blocking;
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 
 /// Delay before retrying after a failure.
@@ -103,11 +104,7 @@ impl Autolock {
 }
 
 async fn apply_kek(keys: Arc<KeyFile>, kek: Kek) -> Result<KekChange, KeyFileError> {
-    match tokio::task::spawn_blocking(move || keys.follow_kek(kek)).await {
-        Ok(result) => result,
-        // The process is shutting down. The next start applies the key.
-        Err(_) => Ok(KekChange::Unchanged),
-    }
+    blocking(move || keys.follow_kek(kek)).await
 }
 
 /// Subsystem of the manager entry in `Cluster.unlock_keys`. Other entries are left untouched.

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use backon::{BackoffBuilder, ExponentialBuilder};
+
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
@@ -26,6 +26,7 @@ use tracing::{debug, error, warn};
 use super::{Ready, Term};
 use crate::api::time;
 use crate::raft::wedged_after;
+use crate::runtime::{Backoff, sleep_until};
 use crate::storage::{
     Batch, EventBatch, Interest, ProposeError, ReadTx, RecvError, Store, StoreError, Subscription,
     Tx,
@@ -118,11 +119,7 @@ pub async fn drive<R: Reconciler>(
     mut reconciler: R,
 ) -> anyhow::Result<()> {
     let mut ready = Some(ready);
-    let backoff = ExponentialBuilder::new()
-        .with_min_delay(RETRY_MIN)
-        .with_max_delay(RETRY_MAX)
-        .without_max_times();
-    let mut delays = backoff.build();
+    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
         let loading = load(&term.store, reconciler);
         let (loaded, mut events) = tokio::select! {
@@ -142,9 +139,9 @@ pub async fn drive<R: Reconciler>(
             }
             LoopExit::Failed(failure) => {
                 if started.elapsed() > RETRY_MAX {
-                    delays = backoff.build();
+                    backoff.reset();
                 }
-                let delay = delays.next().unwrap_or(RETRY_MAX);
+                let delay = backoff.next_delay();
                 if wait_after_failure(&term, reconciler.name(), failure, delay)
                     .await?
                     .is_break()
@@ -352,14 +349,6 @@ async fn drain<O>(
         outcome = finished(&mut in_flight) => {
             Ok(outcome.map_or_else(LoopExit::Failed, |_| LoopExit::Lagged))
         }
-    }
-}
-
-/// Sleeps until `due`, or forever if it is `None`.
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 

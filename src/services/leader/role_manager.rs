@@ -23,11 +23,11 @@ use super::{LeaderService, Ready, Term};
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
+use crate::runtime::Backoff;
 use crate::services::members::{Member, check_removal};
 use crate::storage::{
     Action, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
 };
-use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
 const NAME: &str = "role-manager";
 /// Maximum delay between retries of a blocked change.
@@ -80,7 +80,7 @@ struct Roles {
     /// Time of the next attempt, by node ID.
     queue: BTreeMap<String, Instant>,
     /// Retry backoff of blocked nodes.
-    backoffs: BTreeMap<String, ExponentialBackoff>,
+    backoffs: BTreeMap<String, Backoff>,
 }
 
 impl Roles {
@@ -185,15 +185,11 @@ impl Reconciler for Roles {
         self.backoffs
             .retain(|id, _| retry.contains(id) || waiting.contains_key(id));
         for id in retry {
-            let backoff = self.backoffs.entry(id.clone()).or_insert_with(|| {
-                ExponentialBuilder::new()
-                    .with_min_delay(FIRST_RETRY_INTERVAL)
-                    .with_max_delay(RETRY_INTERVAL)
-                    .without_max_times()
-                    .build()
-            });
-            let delay = backoff.next().unwrap_or(RETRY_INTERVAL);
-            self.queue.insert(id, now.instant + delay);
+            let backoff = self
+                .backoffs
+                .entry(id.clone())
+                .or_insert_with(|| Backoff::new(FIRST_RETRY_INTERVAL, RETRY_INTERVAL));
+            self.queue.insert(id, now.instant + backoff.next_delay());
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
@@ -15,9 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::quota::{Holder, Permit, Quota};
-use super::stream::{Peeked, ServedStream, Transport};
+use super::stream::ServedStream;
 use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::Io;
 use crate::identity::tls::connect::{Connection, keep_alive};
 
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
@@ -206,19 +207,19 @@ impl Acceptor {
             &self.anonymous
         };
         let permit = acquire(quota, Holder::of(&connection))?;
-        let transport = Transport::Tcp(Box::new(stream));
+        let transport = Box::new(stream);
         Ok(ServedStream::new(transport, connection, permit))
     }
 
-    async fn handshake_control(&self, mut stream: UnixStream) -> io::Result<ServedStream> {
+    async fn handshake_control(&self, stream: UnixStream) -> io::Result<ServedStream> {
         let permit = acquire(&self.authenticated, None)?;
-        let first = stream.read_u8().await?;
-        let stream = Peeked::new(first, stream);
-        let transport = if first == TLS_HANDSHAKE {
+        // Reads bypass the one-byte buffer after the first byte.
+        let mut stream = BufReader::with_capacity(1, stream);
+        let transport: Box<dyn Io> = if stream.fill_buf().await? == [TLS_HANDSHAKE] {
             let tls = TlsAcceptor::from(self.security.server_config());
-            Transport::UnixTls(Box::new(tls.accept(stream).await?))
+            Box::new(tls.accept(stream).await?)
         } else {
-            Transport::Unix(stream)
+            Box::new(stream)
         };
         let connection = Connection::local(self.close_all.child_token());
         Ok(ServedStream::new(transport, connection, permit))

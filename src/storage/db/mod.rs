@@ -14,7 +14,7 @@ mod lease;
 mod options;
 #[cfg(test)]
 mod tests;
-mod view;
+pub(super) mod view;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -101,7 +101,7 @@ impl View {
         family: ColumnFamily,
         prefix: &[u8],
     ) -> Result<Rows<'_>, DbError> {
-        match end_of_prefix(prefix) {
+        match prefix_end(prefix) {
             Some(end) => self.rows(family, Bound::Included(prefix), Bound::Excluded(&end)),
             None => self.rows(family, Bound::Included(prefix), Bound::Unbounded),
         }
@@ -109,7 +109,7 @@ impl View {
 }
 
 /// Returns the smallest key after all keys that start with `prefix`, if any.
-fn end_of_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;

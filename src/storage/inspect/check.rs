@@ -478,7 +478,7 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
 }
 
 fn index_of(kind: u8) -> Option<Index> {
-    Index::ALL.into_iter().find(|index| *index as u8 == kind)
+    Index::from_repr(kind)
 }
 
 fn index_name(kind: u8) -> &'static str {

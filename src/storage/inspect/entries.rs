@@ -43,7 +43,8 @@ pub struct EntryLine {
 }
 
 /// The type of a log entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
     /// A new leader's first entry or a consistency check marker.
@@ -57,12 +58,7 @@ pub enum EntryKind {
 
 impl EntryKind {
     pub fn name(self) -> &'static str {
-        match self {
-            EntryKind::Empty => "empty",
-            EntryKind::Request => "request",
-            EntryKind::Configuration => "configuration",
-            EntryKind::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -42,10 +42,13 @@ impl<F: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>> Visitor for F {
 
 /// Looks up an index by name.
 pub fn index_of_name(name: &str) -> Result<Index, LookupError> {
-    let found = Index::ALL.into_iter().find(|index| index.name() == name);
+    let found = Index::ALL
+        .iter()
+        .copied()
+        .find(|index| index.name() == name);
     found.ok_or_else(|| LookupError::NoIndex {
         name: name.to_owned(),
-        known: Index::ALL.map(Index::name).join(", "),
+        known: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
     })
 }
 

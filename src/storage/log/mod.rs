@@ -134,11 +134,6 @@ impl<F: FileSystem> RaftLog<F> {
         }
     }
 
-    /// Returns the sealer for this log's entries.
-    pub fn sealer(&self) -> &Arc<Sealer> {
-        &self.sealer
-    }
-
     /// Returns the total size of the log files.
     pub fn size_bytes(&self) -> u64 {
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten();

@@ -10,6 +10,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
+use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::store::Store;
 use crate::storage::store::proposal::{self, HistoryError, Proposer};
@@ -146,8 +147,7 @@ impl Resumption {
         }
         let store = self.store.clone();
         let interests = self.interests.clone();
-        let read = tokio::task::spawn_blocking(move || read(&store, from, to, &interests)).await;
-        let batches = read.map_err(|error| HistoryError::Log(error.to_string()))??;
+        let batches = blocking(move || read(&store, from, to, &interests)).await?;
         self.replayed.extend(batches);
         self.reached = to;
         self.advance_phase();

@@ -39,7 +39,7 @@ pub enum Side {
 }
 
 /// Per-table counts of equal and differing objects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Summary {
     pub table: &'static str,
     pub same: u64,
@@ -83,11 +83,7 @@ pub(in crate::storage) fn diff_table(
 ) -> Result<Option<Summary>, StoreError> {
     let mut summary = Summary {
         table: table.name(),
-        same: 0,
-        added: 0,
-        removed: 0,
-        changed: 0,
-        unreadable: 0,
+        ..Summary::default()
     };
     let family = rows::family_of(table);
     let prefix = [table as u8];

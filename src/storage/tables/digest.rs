@@ -37,14 +37,13 @@ impl Record for TaskDigest {
 
 impl TaskDigest {
     pub fn of(task: &Task) -> TaskDigest {
-        let version = task.meta().version.as_ref();
         TaskDigest {
             service_id: task.service_id.clone(),
             node_id: task.node_id.clone(),
             slot: task.slot,
             desired_state: task.desired_state,
             state: task.status().state,
-            version: version.map_or(0, |version| version.index),
+            version: task.meta().version().index,
             job_iteration: task.job_iteration.as_ref().map(|version| version.index),
         }
     }

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use crate::api::ids::{ID_LEN, is_valid_id};
 use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
+use crate::storage::db::view::prefix_end;
 use crate::storage::tables::object::Table;
 
 /// An encoded key. Reference-counted because overlays are cloned.
@@ -43,7 +44,20 @@ const REFERENCE_CLEAR: u8 = 1;
 const REFERENCE_HASHED: u8 = 2;
 
 /// An index. The discriminant is stored in keys and must never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum_macros::IntoStaticStr,
+    strum_macros::VariantArray,
+    strum_macros::FromRepr,
+)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Index {
     Name = 1,
@@ -56,10 +70,13 @@ pub enum Index {
     Secret = 8,
     Config = 9,
     /// Service and slot together; a prefix of it is the service alone.
+    #[strum(serialize = "slot")]
     ServiceSlot = 10,
+    #[strum(serialize = "nodeid")]
     Node = 11,
     DesiredState = 12,
     TaskState = 13,
+    #[strum(serialize = "volumeattachment")]
     Volume = 14,
     VolumeGroup = 15,
     Driver = 16,
@@ -77,24 +94,7 @@ pub enum Form {
 }
 
 impl Index {
-    pub const ALL: [Index; 16] = [
-        Index::Name,
-        Index::Custom,
-        Index::Role,
-        Index::Membership,
-        Index::Kind,
-        Index::Runtime,
-        Index::Network,
-        Index::Secret,
-        Index::Config,
-        Index::ServiceSlot,
-        Index::Node,
-        Index::DesiredState,
-        Index::TaskState,
-        Index::Volume,
-        Index::VolumeGroup,
-        Index::Driver,
-    ];
+    pub const ALL: &[Index] = <Index as strum::VariantArray>::VARIANTS;
 
     pub fn form(self) -> Form {
         match self {
@@ -116,24 +116,7 @@ impl Index {
 
     /// Returns the index name used by tools and reports.
     pub fn name(self) -> &'static str {
-        match self {
-            Index::Name => "name",
-            Index::Custom => "custom",
-            Index::Role => "role",
-            Index::Membership => "membership",
-            Index::Kind => "kind",
-            Index::Runtime => "runtime",
-            Index::Network => "network",
-            Index::Secret => "secret",
-            Index::Config => "config",
-            Index::ServiceSlot => "slot",
-            Index::Node => "nodeid",
-            Index::DesiredState => "desiredstate",
-            Index::TaskState => "taskstate",
-            Index::Volume => "volumeattachment",
-            Index::VolumeGroup => "volumegroup",
-            Index::Driver => "driver",
-        }
+        self.into()
     }
 }
 
@@ -253,7 +236,7 @@ pub fn disk_prefix(plain_value: &[u8], hasher: &IndexHasher) -> Vec<u8> {
     let (head, value) = plain_value.split_at(INDEX_HEAD_BYTES.min(plain_value.len()));
     let form = head
         .get(1)
-        .and_then(|number| Index::ALL.into_iter().find(|i| *i as u8 == *number))
+        .and_then(|number| Index::from_repr(*number))
         .map_or(Form::Hashed, Index::form);
     let mut key = Vec::with_capacity(head.len() + 1 + INDEX_HASH_BYTES + 32);
     key.extend_from_slice(head);
@@ -380,19 +363,8 @@ pub fn take_text(bytes: &[u8]) -> Option<(String, &[u8])> {
 
 /// Returns the range of keys that start with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let end = match prefix_end(prefix) {
-        Some(end) => Bound::Excluded(end),
-        None => Bound::Unbounded,
-    };
+    let end = prefix_end(prefix).map_or(Bound::Unbounded, Bound::Excluded);
     (Bound::Included(prefix.to_vec()), end)
-}
-
-/// Returns the smallest key after all keys that start with `prefix`, if any.
-pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
 }
 
 #[cfg(test)]

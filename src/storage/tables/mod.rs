@@ -72,7 +72,7 @@ pub enum NameRule {
 
 /// The naming and indexing rules of one object kind.
 pub trait Schema {
-    const NAMES: NameRule;
+    const NAMES: NameRule = NameRule::Unique;
 
     /// Returns the name in its original case, or `None` if the object is not indexed by name.
     fn name(&self) -> Option<Cow<'_, str>> {
@@ -244,7 +244,7 @@ macro_rules! with_table {
 impl AnyObject {
     /// Returns the object's name, labels and custom indexes.
     pub fn annotations(&self) -> Option<&Annotations> {
-        with_object!(self, object => object.annotations())
+        with_object!(self, object => Schema::annotations(object.as_ref()))
     }
 
     /// Computes all index entries of this object.

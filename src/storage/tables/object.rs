@@ -9,7 +9,8 @@ use crate::api::types::{
 
 /// A table, numbered in SwarmKit's registration order. The number is the first byte of every row
 /// and index key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Table {
     Cluster = 1,
@@ -41,18 +42,7 @@ impl Table {
 
     /// Returns the name used by the Watch API and the tools.
     pub fn name(self) -> &'static str {
-        match self {
-            Table::Cluster => "cluster",
-            Table::Config => "config",
-            Table::Extension => "extension",
-            Table::Network => "network",
-            Table::Node => "node",
-            Table::Resource => "resource",
-            Table::Secret => "secret",
-            Table::Service => "service",
-            Table::Task => "task",
-            Table::Volume => "volume",
-        }
+        self.into()
     }
 
     /// Looks up a table by name.

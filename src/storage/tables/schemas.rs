@@ -11,32 +11,24 @@ use crate::storage::tables::keys::Index;
 use crate::storage::{By, StoreError};
 
 impl Schema for Cluster {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
 }
 
 impl Schema for Config {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
 }
 
 impl Schema for Extension {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()
     }
 }
 
 impl Schema for Network {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
@@ -58,8 +50,8 @@ impl Schema for Node {
     fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         // Index the effective role, not the desired one.
         keys.number(Index::Role, self.role);
-        let membership = self.spec.as_ref().map_or(0, |spec| spec.membership);
-        keys.number(Index::Membership, membership);
+
+        keys.number(Index::Membership, self.spec().membership);
         Ok(())
     }
 
@@ -70,8 +62,6 @@ impl Schema for Node {
 
 /// Resource names are unique across all kinds.
 impl Schema for Resource {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()
     }
@@ -91,36 +81,27 @@ impl Schema for Resource {
 }
 
 impl Schema for Secret {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
 }
 
 impl Schema for Service {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
     fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
-        let Some(spec) = &self.spec else {
-            return Ok(());
-        };
-        let template = spec.task.as_ref();
+        let spec = self.spec();
         // The deprecated service-level list applies only if the task's is empty.
-        let networks = match template.map(|task| &task.networks) {
-            Some(networks) if !networks.is_empty() => networks,
-            _ => &spec.networks,
+        let networks = match spec.task().networks.as_slice() {
+            [] => &spec.networks[..],
+            networks => networks,
         };
         for network in networks {
             keys.text(Index::Network, &network.target);
         }
-        if let Some(template) = template {
-            keys.template(template);
-        }
+        keys.template(spec.task());
         Ok(())
     }
 
@@ -150,14 +131,11 @@ impl Schema for Task {
         keys.service_slot(&self.service_id, self.slot);
         keys.text(Index::Node, &self.node_id);
         keys.number(Index::DesiredState, self.desired_state);
-        let observed = self.status.as_ref().map_or(0, |status| status.state);
-        keys.number(Index::TaskState, observed);
-        if let Some(spec) = &self.spec {
-            for network in &spec.networks {
-                keys.text(Index::Network, &network.target);
-            }
-            keys.template(spec);
+        keys.number(Index::TaskState, self.status().state);
+        for network in &self.spec().networks {
+            keys.text(Index::Network, &network.target);
         }
+        keys.template(self.spec());
         for volume in &self.volumes {
             keys.text(Index::Volume, &volume.id);
         }
@@ -190,19 +168,14 @@ pub fn service_name(task: &Task) -> Option<&str> {
 }
 
 impl Schema for Volume {
-    const NAMES: NameRule = NameRule::Unique;
-
     fn annotations(&self) -> Option<&Annotations> {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
     fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
-        let spec = self.spec.as_ref();
-        let group = spec.map_or("", |spec| spec.group.as_str());
-        keys.text(Index::VolumeGroup, group);
-        let driver = spec
-            .and_then(|spec| spec.driver.as_ref())
-            .ok_or(StoreError::Rule("a volume needs a driver"))?;
+        keys.text(Index::VolumeGroup, &self.spec().group);
+        let driver = self.spec().driver.as_ref();
+        let driver = driver.ok_or(StoreError::Rule("a volume needs a driver"))?;
         keys.text(Index::Driver, &driver.name);
         Ok(())
     }

@@ -225,9 +225,7 @@ impl Registry {
     pub fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
         let subscriber_id = self.next.fetch_add(1, Ordering::Relaxed);
         let queue = SharedQueue::default();
-        let mut interests = interests.to_vec();
-        interests.sort_by_cached_key(|interest| format!("{interest:?}"));
-        interests.dedup();
+        let interests = interests.to_vec();
         let mut subscribers = self.subscribers.lock();
         if subscribers.closed {
             queue.lock().end(RecvError::Closed);

@@ -20,11 +20,12 @@ use super::plan::Plan;
 use super::record::{BoundPort, ExitRecord, FailedStep};
 use super::shim::LaunchResponse;
 use super::spawn::{Ids, Spawn};
-use super::workspace::{Exit, Phase, Workspace, blocking, disk_error};
+use super::workspace::{Exit, Phase, Workspace, disk_error};
 use super::{Inner, cgroup, check, launch};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{ContainerStatus, PortConfig, PortStatus, Task};
+use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Background work that continues even if its caller is cancelled.

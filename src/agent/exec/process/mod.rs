@@ -44,6 +44,7 @@ use crate::agent::machine;
 use crate::api::types::{
     EngineDescription, GenericResource, NodeDescription, PluginDescription, Task,
 };
+use crate::runtime::blocking;
 use crate::storage::files;
 use controller::ProcessController;
 use workspace::Roots;
@@ -281,7 +282,7 @@ async fn remove_unassigned(workspace: workspace::Workspace) {
     let removed = match workspace.stop(rustix::process::Signal::TERM).await {
         Ok(_) => {
             let owned = workspace.clone();
-            workspace::blocking(move || owned.delete()).await
+            blocking(move || owned.delete()).await
         }
         Err(error) => Err(error),
     };

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use super::cgroup;
 use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord, is_resource_exhaustion};
 use crate::agent::exec::TaskError;
+use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Poll interval while a shim is claiming the task.
@@ -216,16 +217,6 @@ fn kill_orphans(shim: &ShimRecord) -> Result<(), TaskError> {
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
     }
     Ok(())
-}
-
-/// Runs `work` on the blocking pool.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, TaskError> + Send + 'static,
-) -> Result<T, TaskError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(_) => Err(TaskError::Cancelled),
-    }
 }
 
 #[cfg(test)]

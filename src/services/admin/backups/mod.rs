@@ -22,6 +22,8 @@ use zeroize::Zeroizing;
 use crate::identity::KeyFile;
 use crate::identity::UnlockKey;
 use crate::raft::Handle;
+use crate::runtime::blocking;
+
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
@@ -211,9 +213,7 @@ impl Backups {
 
     /// Lists the backups in `directory`.
     pub async fn list(&self, directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
-        let listing = tokio::task::spawn_blocking(move || backup::list(&directory));
-        let listed = listing.await.unwrap_or(Err(BackupError::Cancelled));
-        Ok(listed?)
+        Ok(blocking(move || backup::list(&directory)).await?)
     }
 
     /// Cancels any backup in progress and waits until it has released the store.
@@ -299,8 +299,7 @@ impl Shared {
     async fn remove_staging(&self) {
         let _busy = self.busy.lock().await;
         let staging = self.staging();
-        let removal = tokio::task::spawn_blocking(move || files::remove_directory(&staging));
-        if let Ok(Err(error)) = removal.await {
+        if let Err(error) = blocking(move || files::remove_directory(&staging)).await {
             tracing::warn!(%error, "failed to remove backup staging directory");
         }
     }

@@ -398,10 +398,11 @@ async fn token_rotation_takes_effect_atomically() {
         assert!(joined.is_ok(), "round {round}");
         let error = fixture.authority.issue(caller(), &csr, &old).await;
         let error = error.unwrap_err();
-        assert!(
-            error.message().starts_with(INVALID_TOKEN),
-            "round {round}: {error}"
-        );
+        let (before, rest) = error.message().split_once(" at ").unwrap();
+        let (replaced_at, after) = rest.split_once("; ").unwrap();
+        assert_eq!(before, format!("{INVALID_TOKEN}: this one was replaced"));
+        humantime::parse_rfc3339(replaced_at).unwrap();
+        assert_eq!(after, "see `swarmctl cluster tokens`");
         old = tokens.worker;
     }
 }

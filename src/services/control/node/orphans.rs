@@ -13,6 +13,7 @@ use prost::Message;
 
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
+use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
@@ -140,10 +141,7 @@ async fn sweep_until_done(store: Store) {
 
 pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
     let scanned = store.clone();
-    let scan = tokio::task::spawn_blocking(move || scanned.view(missing_nodes));
-    let stopped =
-        |_| ControlError::Internal("the search for orphaned tasks was interrupted".into());
-    for node_id in scan.await.map_err(stopped)?? {
+    for node_id in blocking(move || scanned.view(missing_nodes)).await? {
         tracing::info!(node = %node_id, "orphaning tasks of removed node");
         orphan_in_batches(store, &node_id).await?;
     }

@@ -17,6 +17,7 @@ use super::{ControlService, fetch, fetch_mut, present, required};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
+use crate::runtime::blocking;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater::records;
 use crate::storage::{By, ReadTx, StoreError, Tx};
@@ -151,10 +152,7 @@ pub(super) async fn claim_ports(
         return ports.claim(service_id, &[]);
     };
     let (service_id, endpoint) = (service_id.to_owned(), endpoint.clone());
-    let task = tokio::task::spawn_blocking(move || ports.claim(&service_id, &endpoint.ports));
-    let interrupted =
-        |_| ControlError::Internal("the check of published ports was interrupted".into());
-    task.await.map_err(interrupted)?
+    blocking(move || ports.claim(&service_id, &endpoint.ports)).await
 }
 
 fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {

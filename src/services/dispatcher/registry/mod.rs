@@ -28,8 +28,10 @@ pub const MESSAGE_TIMEOUT: &str = "heartbeat failure";
 /// Status message of a node that did not register after a leadership change.
 pub const MESSAGE_TIMEOUT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
 
+#[derive(Default)]
 enum Presence {
     /// A registration is in progress, and there is no session yet.
+    #[default]
     Registering,
     /// Loaded from the store and not registered in this term.
     Unknown,
@@ -40,6 +42,7 @@ enum Presence {
     Orphaned,
 }
 
+#[derive(Default)]
 struct Entry {
     presence: Presence,
     deadline: Option<Instant>,
@@ -411,19 +414,7 @@ impl Registry {
             return Arc::clone(key);
         }
         let key: Arc<str> = Arc::from(node_id);
-        self.entries.insert(
-            Arc::clone(&key),
-            Entry {
-                presence: Presence::Registering,
-                deadline: None,
-                late: false,
-                grace_granted: false,
-                latest_request: 0,
-                attempts: 0,
-                accepted_at: None,
-                history: VecDeque::new(),
-            },
-        );
+        self.entries.insert(Arc::clone(&key), Entry::default());
         key
     }
 

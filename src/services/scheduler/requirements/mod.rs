@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
+use crate::api::constraint::after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
 use crate::api::types::generic_resource::Resource;
@@ -29,7 +30,8 @@ use crate::services::orchestrator::task::reservations;
 const SPREAD_LEVELS_MAX: usize = 16;
 
 /// The node filters, in evaluation order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Filter {
     Ready,
@@ -38,7 +40,9 @@ pub enum Filter {
     Plugin,
     Constraint,
     Platform,
+    #[strum(serialize = "host port")]
     HostPort,
+    #[strum(serialize = "max replicas")]
     MaxReplicas,
 }
 
@@ -56,16 +60,7 @@ impl Filter {
 
     /// Returns the filter's name in machine-readable output.
     pub fn name(self) -> &'static str {
-        match self {
-            Filter::Ready => "ready",
-            Filter::Executor => "executor",
-            Filter::Resource => "resource",
-            Filter::Plugin => "plugin",
-            Filter::Constraint => "constraint",
-            Filter::Platform => "platform",
-            Filter::HostPort => "host port",
-            Filter::MaxReplicas => "max replicas",
-        }
+        self.into()
     }
 
     /// Describes `count` rejections. Clients depend on these texts.
@@ -160,10 +155,8 @@ impl Requirements {
     /// Extracts a task's requirements. Constraints are validated on service creation; if one is
     /// invalid anyway, all are ignored.
     pub fn of(task: &Task) -> Requirements {
-        let default = TaskSpec::default();
-        let spec = task.spec.as_ref().unwrap_or(&default);
-        let no_placement = Placement::default();
-        let placement = spec.placement.as_ref().unwrap_or(&no_placement);
+        let spec = task.spec();
+        let placement = spec.placement();
         let container = match &spec.runtime {
             Some(Runtime::Container(container)) => Some(container),
             _ => None,
@@ -277,12 +270,8 @@ impl SpreadLabel {
 }
 
 fn is_ready(node: &Node) -> bool {
-    let state = node.status.as_ref().map(|status| status.state);
-    let availability = node
-        .spec
-        .as_ref()
-        .map_or(Availability::Active as i32, |spec| spec.availability);
-    state == Some(node_status::State::Ready as i32) && availability == Availability::Active as i32
+    node.status().state() == node_status::State::Ready
+        && node.spec().availability == Availability::Active as i32
 }
 
 /// Merges reservations of the same kind, so that each can be checked independently.
@@ -312,8 +301,13 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
         };
         let text = over.spread_descriptor.as_str();
         let label = after_prefix(text, "node.labels.")
+            .map(str::to_owned)
             .map(SpreadLabel::Node)
-            .or_else(|| after_prefix(text, "engine.labels.").map(SpreadLabel::Engine));
+            .or_else(|| {
+                after_prefix(text, "engine.labels.")
+                    .map(str::to_owned)
+                    .map(SpreadLabel::Engine)
+            });
         if let Some(label) = label
             && labels.len() < SPREAD_LEVELS_MAX
             && !labels.contains(&label)
@@ -322,12 +316,6 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
         }
     }
     labels
-}
-
-/// Strips a case-insensitive prefix. Returns `None` if nothing follows it.
-fn after_prefix(text: &str, prefix: &str) -> Option<String> {
-    let (head, tail) = text.split_at_checked(prefix.len())?;
-    (head.eq_ignore_ascii_case(prefix) && !tail.is_empty()).then(|| tail.to_owned())
 }
 
 /// Returns the volume, network and log plugins that a task needs.

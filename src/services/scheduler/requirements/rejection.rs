@@ -121,17 +121,10 @@ impl Requirements {
 }
 
 fn unready_reason(node: &Node) -> Reason {
-    let state = node.status.as_ref().map(|status| status.state);
-    if state == Some(node_status::State::Down as i32) {
-        return Reason::Down;
-    }
-    if state != Some(node_status::State::Ready as i32) {
-        return Reason::Unreachable;
-    }
-    let availability = node.spec.as_ref().map(|spec| spec.availability);
-    if availability == Some(Availability::Drain as i32) {
-        Reason::Drained
-    } else {
-        Reason::Paused
+    match (node.status().state(), node.spec().availability()) {
+        (node_status::State::Down, _) => Reason::Down,
+        (node_status::State::Ready, Availability::Drain) => Reason::Drained,
+        (node_status::State::Ready, _) => Reason::Paused,
+        _ => Reason::Unreachable,
     }
 }

@@ -19,6 +19,7 @@ use tower::{Service as _, ServiceExt as _};
 use super::lookup::{LeaderLookup, Peer};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
+use crate::identity::tls::connect::root_cause;
 
 /// Time that a deposed leader is given to finish in-flight calls.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
@@ -92,7 +93,7 @@ impl LeaderLink {
                 let reason = format!(
                     "lost connection to the leader {}: {}",
                     peer.addr,
-                    cause(&error)
+                    root_cause(&error)
                 );
                 if maybe_delivered(&error) {
                     Sent::Unknown(reason)
@@ -199,15 +200,6 @@ async fn watch_leader(
     }
 }
 
-/// Returns the root cause, since transport errors are uninformative on their own.
-fn cause(error: &(dyn Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
-}
-
 /// Returns whether the leader may have received a failed request. It has not if the dial failed,
 /// the connection closed before the write, or a graceful GOAWAY excluded the stream.
 fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
@@ -272,7 +264,7 @@ mod tests {
         let request = Request::post("/any").body(Body::empty()).unwrap();
         let response = channel.ready().await.unwrap().call(request).await;
         let error = response.expect_err("no response");
-        assert!(!maybe_delivered(&error), "{}", cause(&error));
+        assert!(!maybe_delivered(&error), "{}", root_cause(&error));
         drop(leader.await.unwrap());
     }
 }
