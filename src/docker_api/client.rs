@@ -1,28 +1,53 @@
 //! Reads from the manager's Control service, and lookup of objects by ID, name or ID prefix.
 
+use std::sync::Weak;
+
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::error::{Error, Result};
+use super::state::LocalNode;
 use crate::api::ids::is_valid_id;
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
+use crate::api::types::control_server::Control;
 use crate::api::types::*;
+use crate::services::control::DirectReader;
 
 /// A connection to the local manager, which forwards requests to the leader.
-pub struct Client(Channel);
+pub struct Client {
+ channel: Channel,
+ reader: Weak<DirectReader>,
+}
 
 /// Requests the view in which a paired Engine and its `swarmd` are one node.
 pub struct MergePairs;
 
 impl Interceptor for MergePairs {
-    fn call(&mut self, mut request: Request<()>) -> tonic::Result<Request<()>> {
-        request
-            .metadata_mut()
-            .insert(pair::METADATA_MERGE, 1.into());
-        Ok(request)
+    fn call(&mut self, request: Request<()>) -> tonic::Result<Request<()>> {
+        Ok(merge_pairs(request))
     }
+}
+
+fn merge_pairs<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert(pair::METADATA_MERGE, 1.into());
+    request
+}
+
+/// Calls a read RPC, in-process if this manager is the leader.
+macro_rules! read {
+    ($client:ident.$rpc:ident($request:ident)) => {
+        if let Some(reader) = $client.reader.upgrade()
+            && let direct = merge_pairs(Request::new($request.clone()))
+            && let Some(response) = reader.read(|service| Control::$rpc(service, direct)).await
+        {
+            Ok(response)
+        } else {
+            // Boxed, so that the common case does not move this large future around.
+            Box::pin($client.control().$rpc($request)).await.map(tonic::Response::into_inner)
+        }
+    };
 }
 
 /// Defines the list method and the lookup method for one kind of object.
@@ -36,7 +61,7 @@ macro_rules! readers {
                 filters: Some(filters),
                 ..Default::default()
             };
-            Ok(self.control().$list(request).await?.into_inner().$many)
+            Ok(read!(self.$list(request))?.$many)
         }
 
         /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
@@ -49,8 +74,8 @@ macro_rules! readers {
                     $id: reference.into(),
                     ..Default::default()
                 };
-                match self.control().$get(request).await {
-                    Ok(response) => found.extend(response.into_inner().$one),
+                match read!(self.$get(request)) {
+                    Ok(response) => found.extend(response.$one),
                     Err(status) if status.code() == Code::NotFound => {}
                     Err(status) => return Err(status.into()),
                 }
@@ -76,14 +101,14 @@ macro_rules! readers {
 }
 
 impl Client {
-    /// Wraps a channel to the control socket.
-    pub fn new(channel: Channel) -> Client {
-        Client(channel)
+    /// Returns a client of the node's manager, or status 503 if it has none.
+    pub fn new(node: &LocalNode) -> Result<Client> {
+        Ok(Client { channel: node.state.channel()?, reader: node.reader.clone() })
     }
 
     /// Returns the channel, for services other than Control.
     pub fn channel(&self) -> Channel {
-        self.0.clone()
+        self.channel.clone()
     }
 
     /// Returns a Control client. The manager bounds the size of its responses.

@@ -1,6 +1,9 @@
 //! Cluster events: a watch on the local manager, converted to Docker's format and buffered.
+//!
+//! After a start, the buffer is refilled from the raft log. The log has neither the previous versions
+//! of objects nor the times of removals, so both are inferred from the preceding events.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,27 +11,32 @@ use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::sync::{broadcast, watch};
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
-use super::client::Client;
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
 use super::state::LocalNode;
 use crate::api::pair;
+use crate::api::types::control_client::ControlClient;
 use crate::api::types::object::Object;
 use crate::api::types::watch_client::WatchClient;
 use crate::api::types::watch_request::WatchEntry;
 use crate::api::types::{
-    Annotations, Version, WatchActionKind, WatchRequest, service_spec, watch_message,
+    Annotations, ListClustersRequest, Version, WatchMessage, WatchActionKind, WatchRequest, service_spec, watch_message,
 };
 use crate::api::{naming, time};
 use crate::services::control::METADATA_APPLIED_INDEX;
 
 /// The number of events kept for `since`, and the number by which a subscriber may fall behind.
 const CAPACITY: usize = 1024;
+/// The number of raft log entries that are searched for past events.
+const REPLAY_ENTRIES: u64 = 2048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
 const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daemon"];
+
+/// The values whose changes an update event reports.
+type Tracked = BTreeMap<&'static str, String>;
 
 /// Recent events, and the subscribers to new ones.
 pub struct EventLog {
@@ -64,8 +72,7 @@ impl EventLog {
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
     /// version that it delivered. If that history is gone, subscribers are disconnected.
     pub async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
-        let mut resume_from = None;
-        let mut cluster_id = String::new();
+        let mut recorder = Recorder::default();
         loop {
             let Ok(channel) = node.borrow_and_update().state.channel() else {
                 if node.changed().await.is_err() {
@@ -73,60 +80,145 @@ impl EventLog {
                 }
                 continue;
             };
-            if let Ok(cluster) = Client::new(channel.clone()).cluster().await {
-                if cluster.id != cluster_id {
-                    // The versions of different clusters are unrelated.
-                    (cluster_id, resume_from) = (cluster.id, None);
-                }
-                match self.watch(channel, &mut resume_from).await {
-                    Err(error)
-                        if matches!(error.code(), Code::OutOfRange | Code::InvalidArgument) =>
-                    {
-                        tracing::warn!(%error, "cannot resume event watch");
-                        *self.live.lock() = broadcast::Sender::new(CAPACITY);
-                        resume_from = None;
-                    }
-                    result => tracing::debug!(?result, "event watch ended"),
-                }
-            }
+            let result = recorder.run(&self, &channel).await;
+            tracing::debug!(?result, "event watch ended");
             tokio::select! {
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}
                 Ok(()) = node.changed() => {}
             }
         }
     }
+}
 
-    async fn watch(
-        &self,
-        channel: Channel,
-        resume_from: &mut Option<Version>,
-    ) -> Result<(), Status> {
-        use WatchActionKind::*;
-        let action = WatchActionCreate as i32 | WatchActionUpdate as i32 | WatchActionRemove as i32;
-        let entry = |kind: &str| WatchEntry {
-            kind: kind.into(),
-            action,
-            filters: Vec::new(),
-        };
-        let request = WatchRequest {
-            entries: KINDS.map(entry).into(),
-            resume_from: *resume_from,
-            include_old_object: true,
-        };
-        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let (metadata, mut stream, _) = client.watch(request).await?.into_parts();
-        let start = metadata
-            .get(METADATA_APPLIED_INDEX)
-            .and_then(|index| index.to_str().ok()?.parse().ok());
-        *resume_from = resume_from.or(start.map(|index| Version { index }));
+/// The progress of recording one cluster's events.
+#[derive(Default)]
+struct Recorder {
+    cluster_id: String,
+    /// The log index up to which changes have been recorded.
+    index: u64,
+    /// The time of the latest event.
+    time: Timestamp,
+    /// The last seen values of each node and service, by ID.
+    tracked: HashMap<String, Tracked>,
+}
+
+impl Recorder {
+    /// Records events until the watch ends.
+    async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
+        let (cluster_id, current) = cluster_position(channel).await?;
+        let mut history_end = 0;
+        if cluster_id != self.cluster_id {
+            let index = replay_start(channel, current).await;
+            *self = Recorder { cluster_id, index, ..Default::default() };
+            history_end = current;
+        }
+        // Recovery from a backup can shorten the log.
+        self.index = self.index.min(current);
+        let result = self.follow(log, channel, history_end).await;
+        // Unreadable history must not block new events.
+        self.index = self.index.max(history_end);
+        if let Err(error) = &result
+            && error.code() == Code::OutOfRange
+        {
+            tracing::warn!(%error, "cannot resume event watch");
+            *log.live.lock() = broadcast::Sender::new(CAPACITY);
+            *self = Recorder::default();
+        }
+        result
+    }
+
+    async fn follow(&mut self, log: &EventLog, channel: &Channel, history_end: u64) -> Result<(), Status> {
+        let mut stream = watch_from(channel, self.index).await?;
         while let Some(message) = stream.message().await? {
-            for event in message.events.into_iter().filter_map(Event::new) {
-                self.push(Arc::new(event));
+            self.index = message.version.map_or(self.index, |version| version.index);
+            for change in message.events {
+                let object = change.object.as_ref().and_then(|o| o.object.as_ref());
+                if let Some(Object::Node(node)) = object
+                    && pair::engine_id(node).is_some()
+                {
+                    // The node is now hidden, so drop its events from before the pairing too.
+                    log.recent.lock().retain(|event| event.id != node.id);
+                    self.tracked.remove(&node.id);
+                } else if let Some(event) = self.convert(change, self.index <= history_end) {
+                    log.push(Arc::new(event));
+                }
             }
-            *resume_from = message.version.or(*resume_from);
         }
         Ok(())
     }
+
+    fn convert(&mut self, change: watch_message::Event, replayed: bool) -> Option<Event> {
+        let action = change.action();
+        let object = change.object?.object?;
+        let after = tracked_attributes(&object);
+        let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
+        let (kind, name, id, meta) = match object {
+            Object::Node(o) => ("node", naming::node_name(&o), o.id, o.meta),
+            Object::Service(o) => ("service", name(o.spec?.annotations), o.id, o.meta),
+            Object::Network(o) => ("network", name(o.spec?.annotations), o.id, o.meta),
+            Object::Secret(o) => ("secret", name(o.spec?.annotations), o.id, o.meta),
+            Object::Config(o) => ("config", name(o.spec?.annotations), o.id, o.meta),
+            _ => return None,
+        };
+        let last_seen = self.tracked.remove(&id);
+        let old = change.old_object.and_then(|old| old.object);
+        let before = old.as_ref().map(tracked_attributes).or(last_seen);
+        let mut attributes = before.map(|before| differences(&before, &after)).unwrap_or_default();
+        attributes.insert("name".into(), name);
+        if action != WatchActionKind::WatchActionRemove && !after.is_empty() {
+            self.tracked.insert(id.clone(), after);
+        }
+        let updated_at = meta?.updated_at.unwrap_or_else(time::now);
+        let (action, time) = match action {
+            WatchActionKind::WatchActionCreate => ("create", updated_at),
+            WatchActionKind::WatchActionUpdate => ("update", updated_at),
+            WatchActionKind::WatchActionRemove if replayed => {
+                ("remove", std::cmp::max_by_key(updated_at, self.time, time::timestamp_nanos))
+            }
+            WatchActionKind::WatchActionRemove => ("remove", time::now()),
+            WatchActionKind::WatchActionUnknown => return None,
+        };
+        self.time = time;
+        Some(Event { kind, action, id, attributes, time, replayed })
+    }
+}
+
+/// Returns the cluster's ID and the leader's applied index.
+async fn cluster_position(channel: &Channel) -> Result<(String, u64), Status> {
+    let mut control = ControlClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    let response = control.list_clusters(ListClustersRequest::default()).await?;
+    let index = response.metadata().get(METADATA_APPLIED_INDEX);
+    let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+    let id = response.into_inner().clusters.pop().map(|cluster| cluster.id);
+    id.zip(index).ok_or_else(|| Status::unavailable("cluster is not initialized yet"))
+}
+
+/// Finds the oldest index within [`REPLAY_ENTRIES`] of `current` that has not been compacted.
+async fn replay_start(channel: &Channel, current: u64) -> u64 {
+    let (mut low, mut high) = (current.saturating_sub(REPLAY_ENTRIES), current);
+    let mut probe = low;
+    while low < high {
+        if watch_from(channel, probe).await.is_ok() {
+            high = probe;
+        } else {
+            low = probe + 1;
+        }
+        probe = low.midpoint(high);
+    }
+    high
+}
+
+async fn watch_from(channel: &Channel, index: u64) -> Result<Streaming<WatchMessage>, Status> {
+    use WatchActionKind::*;
+    let action = WatchActionCreate as i32 | WatchActionUpdate as i32 | WatchActionRemove as i32;
+    let entry = |kind: &str| WatchEntry { kind: kind.into(), action, filters: Vec::new() };
+    let request = WatchRequest {
+        entries: KINDS.map(entry).into(),
+        resume_from: Some(Version { index }),
+        include_old_object: true,
+    };
+    let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    Ok(client.watch(request).await?.into_inner())
 }
 
 /// A change to a node, service, network, secret or config.
@@ -136,52 +228,11 @@ pub struct Event {
     id: String,
     attributes: BTreeMap<String, String>,
     time: Timestamp,
+    /// Whether the change happened before recording began.
+    pub replayed: bool,
 }
 
 impl Event {
-    fn new(event: watch_message::Event) -> Option<Event> {
-        let action = event.action();
-        let object = event.object?.object?;
-        let mut attributes = BTreeMap::new();
-        if let Some(old) = event.old_object.and_then(|old| old.object) {
-            let before = tracked_attributes(&old);
-            for (key, new) in tracked_attributes(&object) {
-                if before.get(key) != Some(&new) {
-                    attributes.extend(
-                        before
-                            .get(key)
-                            .map(|old| (format!("{key}.old"), old.clone())),
-                    );
-                    attributes.insert(format!("{key}.new"), new);
-                }
-            }
-        }
-        let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
-        let (kind, name, id, meta) = match object {
-            Object::Node(o) if pair::engine_id(&o).is_some() => return None,
-            Object::Node(o) => ("node", naming::node_name(&o), o.id, o.meta),
-            Object::Service(o) => ("service", name(o.spec?.annotations), o.id, o.meta),
-            Object::Network(o) => ("network", name(o.spec?.annotations), o.id, o.meta),
-            Object::Secret(o) => ("secret", name(o.spec?.annotations), o.id, o.meta),
-            Object::Config(o) => ("config", name(o.spec?.annotations), o.id, o.meta),
-            _ => return None,
-        };
-        attributes.insert("name".into(), name);
-        let (action, time) = match action {
-            WatchActionKind::WatchActionCreate => ("create", meta?.created_at),
-            WatchActionKind::WatchActionUpdate => ("update", meta?.updated_at),
-            WatchActionKind::WatchActionRemove => ("remove", None),
-            WatchActionKind::WatchActionUnknown => return None,
-        };
-        Some(Event {
-            kind,
-            action,
-            id,
-            attributes,
-            time: time.unwrap_or_else(time::now),
-        })
-    }
-
     /// Returns the time of the change in nanoseconds since 1970.
     pub fn nanos(&self) -> i128 {
         time::timestamp_nanos(&self.time)
@@ -217,8 +268,20 @@ impl Fields for Event {
     }
 }
 
-/// Returns the values whose changes an update event reports.
-fn tracked_attributes(object: &Object) -> BTreeMap<&'static str, String> {
+/// Returns `KEY.old` and `KEY.new` for each value that has changed.
+fn differences(before: &Tracked, after: &Tracked) -> BTreeMap<String, String> {
+    let mut attributes = BTreeMap::new();
+    for (key, new) in after {
+        let old = before.get(key);
+        if old != Some(new) {
+            attributes.extend(old.map(|old| (format!("{key}.old"), old.clone())));
+            attributes.insert(format!("{key}.new"), new.clone());
+        }
+    }
+    attributes
+}
+
+fn tracked_attributes(object: &Object) -> Tracked {
     let mut values = BTreeMap::new();
     let mut set = |key, value: Option<&str>| values.extend(value.map(|value| (key, value.into())));
     match object {

@@ -1,9 +1,12 @@
 //! The state of the local node, which determines the routes that are available.
 
+use std::sync::Weak;
+
 use tonic::transport::Channel;
 
 use super::error::{Error, Result};
 use crate::api::types::Peer;
+use crate::services::control::DirectReader;
 
 /// The node that serves the API.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +19,8 @@ pub struct LocalNode {
     pub addr: String,
     /// The known managers. Used only when the cluster's node list is unavailable.
     pub managers: Vec<Peer>,
+    /// A shortcut for reads while a manager runs in this process.
+    pub reader: Weak<DirectReader>,
 }
 
 /// Swarm membership and role of the local node.

@@ -14,7 +14,7 @@ mod terms;
 mod wiring;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::reclaim;
+use crate::services::control::DirectReader;
 use crate::services::keys::autolock::Autolock;
 use crate::services::keys::rekey::Rekey;
 use crate::services::monitor::http::Listeners;
@@ -67,6 +68,7 @@ pub struct Manager {
     state_hashes: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
+    reader: Arc<DirectReader>,
     /// Stops the listeners and background tasks.
     stop_serving: CancellationToken,
     /// Stops the current term and the term loop.
@@ -183,6 +185,7 @@ impl Manager {
             Authorizer::new(config.security.clone(), wiring::removed_nodes(&store))
                 .with_epoch(directory.epoch().id),
         );
+        let reader = DirectReader::new(parts.control(), lookup.clone());
         let proxy = Proxy::new(lookup, config.security.clone());
         let serve = |listener, routes, name: &'static str| {
             let serving = server::serve(
@@ -274,6 +277,7 @@ impl Manager {
             state_hashes: hasher,
             control_socket: config.control_socket,
             proxy,
+            reader,
             stop_serving,
             stop_terms,
             terms,
@@ -285,6 +289,11 @@ impl Manager {
     /// Returns the replicated store.
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Returns a handle for in-process reads, valid until the manager stops.
+    pub(crate) fn reader(&self) -> Weak<DirectReader> {
+        Arc::downgrade(&self.reader)
     }
 
     /// Returns the raft member.
@@ -350,6 +359,7 @@ impl Manager {
         self.warn_if_quorum_lost();
         self.transfer_leadership().await;
         self.stop_serving.cancel();
+        drop(self.reader);
         self.proxy.end_streams();
         self.stop_terms.cancel();
         self.rekey.stop();

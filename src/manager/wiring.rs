@@ -230,6 +230,11 @@ impl Parts {
             .add_service(self.raft.membership_server())
     }
 
+    /// Returns the Control service.
+    pub fn control(&self) -> ControlService {
+        self.control.clone()
+    }
+
     /// Returns the routes of the control socket.
     pub fn control_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         self.shared_routes(health, stop)

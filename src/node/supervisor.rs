@@ -10,7 +10,7 @@
 
 use std::net::SocketAddr;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -27,6 +27,7 @@ use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::connect_control;
 use crate::manager::{Manager, ManagerConfig, ManagerError};
 use crate::raft::membership::start_mode::StartError;
+use crate::services::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
 use crate::storage::quarantine::{self, Kind};
@@ -50,6 +51,7 @@ pub struct RunningManager {
     advertise: SocketAddr,
     /// A channel to the control socket.
     pub(super) channel: Channel,
+    pub(super) reader: Weak<DirectReader>,
 }
 
 impl RunningManager {
@@ -197,6 +199,7 @@ impl Supervisor {
             store: manager.store().clone(),
             advertise,
             channel,
+            reader: manager.reader(),
         }));
         Ok(manager)
     }

@@ -276,6 +276,46 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
 }
 
 #[test]
+fn past_events_survive_a_crash() {
+    let mut manager = Swarmd::start(NO_EXECUTOR);
+    let client = Client::new(&manager);
+    client.ok(&format!("POST /services/create {}", service("a:1", 0)));
+    client.ok(&format!("POST /services/web/update?version=$VERSION {}", service("a:1", 2)));
+    client.ok("DELETE /services/web");
+    for kind in ["secrets", "configs", "networks"] {
+        let field = if kind == "networks" { r#""Driver":"overlay""# } else { r#""Data":"eA==""# };
+        client.ok(&format!(r#"POST /{kind}/create {{"Name":"web",{field}}}"#));
+        client.ok(&format!("DELETE /{kind}/web"));
+    }
+    let drain = r#"{"Name":"web","Role":"manager","Availability":"drain"}"#;
+    let id = client.ok("GET /nodes")[0]["ID"].take();
+    client.ok(&format!("POST /nodes/{}/update?version=$VERSION {drain}", id.as_str().unwrap()));
+    manager.kill();
+    manager.restart();
+
+    let client = Client::new(&manager);
+    let mut events = client.open("GET /events?since=1").into_body();
+    // The allocator and the dispatcher add further events in between.
+    for (kind, action, key, value) in [
+        ("service", "create", "name", "web"),
+        ("service", "update", "replicas.new", "2"),
+        ("service", "remove", "name", "web"),
+        ("secret", "create", "name", "web"),
+        ("secret", "remove", "name", "web"),
+        ("config", "create", "name", "web"),
+        ("config", "remove", "name", "web"),
+        ("network", "create", "name", "web"),
+        ("network", "remove", "name", "web"),
+        ("node", "update", "availability.old", "active"),
+    ] {
+        let is_expected = |event: Value| {
+            event["Type"] == kind && event["Action"] == action && event["Actor"]["Attributes"][key] == value
+        };
+        while !is_expected(client.next_event(&mut events).unwrap()) {}
+    }
+}
+
+#[test]
 fn event_stream_continues_across_a_manager_restart() {
     let mut manager = Swarmd::start(NO_EXECUTOR);
     let client = Client::new(&manager);

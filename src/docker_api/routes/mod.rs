@@ -43,7 +43,7 @@ pub struct Context {
 impl Context {
     /// Returns a client of the local manager, or status 503 if this node is not a manager.
     pub fn client(&self) -> Result<Client> {
-        self.node.borrow().state.channel().map(Client::new)
+        Client::new(&self.node.borrow())
     }
 }
 

@@ -197,19 +197,22 @@ fn write_empty_runtime(w: &mut Writer) {
 pub fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
     let (since, until) = (call.time("since")?, call.time("until")?);
+    let wants_past = since.or(until).is_some();
+    let since = since.or_else(|| until.is_none().then(time::now));
     let window = since.as_ref().map_or(i128::MIN, time::timestamp_nanos)
         ..=until.as_ref().map_or(i128::MAX, time::timestamp_nanos);
     if window.is_empty() {
         return Err(Error::invalid("`since` time cannot be after `until` time"));
     }
     let (mut past, receiver) = cx.events.subscribe();
-    past.retain(|event| since.or(until).is_some() && window.contains(&event.nanos()));
+    past.retain(|event| wants_past && window.contains(&event.nanos()));
     let remaining = until.map_or(Duration::MAX, |until| {
         time::to_std_or_zero(Some(&time::between(&time::now(), &until)))
     });
     let live = stream::unfold(receiver, |mut receiver| async {
         Some((receiver.recv().await.ok()?, receiver))
     });
+    let live = live.filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
     let lines = stream::iter(past)
         .chain(live.take_until(tokio::time::sleep(remaining)))
         .filter_map(move |event| ready(event.matches(&filters).then(|| line(&*event))));

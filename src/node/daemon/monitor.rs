@@ -57,9 +57,11 @@ impl Monitor<'_> {
                 (None, Role::Manager) => (NodeState::Pending, advertise),
                 (None, Role::Worker) => (NodeState::Worker, advertise),
             };
+            let reader = manager.borrow().as_ref().map(|own| own.reader.clone());
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
                 status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
+                status.reader = reader.unwrap_or_default();
                 status.managers = peers
                     .map(|r| Peer {
                         node_id: r.node_id,

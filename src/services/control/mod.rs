@@ -14,6 +14,7 @@
 mod attachment;
 mod cluster;
 mod config;
+mod direct;
 pub mod error;
 mod filter;
 mod join_tokens;
@@ -44,6 +45,7 @@ use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use super::members::{METADATA_READ, Member, MembershipView, ReadFrom, check_removal};
+pub use direct::DirectReader;
 pub use error::{ControlError, ControlResult};
 pub(super) use node::check_engine_promotion;
 pub use node::gc::{DOWN_NODE_RETENTION_LABEL, NodeGc};

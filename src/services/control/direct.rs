@@ -1,0 +1,35 @@
+//! Reads from within the leader's process. For a small response, HTTP/2 and protobuf encoding cost
+//! more than the read itself.
+
+use std::sync::Arc;
+
+use tonic::Response;
+
+use super::{ControlService, METADATA_READ, ReadFrom};
+use crate::services::server::proxy::LeaderLookup;
+
+/// In-process access to the Control service, with the privileges of the control socket.
+pub struct DirectReader {
+    service: ControlService,
+    leader: LeaderLookup,
+}
+
+impl DirectReader {
+    /// Creates a reader. It keeps the store open, so clients must hold it weakly.
+    pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
+        Arc::new(DirectReader { service, leader })
+    }
+
+    /// Returns the response of a read RPC if it succeeds and is linearizable. Otherwise the caller
+    /// must use the control socket, which finds the leader.
+    pub(crate) async fn read<'a, T, F>(&'a self, rpc: impl FnOnce(&'a ControlService) -> F) -> Option<T>
+    where
+        F: Future<Output = tonic::Result<Response<T>>>,
+    {
+        if !self.leader.is_leader() {
+            return None;
+        }
+        let (metadata, message, _) = rpc(&self.service).await.ok()?.into_parts();
+        (metadata.get(METADATA_READ)? == ReadFrom::Leader.as_str()).then_some(message)
+    }
+}
