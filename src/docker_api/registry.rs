@@ -2,23 +2,29 @@
 //!
 //! Registries are reached over HTTPS and verified against the system's roots. As in Docker, a
 //! registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
+//!
+//! `oci_client::Client` buffers responses of any size, so the requests are made with its HTTP client.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use data_encoding::BASE64URL_NOPAD;
+use bytes::Bytes;
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use http::StatusCode;
-use oci_client::client::{ClientConfig, ClientProtocol};
-use oci_client::errors::{OciDistributionError, OciErrorCode};
+use http::header::{ACCEPT, WWW_AUTHENTICATE};
+use http_body_util::{BodyExt as _, Limited};
 use oci_client::secrets::RegistryAuth;
-use oci_client::{Client, Reference, manifest};
+use oci_client::{Reference, manifest};
+use reqwest::{Client, RequestBuilder, Response};
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
-const MAX_CONFIG_BYTES: u64 = 8 << 20;
+/// The largest manifest that registries are expected to accept.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MEDIA_TYPES: [&str; 4] = [
     manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
     manifest::IMAGE_MANIFEST_LIST_MEDIA_TYPE,
@@ -34,54 +40,97 @@ pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
         .parse()
         .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
     let auth = credentials(auth).unwrap_or(RegistryAuth::Anonymous);
-    let lookup = async {
-        match fetch(&reference, &auth, ClientProtocol::Https).await {
-            Err(OciDistributionError::RequestError(_)) if is_loopback(reference.registry()) => {
-                fetch(&reference, &auth, ClientProtocol::Http).await
-            }
-            result => result,
-        }
-    };
-    let (status, cause) = match tokio::time::timeout(TIMEOUT, lookup).await {
-        Ok(Ok(response)) => return Ok(response),
-        Ok(Err(error)) => (
-            status_of(&error),
-            format!("{:#}", anyhow::Error::new(error)),
-        ),
-        Err(_) => (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "registry timed out".into(),
-        ),
-    };
-    Err(Error::new(
-        status,
-        format!("cannot resolve image {image}: {cause}"),
-    ))
+    let lookup = async { describe(&Repository::open(&reference, auth).await?, &reference).await };
+    let result = tokio::time::timeout(TIMEOUT, lookup).await;
+    result
+        .unwrap_or_else(|_| Err(Error::internal("registry timed out")))
+        .map_err(|error| Error::new(error.status, format!("cannot resolve image {image}: {error}")))
 }
 
-async fn fetch(
-    reference: &Reference,
-    auth: &RegistryAuth,
-    protocol: ClientProtocol,
-) -> oci_client::errors::Result<Value> {
-    // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    // A client caches credentials per registry, so requests must not share one. Building it reads
-    // the system's roots from disk.
-    let build = move || {
-        Client::try_from(ClientConfig {
-            protocol,
-            ..Default::default()
-        })
-    };
-    let client = tokio::task::spawn_blocking(build)
-        .await
-        .map_err(std::io::Error::other)??;
+/// An authenticated client of one repository.
+struct Repository {
+    client: Client,
+    url: String,
+    auth: RegistryAuth,
+}
 
-    let (bytes, digest) = client
-        .pull_manifest_raw(reference, auth, &MEDIA_TYPES)
-        .await?;
-    let document: Value = serde_json::from_slice(&bytes)?;
+impl Repository {
+    /// Contacts the registry and, if it requires a token, obtains one with the credentials.
+    async fn open(reference: &Reference, mut auth: RegistryAuth) -> Result<Repository> {
+        // Fails only if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // Building a client reads the system's roots from disk.
+        let build = tokio::task::spawn_blocking(|| Client::builder().user_agent("swarmd").build());
+        let client = build.await.map_err(failure)?.map_err(failure)?;
+
+        let (host, name) = (reference.resolve_registry(), reference.repository());
+        let mut base = format!("https://{host}/v2/");
+        let mut ping = client.get(&base).send().await;
+        if ping.is_err() && is_loopback(host) {
+            base = format!("http://{host}/v2/");
+            ping = client.get(&base).send().await;
+        }
+        if let Some(request) = token_request(&client, &ping.map_err(failure)?, name)
+            && !matches!(auth, RegistryAuth::Bearer(_))
+        {
+            let grant: Value = serde_json::from_slice(&send(request, &auth).await?).map_err(failure)?;
+            let token = grant["token"].as_str().or(grant["access_token"].as_str());
+            let token = token.ok_or_else(|| Error::internal("registry granted no token"))?;
+            auth = RegistryAuth::Bearer(token.into());
+        }
+        Ok(Repository { client, url: base + name, auth })
+    }
+
+    async fn get(&self, kind: &str, id: &str) -> Result<Bytes> {
+        let request = self.client.get(format!("{}/{kind}/{id}", self.url));
+        send(request.header(ACCEPT, MEDIA_TYPES.join(", ")), &self.auth).await
+    }
+}
+
+/// Returns the request for a pull token, if `ping` has a bearer challenge.
+fn token_request(client: &Client, ping: &Response, repository: &str) -> Option<RequestBuilder> {
+    let header = ping.headers().get(WWW_AUTHENTICATE)?.to_str().ok()?;
+    let challenges = http_auth::parse_challenges(header).ok()?;
+    let bearer = challenges.iter().find(|c| c.scheme.eq_ignore_ascii_case("bearer"))?;
+    let param = |name: &str| {
+        let (_, value) = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        Some(value.to_unescaped())
+    };
+    let scope = Some(format!("repository:{repository}:pull"));
+    Some(client.get(param("realm")?).query(&[("scope", scope), ("service", param("service"))]))
+}
+
+/// Returns the body of a successful response of at most [`MAX_RESPONSE_BYTES`].
+async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
+    let request = match auth {
+        RegistryAuth::Anonymous => request,
+        RegistryAuth::Basic(user, password) => request.basic_auth(user, Some(password)),
+        RegistryAuth::Bearer(token) => request.bearer_auth(token),
+    };
+    let response = request.send().await.map_err(failure)?;
+    let status = response.status();
+    let message = format!("registry responded with {status}");
+    match status {
+        StatusCode::OK => {}
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
+            return Err(Error::new(status, message));
+        }
+        _ => return Err(Error::internal(message)),
+    }
+    match Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) => Err(Error::internal(format!("cannot read the registry's response: {error}"))),
+    }
+}
+
+async fn describe(repository: &Repository, reference: &Reference) -> Result<Value> {
+    let id = reference.digest().or(reference.tag()).unwrap_or("latest");
+    let bytes = repository.get("manifests", id).await?;
+    let digest = format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()));
+    if id.starts_with("sha256:") && id != digest {
+        return Err(Error::internal(format!("registry returned a manifest with digest {digest}")));
+    }
+    let document: Value = serde_json::from_slice(&bytes).map_err(failure)?;
     let (default_type, platforms): (_, Vec<Value>) = match document["manifests"].as_array() {
         Some(entries) => (
             manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
@@ -92,7 +141,7 @@ async fn fetch(
         ),
         None => (
             manifest::OCI_IMAGE_MEDIA_TYPE,
-            config_platform(&client, reference, &document["config"])
+            config_platform(repository, &document["config"])
                 .await
                 .into_iter()
                 .collect(),
@@ -106,16 +155,8 @@ async fn fetch(
 }
 
 /// Reads the platform of a single-platform image from its config blob.
-async fn config_platform(client: &Client, reference: &Reference, config: &Value) -> Option<Value> {
-    let size = config["size"]
-        .as_u64()
-        .filter(|size| *size <= MAX_CONFIG_BYTES)?;
-    let mut blob = vec![0; size as usize];
-    let target = std::io::Cursor::new(blob.as_mut_slice());
-    client
-        .pull_blob(reference, config["digest"].as_str()?, target)
-        .await
-        .ok()?;
+async fn config_platform(repository: &Repository, config: &Value) -> Option<Value> {
+    let blob = repository.get("blobs", config["digest"].as_str()?).await.ok()?;
     platform(&serde_json::from_slice(&blob).ok()?)
 }
 
@@ -153,18 +194,7 @@ fn is_loopback(registry: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-fn status_of(error: &OciDistributionError) -> StatusCode {
-    use OciDistributionError::*;
-    match error {
-        AuthenticationFailure(_) | UnauthorizedError { .. } => StatusCode::UNAUTHORIZED,
-        ServerError { code: 404, .. } => StatusCode::NOT_FOUND,
-        RegistryError { envelope, .. } => match envelope.errors.first().map(|error| &error.code) {
-            Some(OciErrorCode::Denied) => StatusCode::FORBIDDEN,
-            Some(OciErrorCode::ManifestUnknown | OciErrorCode::NameUnknown) => {
-                StatusCode::NOT_FOUND
-            }
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        },
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
-    }
+/// Returns status 500 with the chain of causes.
+fn failure(error: impl Into<anyhow::Error>) -> Error {
+    Error::internal(format!("{:#}", error.into()))
 }

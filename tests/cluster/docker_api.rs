@@ -336,3 +336,48 @@ fn event_stream_continues_across_a_manager_restart() {
         manager.restart();
     }
 }
+
+/// Serves a registry with token authentication. The repositories `token` and `manifest` send an
+/// endless response of that kind.
+async fn registry(request: Request<Body>) -> Response<Body> {
+    let header = |name| request.headers().get(name).map_or("", |value| value.to_str().unwrap());
+    let challenge = format!(r#"Bearer realm="http://{}/auth",service="s""#, header("host"));
+    let chunks = futures::stream::repeat_with(|| std::io::Result::Ok(vec![b' '; 1 << 16]));
+    let uri = request.uri().to_string();
+    let (status, body) = match (request.uri().path(), header("authorization")) {
+        ("/auth", _) if uri.contains("repository%3Atoken") => (200, Body::from_stream(chunks)),
+        ("/auth", "Basic YTpi") if uri.contains("service=s") => (200, r#"{"token":"t"}"#.into()),
+        ("/v2/manifest/manifests/latest", "Bearer t") => (200, Body::from_stream(chunks)),
+        (path, "Bearer t") if path.starts_with("/v2/app/") => {
+            (200, r#"{"manifests":[{"platform":{"os":"linux"}}]}"#.into())
+        }
+        (_, "Bearer t") => (404, Body::empty()),
+        _ => (401, Body::empty()),
+    };
+    let response = Response::builder().status(status).header("www-authenticate", challenge);
+    response.body(body).unwrap()
+}
+
+#[test]
+fn digest_lookup_authenticates_and_distrusts_the_registry() {
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let mut client = Client::new(&manager);
+    let listener = client.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let addr = listener.local_addr().unwrap();
+    client.runtime.spawn(axum::serve(listener, axum::Router::new().fallback(registry)).into_future());
+    // {"username":"a","password":"b"}
+    let login = "eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ==";
+    let forged = format!("app@sha256:{}", "0".repeat(64));
+    for (auth, image, status, text) in [
+        (login, "app", 200, r#""Platforms":[{"os":"linux"}]"#),
+        ("", "app", 401, "Unauthorized"),
+        (login, "missing", 404, "Not Found"),
+        (login, &forged, 500, "returned a manifest with digest"),
+        (login, "token", 500, "length limit exceeded"),
+        (login, "manifest", 500, "length limit exceeded"),
+    ] {
+        client.registry_auth = auth;
+        let (actual, body) = client.send(&format!("GET /distribution/{addr}/{image}/json"));
+        assert!(actual == status && body.to_string().contains(text), "{image}: {actual} {body}");
+    }
+}
