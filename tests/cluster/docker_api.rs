@@ -8,7 +8,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use regex::Regex;
 use serde_json::{Value, json};
-use swarm_manager::api::types::{ListServicesRequest, task_spec};
+use swarm_manager::api::types::{self, ListServicesRequest, task_spec};
 use swarm_manager::docker_api::lifecycle::Lifecycle;
 use swarm_manager::docker_api::{Api, LocalNode, NodeState};
 use tokio::runtime::Runtime;
@@ -207,6 +207,42 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
             assert!(!client.ok(list).to_string().contains("auth-"));
         }
     }
+}
+
+#[test]
+fn update_keeps_fields_that_exist_only_in_grpc() {
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let client = Client::new(&manager);
+    let spec = |image: &str| types::ServiceSpec {
+        annotations: Some(types::Annotations {
+            name: "web".into(),
+            indices: vec![types::IndexEntry { key: "k".into(), val: "v".into() }],
+            ..Default::default()
+        }),
+        task: Some(types::TaskSpec {
+            runtime: Some(task_spec::Runtime::Container(types::ContainerSpec {
+                image: image.into(),
+                ..Default::default()
+            })),
+            resources: Some(types::ResourceRequirements {
+                limits: Some(types::Resources { memory_bytes: 1 << 30, ..Default::default() }),
+                reservations: None,
+                swap_bytes: Some(1 << 30),
+                memory_swappiness: Some(10),
+            }),
+            resource_references: vec![types::ResourceReference { resource_id: "r".into(), resource_type: 1 }],
+            ..Default::default()
+        }),
+        mode: Some(types::service_spec::Mode::Replicated(Default::default())),
+        ..Default::default()
+    };
+    let mut control = client.runtime.block_on(manager.control());
+    let create = control.create_service(types::CreateServiceRequest { spec: Some(spec("a:1")) });
+    client.runtime.block_on(create).unwrap();
+    let edited = client.ok("GET /services/web")["Spec"].to_string().replace("a:1", "a:2");
+    client.ok(&format!("POST /services/web/update?version=$VERSION {edited}"));
+    let list = client.runtime.block_on(control.list_services(ListServicesRequest::default()));
+    assert_eq!(list.unwrap().get_ref().services[0].spec, Some(spec("a:2")));
 }
 
 #[test]

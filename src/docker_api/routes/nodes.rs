@@ -37,8 +37,10 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let version = call.object_version("node")?;
     let mut spec: NodeSpec = Input::new(&call.json()?, call.version).decode()?;
     let node = client.node(reference).await?;
-    // The JSON representation has no membership.
-    spec.membership = node.spec.unwrap_or_default().membership;
+    // These fields have no JSON representation.
+    let stored = node.spec.unwrap_or_default();
+    spec.membership = stored.membership;
+    spec.annotations.get_or_insert_default().indices = stored.annotations.unwrap_or_default().indices;
     let request = UpdateNodeRequest {
         node_id: node.id,
         node_version: Some(version),

@@ -93,6 +93,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let service = client.service(reference).await?;
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
+    keep_grpc_fields(&mut spec, &current);
     set_default_name(&mut spec, current.annotations.unwrap_or_default().name);
     // Templates that differ in protobuf can have the same JSON, for example when swarmctl or an
     // Engine created the service. Keep the stored one, or scaling would restart every task.
@@ -132,6 +133,23 @@ async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
         };
     }
     Ok(spec)
+}
+
+/// Copies the fields that have no JSON representation from the stored spec.
+fn keep_grpc_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
+    if let (Some(new), Some(old)) = (&mut spec.annotations, &stored.annotations) {
+        new.indices.clone_from(&old.indices);
+    }
+    let (Some(task), Some(stored)) = (&mut spec.task, &stored.task) else {
+        return;
+    };
+    task.resource_references.clone_from(&stored.resource_references);
+    if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources) {
+        // A swap limit is valid only together with a memory limit.
+        let limits_memory = new.limits.as_ref().is_some_and(|limits| limits.memory_bytes > 0);
+        new.swap_bytes = old.swap_bytes.filter(|_| limits_memory);
+        new.memory_swappiness = old.memory_swappiness;
+    }
 }
 
 fn set_default_name(spec: &mut ServiceSpec, name: String) {
