@@ -10,17 +10,21 @@ use axum::body::Body;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tower::ServiceExt as _;
 
+use super::metrics;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
 
 /// Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 8192;
 /// Bounds the request head, and the buffer of a streamed body.
 const MAX_BUFFER_BYTES: usize = 1 << 20;
+/// Closes a connection that sends no complete request head. Longer than clients keep idle
+/// connections, so that they close first. Streams and upgraded connections are not affected.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A listening socket whose file is never removed: the Engine would create a directory in its
@@ -73,15 +77,43 @@ impl Listener {
     }
 }
 
-async fn serve_connection(stream: UnixStream, router: axum::Router) {
+async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, router: axum::Router) {
     let service = service_fn(move |request: http::Request<Incoming>| {
-        router.clone().oneshot(request.map(Body::new))
+        metrics::observe(router.clone(), request.map(Body::new))
     });
     let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+.header_read_timeout(IDLE_TIMEOUT)
         .title_case_headers(true)
         .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.with_upgrades().await {
         tracing::debug!(%error, "Docker API connection failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_timeout_closes_connections_but_spares_streams() {
+        let slow = || async {
+            Body::from_stream(futures::stream::once(async {
+                tokio::time::sleep(IDLE_TIMEOUT * 2).await;
+                io::Result::Ok("late")
+            }))
+        };
+        for (request, is_served) in [("", false), ("GET /", false), ("GET / HTTP/1.1\r\n\r\n", true)] {
+            let (mut client, server) = tokio::io::duplex(1024);
+            tokio::spawn(serve_connection(server, axum::Router::new().fallback(slow)));
+            client.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            let closed = tokio::time::timeout(IDLE_TIMEOUT * 4, client.read_to_string(&mut response));
+            closed.await.expect(request).unwrap();
+            assert_eq!(response.contains("late"), is_served, "{response}");
+        }
     }
 }

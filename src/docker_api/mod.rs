@@ -12,6 +12,7 @@ mod events;
 mod filters;
 pub mod lifecycle;
 mod listener;
+mod metrics;
 mod models;
 pub mod proxy;
 mod registry;
@@ -20,7 +21,6 @@ mod routes;
 mod state;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::Router;
 use axum::extract::Request;
@@ -74,8 +74,6 @@ impl Api {
 
     /// Serves one request. Failures become Docker's JSON error responses.
     pub async fn handle(&self, request: Request) -> Response {
-        let started = Instant::now();
-        let (method, uri) = (request.method().clone(), request.uri().clone());
         let mut response = match Call::read(request).await {
             Ok(call) => routes::dispatch(&self.context, &call).await.into_response(),
             Err(error) => error.into_response(),
@@ -86,8 +84,6 @@ impl Api {
         }
         headers.insert("ostype", HeaderValue::from_static("linux"));
         headers.insert("docker-experimental", HeaderValue::from_static("false"));
-        let (status, elapsed) = (response.status().as_u16(), started.elapsed());
-        tracing::debug!(%method, path = uri.path(), status, ?elapsed, "served Docker API request");
         response
     }
 }
