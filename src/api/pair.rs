@@ -1,7 +1,7 @@
 //! The link between a `swarmd` node and the Docker Engine on its host.
 //!
 //! A pair is stored as reserved index entries in the specs of both nodes. Unlike hostnames and
-//! labels, index entries cannot be set by a worker or a join token, and `UpdateNode` preserves the
+//! labels, index entries cannot be chosen by a worker, and `UpdateNode` preserves the
 //! reserved ones. The Engine's node also holds a copy of the `swarmd` node's role, written in the
 //! same transaction as the original. Constraints therefore depend on one node only, and a role
 //! change wakes every service that watches that node.
@@ -11,6 +11,10 @@ use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
 /// with the Engine's ID.
 pub const METADATA_MERGE: &str = "swarm-merge-pairs";
+
+/// Request metadata, with any value, with which a member calls `IssueNodeCertificate` to exchange a
+/// join token for one that pairs it with its Engine. The response has that token under the same key.
+pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 
 const PREFIX: &str = "swarmmanager.pair.";
 const ENGINE: &str = "swarmmanager.pair.engine";

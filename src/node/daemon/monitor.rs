@@ -126,7 +126,7 @@ impl Monitor<'_> {
             .map(|own| (own.channel.clone(), own.advertise()));
         let engine_id = match manager {
             Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
-            None if self.has_worker_token => pairing.join_as_worker(self.config).await?,
+            None if self.has_worker_token => pairing.join_as_worker(self.config, self.node.security()).await?,
             None if self.node.security().current().role() == Role::Worker => {
                 pairing.check_joined().await?;
                 None

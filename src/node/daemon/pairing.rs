@@ -22,8 +22,12 @@ use tonic::transport::Channel;
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
+use crate::api::pair::METADATA_ENGINE_TOKEN;
+use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
+use crate::api::types::node_ca_client::NodeCaClient;
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
 use crate::api::types::control_client::ControlClient;
-use crate::api::types::{GetNodeRequest, ListClustersRequest};
 use crate::docker_api::proxy::Engine;
 use crate::node::NodeConfig;
 use crate::storage::state_dir::StateDir;
@@ -153,19 +157,20 @@ impl Pairing {
         }
     }
 
-    /// Joins an inactive Engine with the token that has just admitted this node as a worker. Only a
-    /// manager may record a pair, so the nodes stay separate until this one is promoted.
-    pub async fn join_as_worker(&self, config: &NodeConfig) -> anyhow::Result<Option<String>> {
+    /// Joins an inactive Engine with the token that has just admitted this node as a worker. An Engine
+    /// that has already joined stays a separate node until this one is promoted.
+    pub async fn join_as_worker(&self, config: &NodeConfig, security: &SecurityConfig) -> anyhow::Result<Option<String>> {
         let (Some(manager), Some(token)) = (&config.join_addr, &config.join_token) else {
             return Ok(None);
         };
         if !self.membership().await?.is_inactive() {
             return Ok(None);
         }
+        let token = tokio::time::timeout(RPC_TIMEOUT, engine_token(security, manager, token)).await??;
         let advertise = config.advertise_remote.as_deref().unwrap_or_default();
         let availability = config.availability.as_str_name().to_lowercase();
         let membership = self
-            .join(config, manager, advertise, token, &availability)
+            .join(config, manager, advertise, &token, &availability)
             .await?;
         self.remember(membership.node_id).map(Some)
     }
@@ -290,6 +295,22 @@ async fn worker_token(manager: Channel) -> anyhow::Result<String> {
         .pop()
         .and_then(|cluster| cluster.root_ca?.join_tokens);
     Ok(tokens.context("the cluster has no join tokens")?.worker)
+}
+
+/// Exchanges a worker token for one that also pairs the joining Engine with this node.
+async fn engine_token(security: &SecurityConfig, manager: &str, token: &str) -> anyhow::Result<String> {
+    let mut request = tonic::Request::new(IssueNodeCertificateRequest { token: token.into(), ..Default::default() });
+    request.metadata_mut().insert(METADATA_ENGINE_TOKEN, 1.into());
+    let mut ca = NodeCaClient::new(connect_manager(security, manager).await?);
+    match ca.issue_node_certificate(request).await {
+        Ok(response) => {
+            let alias = response.metadata().get(METADATA_ENGINE_TOKEN);
+            Ok(alias.context("the manager returned no token")?.to_str()?.into())
+        }
+        // Other managers take this for a certificate request without a CSR.
+        Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),
+        Err(status) => bail!("{}", status.message()),
+    }
 }
 
 fn text(value: &Value) -> &str {

@@ -1,12 +1,13 @@
 //! `IssueNodeCertificate`: renewals by members, and admission of new nodes by join token.
 
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::history::History;
 use super::tokens::AdmissionError;
-use super::{Shared, store_status, tokens};
+use super::{Shared, pairing, store_status, tokens};
 use crate::api::ids::new_id;
+use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::time;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
@@ -41,11 +42,21 @@ impl Shared {
         }
     }
 
+    /// Responds with the token that a worker gives to its Engine; see [`pairing`].
+    pub(super) fn engine_token(&self, node_id: String, token: &str) -> Result<Response<IssueNodeCertificateResponse>, Status> {
+        let alias = self.aliases.create(node_id, token).ok();
+        let alias = alias.and_then(|alias| alias.as_str().parse().ok());
+        let alias = alias.ok_or_else(|| Status::invalid_argument(INVALID_TOKEN))?;
+        let mut response = Response::new(IssueNodeCertificateResponse::default());
+        response.metadata_mut().insert(METADATA_ENGINE_TOKEN, alias);
+        Ok(response)
+    }
+
     /// Creates a node for an unauthenticated caller with a valid token.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
-        request: IssueNodeCertificateRequest,
+        mut request: IssueNodeCertificateRequest,
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let address = caller.remote_addr.map(|address| address.ip());
         if !self.attempts.lock().allowed(address, Instant::now()) {
@@ -55,9 +66,10 @@ impl Shared {
         }
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
+        let partner = self.aliases.redeem(&mut request.token);
         let admission = self
             .store
-            .update(move |tx| admit(tx, &cluster_id, request, address, now))
+            .update(move |tx| admit(tx, &cluster_id, request, partner, address, now))
             .await;
         match admission {
             Ok((node_id, token)) => {
@@ -121,6 +133,7 @@ fn admit(
     tx: &mut Tx,
     cluster_id: &str,
     request: IssueNodeCertificateRequest,
+    partner: Option<String>,
     address: Option<std::net::IpAddr>,
     now_unix_s: i64,
 ) -> Result<(String, Option<String>), AdmissionError> {
@@ -171,6 +184,9 @@ fn admit(
             Err(StoreError::Exist) if attempt < ID_ATTEMPTS => {}
             Err(error) => return Err(error.into()),
         }
+    }
+    if let Some(worker_id) = partner {
+        pairing::link(tx, &worker_id, &node.id)?;
     }
     let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));
     Ok((node.id, token.transpose()?))

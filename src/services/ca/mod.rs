@@ -4,7 +4,7 @@
 //! leader's signing loop then issues the certificate while the node polls for it. All state is in
 //! the store, so a new leader resumes pending requests.
 //!
-//! - `issue`: admission of requests.
+//! - `issue`, `pairing`: admission of requests, and of the Engines of workers.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
 //! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
 //! - [`tokens`], [`attempts`]: scoped join tokens, and rate limiting of token guesses.
@@ -18,6 +18,7 @@ pub mod attempts;
 pub mod change;
 pub mod history;
 mod issue;
+mod pairing;
 pub mod progress;
 pub mod rotation;
 pub mod signer;
@@ -40,6 +41,7 @@ use super::keys::autolock;
 use super::leader::reconcile::drive;
 use super::leader::{LeaderService, Ready, Term};
 use super::server::{MESSAGE_BYTES_MAX, store_status};
+use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::types::ca_server::{Ca, CaServer};
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_ca_server::{NodeCa, NodeCaServer};
@@ -72,6 +74,7 @@ struct Shared {
     /// Set while this manager runs the signing loop.
     running: ArcSwapOption<Running>,
     attempts: Mutex<Attempts>,
+    aliases: pairing::Aliases,
     waiters: Semaphore,
 }
 
@@ -98,6 +101,7 @@ impl CaService {
                 security,
                 running: ArcSwapOption::empty(),
                 attempts: Mutex::new(Attempts::new()),
+aliases: pairing::Aliases::default(),
                 waiters: Semaphore::new(WAITERS_MAX),
             }),
         }
@@ -194,6 +198,9 @@ impl NodeCa for CaService {
         request: Request<IssueNodeCertificateRequest>,
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let caller = Caller::of(&request)?;
+        if caller.role.is_some() && request.metadata().contains_key(METADATA_ENGINE_TOKEN) {
+            return self.shared.engine_token(caller.node_id, &request.get_ref().token);
+        }
         let request = request.into_inner();
         if request.csr.is_empty() {
             return Err(Status::invalid_argument(

@@ -2,6 +2,7 @@
 
 mod external;
 mod joining;
+mod pairing;
 mod removed;
 mod rotation;
 mod signer;

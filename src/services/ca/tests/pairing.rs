@@ -1,0 +1,45 @@
+//! The tokens with which workers pair their Engines.
+
+use super::*;
+use crate::api::pair;
+
+async fn exchange(authority: &Authority, caller: Caller, token: &str) -> Option<String> {
+    let mut request = Request::new(IssueNodeCertificateRequest { token: token.into(), ..Default::default() });
+    request.extensions_mut().insert(caller);
+    request.metadata_mut().insert(METADATA_ENGINE_TOKEN, 1.into());
+    let response = authority.service.issue_node_certificate(request).await.ok()?;
+    Some(response.metadata().get(METADATA_ENGINE_TOKEN)?.to_str().ok()?.into())
+}
+
+#[tokio::test]
+async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
+    let authority = Authority::running().await;
+    let generate = || crate::identity::JoinToken::generate(authority.cluster.root.digest(), false);
+    let [token, wrong] = [generate(), generate()].map(|token| token.unwrap().as_str().to_owned());
+    let set_token = |cluster: &mut Cluster| {
+        let root = cluster.root_ca.as_mut().unwrap();
+        root.join_tokens.as_mut().unwrap().worker = token.clone();
+    };
+    authority.change_cluster(set_token).await;
+    let (worker_id, _) = authority.join(&token).await;
+    let (manager_id, _) = authority.join(MANAGER_TOKEN).await;
+    let worker = member(&worker_id, NodeRole::Worker);
+    let partner_after_join = async |token: &str| {
+        let joined = authority.issue(anonymous(), &request(), token).await.ok()?;
+        Some(pair::swarmd_id(&authority.node(&joined.node_id)).unwrap_or("none").to_owned())
+    };
+
+    assert_eq!(exchange(&authority, anonymous(), &token).await, None);
+    let alias = exchange(&authority, worker.clone(), &wrong).await.unwrap();
+    assert_eq!(partner_after_join(&alias).await, None);
+
+    let alias = exchange(&authority, worker.clone(), &token).await.unwrap();
+    assert_eq!(partner_after_join(&token).await.unwrap(), "none");
+    assert_eq!(partner_after_join(&alias).await.unwrap(), worker_id);
+    assert_eq!(partner_after_join(&alias).await, None);
+
+    for ineligible in [worker, member(&manager_id, NodeRole::Manager)] {
+        let alias = exchange(&authority, ineligible, &token).await.unwrap();
+        assert_eq!(partner_after_join(&alias).await.unwrap(), "none");
+    }
+}
