@@ -19,6 +19,8 @@ pub struct LocalNode {
     pub addr: String,
     /// The known managers. Used only when the cluster's node list is unavailable.
     pub managers: Vec<Peer>,
+    /// The reason why the Engine is not paired, shown as a warning by `/info`.
+    pub pairing_error: Option<String>,
     /// A shortcut for reads while a manager runs in this process.
     pub reader: Weak<DirectReader>,
 }

@@ -138,7 +138,11 @@ impl Fields for Info {
             Ok((_, nodes)) => nodes.iter().filter_map(as_peer).collect(),
             Err(_) => self.local.managers.clone(),
         };
-        let warnings = (self.cluster.is_ok() && managers.len() == 2).then(|| vec![TWO_MANAGERS]);
+let pairing_error = self.local.pairing_error.iter();
+let warnings: Vec<String> = pairing_error
+.map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
+.chain((self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS.into()))
+.collect();
         let state = &self.local.state;
         let error = match (state, &self.cluster) {
             (NodeState::Inactive | NodeState::Pending | NodeState::Worker, _) | (_, Ok(_)) => "",
@@ -161,7 +165,7 @@ impl Fields for Info {
             }
             w.optional("Warnings", &warnings);
         });
-        w.always("Warnings", &warnings);
+        w.nullable("Warnings", &warnings);
     }
 }
 

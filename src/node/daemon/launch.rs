@@ -172,7 +172,7 @@ fn check_data_path_addr(text: &str) -> Result<()> {
 }
 
 /// Returns the first manager that accepts a connection, and our source address on the route to it.
-async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
+pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
     let mut failures = Vec::new();
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
         let addr = addresses::with_default_port(manager);

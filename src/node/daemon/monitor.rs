@@ -96,9 +96,13 @@ impl Monitor<'_> {
         let (mut manager, mut failures) = (self.node.watch_manager(), 0);
         loop {
             manager.mark_unchanged();
-            if let Err(error) = self.pair(pairing).await {
+let error = self.pair(pairing).await.err().map(|error| format!("{error:#}"));
+self.status.send_if_modified(|status| {
+status.pairing_error.clone_from(&error);
+false
+});
+if let Some(error) = error {
                 failures += 1;
-                let error = format!("{error:#}");
                 tracing::warn!(error, "cannot pair with the Docker Engine");
                 if failures == FAILURES_BEFORE_REPLY {
                     let message = format!("the node is running, but pairing failed: {error}");

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::launch::first_reachable;
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
@@ -44,6 +45,7 @@ struct Membership {
     node_id: String,
     local_node_state: String,
     control_available: bool,
+    remote_managers: Option<Vec<Value>>,
 }
 
 impl Membership {
@@ -151,7 +153,11 @@ impl Pairing {
             result => result.map(drop),
         };
         match paired {
-            Ok(()) => self.remember(membership.node_id),
+            Ok(()) => {
+let engine_id = self.remember(membership.node_id.clone())?;
+self.check_managers(&membership, advertise).await?;
+Ok(engine_id)
+}
             Err(status) if status.code() == Code::NotFound => bail!(self.foreign_engine()),
             Err(status) => bail!("{}", status.message()),
         }
@@ -261,6 +267,21 @@ impl Pairing {
         }
         fail::fail_point!("pair::joined");
         self.membership().await
+    }
+
+    /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
+    /// ones only through a session, and making it join again would stop its tasks and change its ID.
+    async fn check_managers(&self, engine: &Membership, advertise: SocketAddr) -> anyhow::Result<()> {
+        let known = engine.remote_managers.iter().flatten();
+        let known: Vec<String> = known.map(|peer| text(&peer["Addr"]).into()).collect();
+        ensure!(
+            known.is_empty() || known.contains(&advertise.to_string()) || first_reachable(&known).await.is_ok(),
+            "the Engine knows only the former manager address {}; to have it join {advertise} as a \
+             new node, run `docker -H unix://{} swarm leave`",
+            known.join(", "),
+            self.engine.socket().display()
+        );
+        Ok(())
     }
 
     fn remember(&self, engine_id: String) -> anyhow::Result<String> {
