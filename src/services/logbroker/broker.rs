@@ -400,8 +400,13 @@ impl Publisher<'_> {
         &self,
         mut batches: impl Stream<Item = Result<PublishLogsMessage, Status>> + Unpin,
     ) -> Result<(), Status> {
-        while let Some(batch) = batches.try_next().await? {
+        let stream_id = self.subscription.positions.lock().open_stream();
+        while let Some(mut batch) = batches.try_next().await? {
             self.validate(&batch)?;
+if self.subscription.follows() {
+let mut positions = self.subscription.positions.lock();
+batch.messages.retain(|message| positions.advance(stream_id, message));
+}
             if !batch.messages.is_empty() {
                 self.subscription.publish(batch.messages).await;
             }

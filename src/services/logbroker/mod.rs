@@ -11,6 +11,7 @@
 //! end with `UNAVAILABLE` when leadership changes; [`LogReader`] then subscribes again.
 
 mod broker;
+mod positions;
 mod reader;
 mod subscription;
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! A log client that survives leader changes.
 
-use std::collections::HashMap;
-use std::hash::BuildHasher as _;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use super::positions::Positions;
 use crate::api::time;
 use crate::api::types::logs_client::LogsClient;
 use crate::api::types::{
@@ -17,12 +16,6 @@ use crate::api::types::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time without a subscription after which the reader fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Task streams whose position is tracked. Further ones repeat their lines after a leader change.
-const POSITIONS_MAX: usize = 100_000;
-
-/// The timestamp of the latest line in nanoseconds, by a hash of node, task and stream. Nodes choose
-/// the task IDs that they send; only the node ID is authenticated.
-type Positions = HashMap<u64, i128>;
 
 /// A log subscription that is reopened when the leader changes. Lines that were delivered before
 /// the change are recognised by their timestamps and skipped.
@@ -35,8 +28,7 @@ pub struct LogReader {
     /// Whether a stream has been cut. An election may then be in progress.
     interrupted: bool,
     delivered: Positions,
-    /// The value of `delivered` when the current stream was opened.
-    resumed_at: Positions,
+    stream_id: u64,
 }
 
 impl LogReader {
@@ -53,8 +45,8 @@ impl LogReader {
             stream: None,
             interrupted: false,
             started_ns: time::timestamp_nanos(&time::now()),
-            delivered: Positions::new(),
-            resumed_at: Positions::new(),
+            delivered: Positions::default(),
+            stream_id: 0,
         }
     }
 
@@ -67,7 +59,7 @@ impl LogReader {
             };
             match stream.message().await {
                 Ok(Some(SubscribeLogsMessage { mut messages })) => {
-                    messages.retain(|message| self.advance(message));
+                    messages.retain(|message| self.delivered.advance(self.stream_id, message));
                     if !messages.is_empty() {
                         return Ok(Some(messages));
                     }
@@ -99,27 +91,12 @@ impl LogReader {
         }
     }
 
-    /// Records a line. Returns false if an earlier stream delivered it.
-    fn advance(&mut self, message: &LogMessage) -> bool {
-        let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
-            return true;
-        };
-        let source = (&context.node_id, &context.task_id, message.stream);
-        let key = self.delivered.hasher().hash_one(source);
-        let nanos = time::timestamp_nanos(timestamp);
-        let is_new = self.resumed_at.get(&key).is_none_or(|seen| nanos > *seen);
-        if is_new && (self.delivered.len() < POSITIONS_MAX || self.delivered.contains_key(&key)) {
-            self.delivered.insert(key, nanos);
-        }
-        is_new
-    }
-
     /// Prepares the next subscription. A tail would skip lines written in between, so it is replaced
     /// by the time at which the reader started.
     fn rewind(&mut self) {
         self.stream = None;
         self.interrupted = true;
-        self.resumed_at.clone_from(&self.delivered);
+        self.stream_id = self.delivered.open_stream();
         let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
         if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);

@@ -14,6 +14,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::positions::Positions;
 use crate::api::types::{LogMessage, SubscribeLogsMessage, SubscriptionMessage};
 
 /// Bytes buffered per subscription. Publishers wait while the buffer is full.
@@ -43,6 +44,8 @@ pub struct Subscription {
     pub ended: CancellationToken,
     /// Notified when a node finishes.
     pub progressed: Notify,
+    /// The lines published so far. A node that reconnects starts from the beginning.
+    pub(super) positions: Mutex<Positions>,
     nodes: Mutex<BTreeMap<String, Progress>>,
     /// Bounded by `buffer`, so that the final status always fits.
     queue: mpsc::UnboundedSender<Item>,
@@ -65,6 +68,7 @@ impl Subscription {
             message,
             ended: CancellationToken::new(),
             progressed: Notify::new(),
+positions: Mutex::default(),
             nodes: Mutex::default(),
             queue,
             buffer: Arc::new(Semaphore::new(BUFFER_BYTES)),

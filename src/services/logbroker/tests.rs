@@ -288,3 +288,20 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
         ["ResourceExhausted: the client read nothing for 10s"]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn reconnected_node_does_not_repeat_lines() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let client = fixture.subscribe(web(), true);
+    // Within one stream, equal timestamps are different lines.
+    for times in [&[1, 2, 2][..], &[1, 2, 2, 3]] {
+        let id = next(&mut fixture.listen("n1")).await.id;
+        let lines = times.iter().map(|&seconds: &i64| {
+            let mut batch = line(&id, "n1", &seconds.to_string());
+            batch.messages[0].timestamp = Some(prost_types::Timestamp { seconds, nanos: 0 });
+            batch
+        });
+        fixture.publish("n1", lines.collect()).await.unwrap();
+    }
+    assert_eq!(read(client.take(4).boxed()).await, ["1", "2", "2", "3"]);
+}

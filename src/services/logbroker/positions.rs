@@ -1,0 +1,61 @@
+//! Detection of lines that a node sends again on a new stream.
+
+use std::collections::HashMap;
+use std::hash::BuildHasher as _;
+
+use crate::api::time;
+use crate::api::types::LogMessage;
+
+/// Task outputs whose position is tracked. Further ones may repeat their lines.
+const POSITIONS_MAX: usize = 100_000;
+
+/// The position in each task's stdout and stderr, by a hash of node, task and output. Nodes choose
+/// the task IDs that they send; only the node ID is authenticated.
+#[derive(Default)]
+pub(super) struct Positions {
+    outputs: HashMap<u64, Position>,
+    streams: u64,
+}
+
+struct Position {
+    stream: u64,
+    /// The timestamp of the latest line, in nanoseconds.
+    latest: i128,
+    /// The value of `latest` when `stream` began.
+    resumed_at: i128,
+}
+
+impl Positions {
+    /// Returns the ID for a new stream.
+    pub fn open_stream(&mut self) -> u64 {
+        self.streams += 1;
+        self.streams
+    }
+
+    /// Records a line. Returns false if another stream has delivered it.
+    pub fn advance(&mut self, stream: u64, message: &LogMessage) -> bool {
+        let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
+            return true;
+        };
+        let key = self.outputs.hasher().hash_one((&context.node_id, &context.task_id, message.stream));
+        let latest = time::timestamp_nanos(timestamp);
+        let Some(position) = self.outputs.get_mut(&key) else {
+            if self.outputs.len() < POSITIONS_MAX {
+                self.outputs.insert(key, Position { stream, latest, resumed_at: i128::MIN });
+            }
+            return true;
+        };
+        if position.stream != stream {
+            (position.stream, position.resumed_at) = (stream, position.latest);
+        }
+        let is_new = latest > position.resumed_at;
+        if is_new {
+            position.latest = latest;
+        }
+        is_new
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.outputs.is_empty()
+    }
+}
