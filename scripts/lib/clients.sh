@@ -7,8 +7,13 @@ mkdir -p "$cache"
 # conda_install NAME VERSION: installs a conda-forge package into $cache/NAME-VERSION.
 conda_install() {
     [ ! -d "$cache/$1-$2/bin" ] || return 0
-    command -v micromamba >/dev/null || { echo "$0: install micromamba to get $1" >&2; exit 1; }
-    micromamba create --quiet --yes --prefix "$cache/$1-$2" --channel conda-forge "$1=$2"
+    if ! command -v micromamba >/dev/null; then
+        echo "$0: $1 $2 comes from conda-forge, which needs micromamba on PATH; see" \
+            "https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html" >&2
+        exit 1
+    fi
+    micromamba create --quiet --yes --prefix "$cache/$1-$2" --override-channels \
+        --channel conda-forge "$1=$2"
 }
 
 # pip_install REQUIREMENT...: installs PyPI packages into $cache/python.

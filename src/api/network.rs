@@ -72,9 +72,9 @@ impl NetworkConfig {
 
     /// Checks that every pool holds a usable subnet and that the port is in Docker's range.
     pub fn validate(&self) -> Result<(), Invalid> {
-for block in self.pools().iter().chain(&self.ingress_subnet) {
-check_assignable((*block).into())?;
-}
+        for block in self.pools().iter().chain(&self.ingress_subnet) {
+            check_assignable((*block).into())?;
+        }
         let size = self.prefix_len();
         for pool in self.pools() {
             if !(u32::from(pool.prefix_len())..=SUBNET_SIZE_MAX).contains(&size) {
@@ -103,7 +103,9 @@ check_assignable((*block).into())?;
 /// Rejects a block of loopback or multicast addresses, which containers cannot use.
 pub(crate) fn check_assignable(block: IpNet) -> Result<(), Invalid> {
     if block.network().is_loopback() || block.network().is_multicast() {
-        return Err(Invalid(format!("invalid subnet {block}: loopback and multicast addresses cannot be assigned")));
+        return Err(Invalid(format!(
+            "invalid subnet {block}: loopback and multicast addresses cannot be assigned"
+        )));
     }
     Ok(())
 }

@@ -17,8 +17,8 @@ use crate::services::control::DirectReader;
 
 /// A connection to the local manager, which forwards requests to the leader.
 pub struct Client {
- channel: Channel,
- reader: Weak<DirectReader>,
+    channel: Channel,
+    reader: Weak<DirectReader>,
 }
 
 /// Requests the view in which a paired Engine and its `swarmd` are one node.
@@ -31,7 +31,9 @@ impl Interceptor for MergePairs {
 }
 
 fn merge_pairs<T>(mut request: Request<T>) -> Request<T> {
-    request.metadata_mut().insert(pair::METADATA_MERGE, 1.into());
+    request
+        .metadata_mut()
+        .insert(pair::METADATA_MERGE, 1.into());
     request
 }
 
@@ -45,7 +47,9 @@ macro_rules! read {
             Ok(response)
         } else {
             // Boxed, so that the common case does not move this large future around.
-            Box::pin($client.control().$rpc($request)).await.map(tonic::Response::into_inner)
+            Box::pin($client.control().$rpc($request))
+                .await
+                .map(tonic::Response::into_inner)
         }
     };
 }
@@ -103,7 +107,10 @@ macro_rules! readers {
 impl Client {
     /// Returns a client of the node's manager, or status 503 if it has none.
     pub fn new(node: &LocalNode) -> Result<Client> {
-        Ok(Client { channel: node.state.channel()?, reader: node.reader.clone() })
+        Ok(Client {
+            channel: node.state.channel()?,
+            reader: node.reader.clone(),
+        })
     }
 
     /// Returns the channel, for services other than Control.

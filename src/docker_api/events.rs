@@ -22,7 +22,8 @@ use crate::api::types::object::Object;
 use crate::api::types::watch_client::WatchClient;
 use crate::api::types::watch_request::WatchEntry;
 use crate::api::types::{
-    Annotations, ListClustersRequest, Version, WatchMessage, WatchActionKind, WatchRequest, service_spec, watch_message,
+    Annotations, ListClustersRequest, Version, WatchActionKind, WatchMessage, WatchRequest,
+    service_spec, watch_message,
 };
 use crate::api::{naming, time};
 use crate::services::control::METADATA_APPLIED_INDEX;
@@ -109,7 +110,11 @@ impl Recorder {
         let mut history_end = 0;
         if cluster_id != self.cluster_id {
             let index = replay_start(channel, current).await;
-            *self = Recorder { cluster_id, index, ..Default::default() };
+            *self = Recorder {
+                cluster_id,
+                index,
+                ..Default::default()
+            };
             history_end = current;
         }
         // Recovery from a backup can shorten the log.
@@ -127,7 +132,12 @@ impl Recorder {
         result
     }
 
-    async fn follow(&mut self, log: &EventLog, channel: &Channel, history_end: u64) -> Result<(), Status> {
+    async fn follow(
+        &mut self,
+        log: &EventLog,
+        channel: &Channel,
+        history_end: u64,
+    ) -> Result<(), Status> {
         let mut stream = watch_from(channel, self.index).await?;
         while let Some(message) = stream.message().await? {
             self.index = message.version.map_or(self.index, |version| version.index);
@@ -163,7 +173,9 @@ impl Recorder {
         let last_seen = self.tracked.remove(&id);
         let old = change.old_object.and_then(|old| old.object);
         let before = old.as_ref().map(tracked_attributes).or(last_seen);
-        let mut attributes = before.map(|before| differences(&before, &after)).unwrap_or_default();
+        let mut attributes = before
+            .map(|before| differences(&before, &after))
+            .unwrap_or_default();
         attributes.insert("name".into(), name);
         if action != WatchActionKind::WatchActionRemove && !after.is_empty() {
             self.tracked.insert(id.clone(), after);
@@ -172,25 +184,40 @@ impl Recorder {
         let (action, time) = match action {
             WatchActionKind::WatchActionCreate => ("create", updated_at),
             WatchActionKind::WatchActionUpdate => ("update", updated_at),
-            WatchActionKind::WatchActionRemove if replayed => {
-                ("remove", std::cmp::max_by_key(updated_at, self.time, time::timestamp_nanos))
-            }
+            WatchActionKind::WatchActionRemove if replayed => (
+                "remove",
+                std::cmp::max_by_key(updated_at, self.time, time::timestamp_nanos),
+            ),
             WatchActionKind::WatchActionRemove => ("remove", time::now()),
             WatchActionKind::WatchActionUnknown => return None,
         };
         self.time = time;
-        Some(Event { kind, action, id, attributes, time, replayed })
+        Some(Event {
+            kind,
+            action,
+            id,
+            attributes,
+            time,
+            replayed,
+        })
     }
 }
 
 /// Returns the cluster's ID and the leader's applied index.
 async fn cluster_position(channel: &Channel) -> Result<(String, u64), Status> {
     let mut control = ControlClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-    let response = control.list_clusters(ListClustersRequest::default()).await?;
+    let response = control
+        .list_clusters(ListClustersRequest::default())
+        .await?;
     let index = response.metadata().get(METADATA_APPLIED_INDEX);
     let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
-    let id = response.into_inner().clusters.pop().map(|cluster| cluster.id);
-    id.zip(index).ok_or_else(|| Status::unavailable("cluster is not initialized yet"))
+    let id = response
+        .into_inner()
+        .clusters
+        .pop()
+        .map(|cluster| cluster.id);
+    id.zip(index)
+        .ok_or_else(|| Status::unavailable("cluster is not initialized yet"))
 }
 
 /// Finds the oldest index within [`REPLAY_ENTRIES`] of `current` that has not been compacted.
@@ -211,7 +238,11 @@ async fn replay_start(channel: &Channel, current: u64) -> u64 {
 async fn watch_from(channel: &Channel, index: u64) -> Result<Streaming<WatchMessage>, Status> {
     use WatchActionKind::*;
     let action = WatchActionCreate as i32 | WatchActionUpdate as i32 | WatchActionRemove as i32;
-    let entry = |kind: &str| WatchEntry { kind: kind.into(), action, filters: Vec::new() };
+    let entry = |kind: &str| WatchEntry {
+        kind: kind.into(),
+        action,
+        filters: Vec::new(),
+    };
     let request = WatchRequest {
         entries: KINDS.map(entry).into(),
         resume_from: Some(Version { index }),

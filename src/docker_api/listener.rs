@@ -77,13 +77,16 @@ impl Listener {
     }
 }
 
-async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, router: axum::Router) {
+async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    router: axum::Router,
+) {
     let service = service_fn(move |request: http::Request<Incoming>| {
         metrics::observe(router.clone(), request.map(Body::new))
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-.header_read_timeout(IDLE_TIMEOUT)
+        .header_read_timeout(IDLE_TIMEOUT)
         .title_case_headers(true)
         .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
@@ -106,12 +109,17 @@ mod tests {
                 io::Result::Ok("late")
             }))
         };
-        for (request, is_served) in [("", false), ("GET /", false), ("GET / HTTP/1.1\r\n\r\n", true)] {
+        for (request, is_served) in [
+            ("", false),
+            ("GET /", false),
+            ("GET / HTTP/1.1\r\n\r\n", true),
+        ] {
             let (mut client, server) = tokio::io::duplex(1024);
             tokio::spawn(serve_connection(server, axum::Router::new().fallback(slow)));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();
-            let closed = tokio::time::timeout(IDLE_TIMEOUT * 4, client.read_to_string(&mut response));
+            let closed =
+                tokio::time::timeout(IDLE_TIMEOUT * 4, client.read_to_string(&mut response));
             closed.await.expect(request).unwrap();
             assert_eq!(response.contains("late"), is_served, "{response}");
         }

@@ -18,11 +18,35 @@ use crate::storage::metrics::registered;
 // Labels are taken from these lists, so that clients cannot create time series without bound.
 const METHODS: &[&str] = &["GET", "HEAD", "POST", "PUT", "DELETE"];
 const RESOURCES: &[&str] = &[
-    "_ping", "build", "configs", "containers", "distribution", "events", "exec", "images", "info",
-    "networks", "nodes", "secrets", "services", "swarm", "tasks", "version", "volumes",
+    "_ping",
+    "build",
+    "configs",
+    "containers",
+    "distribution",
+    "events",
+    "exec",
+    "images",
+    "info",
+    "networks",
+    "nodes",
+    "secrets",
+    "services",
+    "swarm",
+    "tasks",
+    "version",
+    "volumes",
 ];
 const ACTIONS: &[&str] = &[
-    "create", "init", "join", "json", "leave", "logs", "prune", "unlock", "unlockkey", "update",
+    "create",
+    "init",
+    "join",
+    "json",
+    "leave",
+    "logs",
+    "prune",
+    "unlock",
+    "unlockkey",
+    "update",
 ];
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -46,7 +70,9 @@ pub(super) async fn observe(router: Router, request: Request) -> Result<Response
     let (path, status, elapsed) = (uri.path(), response.status(), started.elapsed());
     if let Some(duration) = &*DURATION {
         let route = route(method.as_str(), path);
-        duration.with_label_values(&[&route, status.as_str()]).observe(elapsed.as_secs_f64());
+        duration
+            .with_label_values(&[&route, status.as_str()])
+            .observe(elapsed.as_secs_f64());
     }
     let status = status.as_u16();
     tracing::debug!(parent: &span, %method, path, status, ?elapsed, "served Docker API request");

@@ -44,7 +44,12 @@ pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
     let result = tokio::time::timeout(TIMEOUT, lookup).await;
     result
         .unwrap_or_else(|_| Err(Error::internal("registry timed out")))
-        .map_err(|error| Error::new(error.status, format!("cannot resolve image {image}: {error}")))
+        .map_err(|error| {
+            Error::new(
+                error.status,
+                format!("cannot resolve image {image}: {error}"),
+            )
+        })
 }
 
 /// An authenticated client of one repository.
@@ -73,12 +78,17 @@ impl Repository {
         if let Some(request) = token_request(&client, &ping.map_err(failure)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
-            let grant: Value = serde_json::from_slice(&send(request, &auth).await?).map_err(failure)?;
+            let grant: Value =
+                serde_json::from_slice(&send(request, &auth).await?).map_err(failure)?;
             let token = grant["token"].as_str().or(grant["access_token"].as_str());
             let token = token.ok_or_else(|| Error::internal("registry granted no token"))?;
             auth = RegistryAuth::Bearer(token.into());
         }
-        Ok(Repository { client, url: base + name, auth })
+        Ok(Repository {
+            client,
+            url: base + name,
+            auth,
+        })
     }
 
     async fn get(&self, kind: &str, id: &str) -> Result<Bytes> {
@@ -91,13 +101,22 @@ impl Repository {
 fn token_request(client: &Client, ping: &Response, repository: &str) -> Option<RequestBuilder> {
     let header = ping.headers().get(WWW_AUTHENTICATE)?.to_str().ok()?;
     let challenges = http_auth::parse_challenges(header).ok()?;
-    let bearer = challenges.iter().find(|c| c.scheme.eq_ignore_ascii_case("bearer"))?;
+    let bearer = challenges
+        .iter()
+        .find(|c| c.scheme.eq_ignore_ascii_case("bearer"))?;
     let param = |name: &str| {
-        let (_, value) = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        let (_, value) = bearer
+            .params
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))?;
         Some(value.to_unescaped())
     };
     let scope = Some(format!("repository:{repository}:pull"));
-    Some(client.get(param("realm")?).query(&[("scope", scope), ("service", param("service"))]))
+    Some(
+        client
+            .get(param("realm")?)
+            .query(&[("scope", scope), ("service", param("service"))]),
+    )
 }
 
 /// Returns the body of a successful response of at most [`MAX_RESPONSE_BYTES`].
@@ -117,18 +136,28 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         }
         _ => return Err(Error::internal(message)),
     }
-    match Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES).collect().await {
+    match Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+    {
         Ok(body) => Ok(body.to_bytes()),
-        Err(error) => Err(Error::internal(format!("cannot read the registry's response: {error}"))),
+        Err(error) => Err(Error::internal(format!(
+            "cannot read the registry's response: {error}"
+        ))),
     }
 }
 
 async fn describe(repository: &Repository, reference: &Reference) -> Result<Value> {
     let id = reference.digest().or(reference.tag()).unwrap_or("latest");
     let bytes = repository.get("manifests", id).await?;
-    let digest = format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()));
+    let digest = format!(
+        "sha256:{}",
+        HEXLOWER.encode(digest(&SHA256, &bytes).as_ref())
+    );
     if id.starts_with("sha256:") && id != digest {
-        return Err(Error::internal(format!("registry returned a manifest with digest {digest}")));
+        return Err(Error::internal(format!(
+            "registry returned a manifest with digest {digest}"
+        )));
     }
     let document: Value = serde_json::from_slice(&bytes).map_err(failure)?;
     let (default_type, platforms): (_, Vec<Value>) = match document["manifests"].as_array() {
@@ -156,7 +185,10 @@ async fn describe(repository: &Repository, reference: &Reference) -> Result<Valu
 
 /// Reads the platform of a single-platform image from its config blob.
 async fn config_platform(repository: &Repository, config: &Value) -> Option<Value> {
-    let blob = repository.get("blobs", config["digest"].as_str()?).await.ok()?;
+    let blob = repository
+        .get("blobs", config["digest"].as_str()?)
+        .await
+        .ok()?;
     platform(&serde_json::from_slice(&blob).ok()?)
 }
 

@@ -216,7 +216,10 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
     let spec = |image: &str| types::ServiceSpec {
         annotations: Some(types::Annotations {
             name: "web".into(),
-            indices: vec![types::IndexEntry { key: "k".into(), val: "v".into() }],
+            indices: vec![types::IndexEntry {
+                key: "k".into(),
+                val: "v".into(),
+            }],
             ..Default::default()
         }),
         task: Some(types::TaskSpec {
@@ -225,23 +228,37 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
                 ..Default::default()
             })),
             resources: Some(types::ResourceRequirements {
-                limits: Some(types::Resources { memory_bytes: 1 << 30, ..Default::default() }),
+                limits: Some(types::Resources {
+                    memory_bytes: 1 << 30,
+                    ..Default::default()
+                }),
                 reservations: None,
                 swap_bytes: Some(1 << 30),
                 memory_swappiness: Some(10),
             }),
-            resource_references: vec![types::ResourceReference { resource_id: "r".into(), resource_type: 1 }],
+            resource_references: vec![types::ResourceReference {
+                resource_id: "r".into(),
+                resource_type: 1,
+            }],
             ..Default::default()
         }),
         mode: Some(types::service_spec::Mode::Replicated(Default::default())),
         ..Default::default()
     };
     let mut control = client.runtime.block_on(manager.control());
-    let create = control.create_service(types::CreateServiceRequest { spec: Some(spec("a:1")) });
+    let create = control.create_service(types::CreateServiceRequest {
+        spec: Some(spec("a:1")),
+    });
     client.runtime.block_on(create).unwrap();
-    let edited = client.ok("GET /services/web")["Spec"].to_string().replace("a:1", "a:2");
-    client.ok(&format!("POST /services/web/update?version=$VERSION {edited}"));
-    let list = client.runtime.block_on(control.list_services(ListServicesRequest::default()));
+    let edited = client.ok("GET /services/web")["Spec"]
+        .to_string()
+        .replace("a:1", "a:2");
+    client.ok(&format!(
+        "POST /services/web/update?version=$VERSION {edited}"
+    ));
+    let list = client
+        .runtime
+        .block_on(control.list_services(ListServicesRequest::default()));
     assert_eq!(list.unwrap().get_ref().services[0].spec, Some(spec("a:2")));
 }
 
@@ -316,16 +333,26 @@ fn past_events_survive_a_crash() {
     let mut manager = Swarmd::start(NO_EXECUTOR);
     let client = Client::new(&manager);
     client.ok(&format!("POST /services/create {}", service("a:1", 0)));
-    client.ok(&format!("POST /services/web/update?version=$VERSION {}", service("a:1", 2)));
+    client.ok(&format!(
+        "POST /services/web/update?version=$VERSION {}",
+        service("a:1", 2)
+    ));
     client.ok("DELETE /services/web");
     for kind in ["secrets", "configs", "networks"] {
-        let field = if kind == "networks" { r#""Driver":"overlay""# } else { r#""Data":"eA==""# };
+        let field = if kind == "networks" {
+            r#""Driver":"overlay""#
+        } else {
+            r#""Data":"eA==""#
+        };
         client.ok(&format!(r#"POST /{kind}/create {{"Name":"web",{field}}}"#));
         client.ok(&format!("DELETE /{kind}/web"));
     }
     let drain = r#"{"Name":"web","Role":"manager","Availability":"drain"}"#;
     let id = client.ok("GET /nodes")[0]["ID"].take();
-    client.ok(&format!("POST /nodes/{}/update?version=$VERSION {drain}", id.as_str().unwrap()));
+    client.ok(&format!(
+        "POST /nodes/{}/update?version=$VERSION {drain}",
+        id.as_str().unwrap()
+    ));
     manager.kill();
     manager.restart();
 
@@ -345,7 +372,9 @@ fn past_events_survive_a_crash() {
         ("node", "update", "availability.old", "active"),
     ] {
         let is_expected = |event: Value| {
-            event["Type"] == kind && event["Action"] == action && event["Actor"]["Attributes"][key] == value
+            event["Type"] == kind
+                && event["Action"] == action
+                && event["Actor"]["Attributes"][key] == value
         };
         while !is_expected(client.next_event(&mut events).unwrap()) {}
     }
@@ -376,8 +405,16 @@ fn event_stream_continues_across_a_manager_restart() {
 /// Serves a registry with token authentication. The repositories `token` and `manifest` send an
 /// endless response of that kind.
 async fn registry(request: Request<Body>) -> Response<Body> {
-    let header = |name| request.headers().get(name).map_or("", |value| value.to_str().unwrap());
-    let challenge = format!(r#"Bearer realm="http://{}/auth",service="s""#, header("host"));
+    let header = |name| {
+        request
+            .headers()
+            .get(name)
+            .map_or("", |value| value.to_str().unwrap())
+    };
+    let challenge = format!(
+        r#"Bearer realm="http://{}/auth",service="s""#,
+        header("host")
+    );
     let chunks = futures::stream::repeat_with(|| std::io::Result::Ok(vec![b' '; 1 << 16]));
     let uri = request.uri().to_string();
     let (status, body) = match (request.uri().path(), header("authorization")) {
@@ -390,7 +427,9 @@ async fn registry(request: Request<Body>) -> Response<Body> {
         (_, "Bearer t") => (404, Body::empty()),
         _ => (401, Body::empty()),
     };
-    let response = Response::builder().status(status).header("www-authenticate", challenge);
+    let response = Response::builder()
+        .status(status)
+        .header("www-authenticate", challenge);
     response.body(body).unwrap()
 }
 
@@ -398,9 +437,14 @@ async fn registry(request: Request<Body>) -> Response<Body> {
 fn digest_lookup_authenticates_and_distrusts_the_registry() {
     let manager = Swarmd::start(NO_EXECUTOR);
     let mut client = Client::new(&manager);
-    let listener = client.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let listener = client
+        .runtime
+        .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+        .unwrap();
     let addr = listener.local_addr().unwrap();
-    client.runtime.spawn(axum::serve(listener, axum::Router::new().fallback(registry)).into_future());
+    client
+        .runtime
+        .spawn(axum::serve(listener, axum::Router::new().fallback(registry)).into_future());
     // {"username":"a","password":"b"}
     let login = "eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ==";
     let forged = format!("app@sha256:{}", "0".repeat(64));
@@ -414,6 +458,9 @@ fn digest_lookup_authenticates_and_distrusts_the_registry() {
     ] {
         client.registry_auth = auth;
         let (actual, body) = client.send(&format!("GET /distribution/{addr}/{image}/json"));
-        assert!(actual == status && body.to_string().contains(text), "{image}: {actual} {body}");
+        assert!(
+            actual == status && body.to_string().contains(text),
+            "{image}: {actual} {body}"
+        );
     }
 }

@@ -40,7 +40,8 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     // These fields have no JSON representation.
     let stored = node.spec.unwrap_or_default();
     spec.membership = stored.membership;
-    spec.annotations.get_or_insert_default().indices = stored.annotations.unwrap_or_default().indices;
+    spec.annotations.get_or_insert_default().indices =
+        stored.annotations.unwrap_or_default().indices;
     let request = UpdateNodeRequest {
         node_id: node.id,
         node_version: Some(version),

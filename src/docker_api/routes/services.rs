@@ -143,10 +143,14 @@ fn keep_grpc_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
     let (Some(task), Some(stored)) = (&mut spec.task, &stored.task) else {
         return;
     };
-    task.resource_references.clone_from(&stored.resource_references);
+    task.resource_references
+        .clone_from(&stored.resource_references);
     if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources) {
         // A swap limit is valid only together with a memory limit.
-        let limits_memory = new.limits.as_ref().is_some_and(|limits| limits.memory_bytes > 0);
+        let limits_memory = new
+            .limits
+            .as_ref()
+            .is_some_and(|limits| limits.memory_bytes > 0);
         new.swap_bytes = old.swap_bytes.filter(|_| limits_memory);
         new.memory_swappiness = old.memory_swappiness;
     }

@@ -138,11 +138,11 @@ impl Fields for Info {
             Ok((_, nodes)) => nodes.iter().filter_map(as_peer).collect(),
             Err(_) => self.local.managers.clone(),
         };
-let pairing_error = self.local.pairing_error.iter();
-let warnings: Vec<String> = pairing_error
-.map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
-.chain((self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS.into()))
-.collect();
+        let pairing_error = self.local.pairing_error.iter();
+        let warnings: Vec<String> = pairing_error
+            .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
+            .chain((self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS.into()))
+            .collect();
         let state = &self.local.state;
         let error = match (state, &self.cluster) {
             (NodeState::Inactive | NodeState::Pending | NodeState::Worker, _) | (_, Ok(_)) => "",

@@ -96,12 +96,16 @@ impl Monitor<'_> {
         let (mut manager, mut failures) = (self.node.watch_manager(), 0);
         loop {
             manager.mark_unchanged();
-let error = self.pair(pairing).await.err().map(|error| format!("{error:#}"));
-self.status.send_if_modified(|status| {
-status.pairing_error.clone_from(&error);
-false
-});
-if let Some(error) = error {
+            let error = self
+                .pair(pairing)
+                .await
+                .err()
+                .map(|error| format!("{error:#}"));
+            self.status.send_if_modified(|status| {
+                status.pairing_error.clone_from(&error);
+                false
+            });
+            if let Some(error) = error {
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
                 if failures == FAILURES_BEFORE_REPLY {
@@ -130,7 +134,11 @@ if let Some(error) = error {
             .map(|own| (own.channel.clone(), own.advertise()));
         let engine_id = match manager {
             Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
-            None if self.has_worker_token => pairing.join_as_worker(self.config, self.node.security()).await?,
+            None if self.has_worker_token => {
+                pairing
+                    .join_as_worker(self.config, self.node.security())
+                    .await?
+            }
             None if self.node.security().current().role() == Role::Worker => {
                 pairing.check_joined().await?;
                 None

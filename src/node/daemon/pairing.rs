@@ -24,12 +24,12 @@ use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::pair::METADATA_ENGINE_TOKEN;
-use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
+use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
+use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
+use crate::docker_api::proxy::Engine;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
-use crate::api::types::control_client::ControlClient;
-use crate::docker_api::proxy::Engine;
 use crate::node::NodeConfig;
 use crate::storage::state_dir::StateDir;
 
@@ -154,10 +154,10 @@ impl Pairing {
         };
         match paired {
             Ok(()) => {
-let engine_id = self.remember(membership.node_id.clone())?;
-self.check_managers(&membership, advertise).await?;
-Ok(engine_id)
-}
+                let engine_id = self.remember(membership.node_id.clone())?;
+                self.check_managers(&membership, advertise).await?;
+                Ok(engine_id)
+            }
             Err(status) if status.code() == Code::NotFound => bail!(self.foreign_engine()),
             Err(status) => bail!("{}", status.message()),
         }
@@ -165,14 +165,19 @@ Ok(engine_id)
 
     /// Joins an inactive Engine with the token that has just admitted this node as a worker. An Engine
     /// that has already joined stays a separate node until this one is promoted.
-    pub async fn join_as_worker(&self, config: &NodeConfig, security: &SecurityConfig) -> anyhow::Result<Option<String>> {
+    pub async fn join_as_worker(
+        &self,
+        config: &NodeConfig,
+        security: &SecurityConfig,
+    ) -> anyhow::Result<Option<String>> {
         let (Some(manager), Some(token)) = (&config.join_addr, &config.join_token) else {
             return Ok(None);
         };
         if !self.membership().await?.is_inactive() {
             return Ok(None);
         }
-        let token = tokio::time::timeout(RPC_TIMEOUT, engine_token(security, manager, token)).await??;
+        let token =
+            tokio::time::timeout(RPC_TIMEOUT, engine_token(security, manager, token)).await??;
         let advertise = config.advertise_remote.as_deref().unwrap_or_default();
         let availability = config.availability.as_str_name().to_lowercase();
         let membership = self
@@ -271,11 +276,17 @@ Ok(engine_id)
 
     /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
     /// ones only through a session, and making it join again would stop its tasks and change its ID.
-    async fn check_managers(&self, engine: &Membership, advertise: SocketAddr) -> anyhow::Result<()> {
+    async fn check_managers(
+        &self,
+        engine: &Membership,
+        advertise: SocketAddr,
+    ) -> anyhow::Result<()> {
         let known = engine.remote_managers.iter().flatten();
         let known: Vec<String> = known.map(|peer| text(&peer["Addr"]).into()).collect();
         ensure!(
-            known.is_empty() || known.contains(&advertise.to_string()) || first_reachable(&known).await.is_ok(),
+            known.is_empty()
+                || known.contains(&advertise.to_string())
+                || first_reachable(&known).await.is_ok(),
             "the Engine knows only the former manager address {}; to have it join {advertise} as a \
              new node, run `docker -H unix://{} swarm leave`",
             known.join(", "),
@@ -319,14 +330,26 @@ async fn worker_token(manager: Channel) -> anyhow::Result<String> {
 }
 
 /// Exchanges a worker token for one that also pairs the joining Engine with this node.
-async fn engine_token(security: &SecurityConfig, manager: &str, token: &str) -> anyhow::Result<String> {
-    let mut request = tonic::Request::new(IssueNodeCertificateRequest { token: token.into(), ..Default::default() });
-    request.metadata_mut().insert(METADATA_ENGINE_TOKEN, 1.into());
+async fn engine_token(
+    security: &SecurityConfig,
+    manager: &str,
+    token: &str,
+) -> anyhow::Result<String> {
+    let mut request = tonic::Request::new(IssueNodeCertificateRequest {
+        token: token.into(),
+        ..Default::default()
+    });
+    request
+        .metadata_mut()
+        .insert(METADATA_ENGINE_TOKEN, 1.into());
     let mut ca = NodeCaClient::new(connect_manager(security, manager).await?);
     match ca.issue_node_certificate(request).await {
         Ok(response) => {
             let alias = response.metadata().get(METADATA_ENGINE_TOKEN);
-            Ok(alias.context("the manager returned no token")?.to_str()?.into())
+            Ok(alias
+                .context("the manager returned no token")?
+                .to_str()?
+                .into())
         }
         // Other managers take this for a certificate request without a CSR.
         Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),

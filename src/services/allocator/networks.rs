@@ -19,7 +19,8 @@ const AUTOMATIC_VXLAN_IDS: RangeInclusive<u32> = 4096..=(1 << 24) - 1;
 /// Validates the subnet, range, gateway and reserved addresses of a new network.
 pub fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
     let subnet = Subnet::parse(config)?.cidr();
-    network::check_assignable(subnet).map_err(|error| AllocError::InvalidSpec(error.to_string()))?;
+    network::check_assignable(subnet)
+        .map_err(|error| AllocError::InvalidSpec(error.to_string()))?;
     // SwarmKit accepts a range that is wider than its subnet, so stored networks may have one.
     match config.range.parse::<IpNet>() {
         Ok(range) if !subnet.contains(&range) => Err(AllocError::InvalidSpec(format!(

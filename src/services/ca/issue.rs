@@ -43,7 +43,11 @@ impl Shared {
     }
 
     /// Responds with the token that a worker gives to its Engine; see [`pairing`].
-    pub(super) fn engine_token(&self, node_id: String, token: &str) -> Result<Response<IssueNodeCertificateResponse>, Status> {
+    pub(super) fn engine_token(
+        &self,
+        node_id: String,
+        token: &str,
+    ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let alias = self.aliases.create(node_id, token).ok();
         let alias = alias.and_then(|alias| alias.as_str().parse().ok());
         let alias = alias.ok_or_else(|| Status::invalid_argument(INVALID_TOKEN))?;

@@ -101,7 +101,7 @@ impl CaService {
                 security,
                 running: ArcSwapOption::empty(),
                 attempts: Mutex::new(Attempts::new()),
-aliases: pairing::Aliases::default(),
+                aliases: pairing::Aliases::default(),
                 waiters: Semaphore::new(WAITERS_MAX),
             }),
         }
@@ -199,7 +199,9 @@ impl NodeCa for CaService {
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let caller = Caller::of(&request)?;
         if caller.role.is_some() && request.metadata().contains_key(METADATA_ENGINE_TOKEN) {
-            return self.shared.engine_token(caller.node_id, &request.get_ref().token);
+            return self
+                .shared
+                .engine_token(caller.node_id, &request.get_ref().token);
         }
         let request = request.into_inner();
         if request.csr.is_empty() {

@@ -38,14 +38,20 @@ impl Aliases {
         let mut entries = self.0.lock();
         entries.retain(|entry| entry.worker_id != worker_id);
         entries.truncate(ALIASES_MAX - 1);
-        entries.push_front(Alias { worker_id, alias: alias.clone(), original });
+        entries.push_front(Alias {
+            worker_id,
+            alias: alias.clone(),
+            original,
+        });
         Ok(alias)
     }
 
     /// If `token` is an alias, replaces it with the original and returns the worker's ID.
     pub fn redeem(&self, token: &mut String) -> Option<String> {
         let mut entries = self.0.lock();
-        let index = entries.iter().position(|entry| same_token(token, entry.alias.as_str()))?;
+        let index = entries
+            .iter()
+            .position(|entry| same_token(token, entry.alias.as_str()))?;
         let entry = entries.remove(index)?;
         entry.original.as_str().clone_into(token);
         Some(entry.worker_id)

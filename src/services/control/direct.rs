@@ -22,7 +22,10 @@ impl DirectReader {
 
     /// Returns the response of a read RPC if it succeeds and is linearizable. Otherwise the caller
     /// must use the control socket, which finds the leader.
-    pub(crate) async fn read<'a, T, F>(&'a self, rpc: impl FnOnce(&'a ControlService) -> F) -> Option<T>
+    pub(crate) async fn read<'a, T, F>(
+        &'a self,
+        rpc: impl FnOnce(&'a ControlService) -> F,
+    ) -> Option<T>
     where
         F: Future<Output = tonic::Result<Response<T>>>,
     {

@@ -403,10 +403,12 @@ impl Publisher<'_> {
         let stream_id = self.subscription.positions.lock().open_stream();
         while let Some(mut batch) = batches.try_next().await? {
             self.validate(&batch)?;
-if self.subscription.follows() {
-let mut positions = self.subscription.positions.lock();
-batch.messages.retain(|message| positions.advance(stream_id, message));
-}
+            if self.subscription.follows() {
+                let mut positions = self.subscription.positions.lock();
+                batch
+                    .messages
+                    .retain(|message| positions.advance(stream_id, message));
+            }
             if !batch.messages.is_empty() {
                 self.subscription.publish(batch.messages).await;
             }

@@ -37,11 +37,21 @@ impl Positions {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
-        let key = self.outputs.hasher().hash_one((&context.node_id, &context.task_id, message.stream));
+        let key =
+            self.outputs
+                .hasher()
+                .hash_one((&context.node_id, &context.task_id, message.stream));
         let latest = time::timestamp_nanos(timestamp);
         let Some(position) = self.outputs.get_mut(&key) else {
             if self.outputs.len() < POSITIONS_MAX {
-                self.outputs.insert(key, Position { stream, latest, resumed_at: i128::MIN });
+                self.outputs.insert(
+                    key,
+                    Position {
+                        stream,
+                        latest,
+                        resumed_at: i128::MIN,
+                    },
+                );
             }
             return true;
         };

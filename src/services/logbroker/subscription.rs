@@ -68,7 +68,7 @@ impl Subscription {
             message,
             ended: CancellationToken::new(),
             progressed: Notify::new(),
-positions: Mutex::default(),
+            positions: Mutex::default(),
             nodes: Mutex::default(),
             queue,
             buffer: Arc::new(Semaphore::new(BUFFER_BYTES)),

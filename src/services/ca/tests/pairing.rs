@@ -4,11 +4,27 @@ use super::*;
 use crate::api::pair;
 
 async fn exchange(authority: &Authority, caller: Caller, token: &str) -> Option<String> {
-    let mut request = Request::new(IssueNodeCertificateRequest { token: token.into(), ..Default::default() });
+    let mut request = Request::new(IssueNodeCertificateRequest {
+        token: token.into(),
+        ..Default::default()
+    });
     request.extensions_mut().insert(caller);
-    request.metadata_mut().insert(METADATA_ENGINE_TOKEN, 1.into());
-    let response = authority.service.issue_node_certificate(request).await.ok()?;
-    Some(response.metadata().get(METADATA_ENGINE_TOKEN)?.to_str().ok()?.into())
+    request
+        .metadata_mut()
+        .insert(METADATA_ENGINE_TOKEN, 1.into());
+    let response = authority
+        .service
+        .issue_node_certificate(request)
+        .await
+        .ok()?;
+    Some(
+        response
+            .metadata()
+            .get(METADATA_ENGINE_TOKEN)?
+            .to_str()
+            .ok()?
+            .into(),
+    )
 }
 
 #[tokio::test]
@@ -26,7 +42,11 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     let worker = member(&worker_id, NodeRole::Worker);
     let partner_after_join = async |token: &str| {
         let joined = authority.issue(anonymous(), &request(), token).await.ok()?;
-        Some(pair::swarmd_id(&authority.node(&joined.node_id)).unwrap_or("none").to_owned())
+        Some(
+            pair::swarmd_id(&authority.node(&joined.node_id))
+                .unwrap_or("none")
+                .to_owned(),
+        )
     };
 
     assert_eq!(exchange(&authority, anonymous(), &token).await, None);

@@ -37,12 +37,23 @@ pub(super) fn create(
         )));
     }
     // An Engine that joins again has a new ID, but is the same host to placement constraints.
-    let previous = pair::engine_id(&swarmd).map(|id| tx.get::<Node>(id)).transpose()?.flatten();
+    let previous = pair::engine_id(&swarmd)
+        .map(|id| tx.get::<Node>(id))
+        .transpose()?
+        .flatten();
     if request.activate {
-        let source = previous.as_deref().unwrap_or(&swarmd).spec.clone().unwrap_or_default();
+        let source = previous
+            .as_deref()
+            .unwrap_or(&swarmd)
+            .spec
+            .clone()
+            .unwrap_or_default();
         let spec = engine.spec.get_or_insert_default();
         spec.availability = source.availability;
-        spec.annotations.get_or_insert_default().labels.extend(source.annotations.unwrap_or_default().labels);
+        spec.annotations
+            .get_or_insert_default()
+            .labels
+            .extend(source.annotations.unwrap_or_default().labels);
     }
     if pair::engine_id(&swarmd) != Some(&engine.id) {
         dissolve(tx, &mut swarmd)?;
