@@ -1,7 +1,7 @@
 //! Dependencies and the threading model.
 
-use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, scaled};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
