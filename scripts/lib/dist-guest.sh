@@ -1,7 +1,7 @@
 # The checks of scripts/test-dist. They modify the system, so they run only in its container.
 set -euo pipefail
 [ "$(systemd-detect-virt --container)" = systemd-nspawn ]
-trap 'echo "failed at line $LINENO: $BASH_COMMAND"; journalctl -n 40 -o cat | cut -c -250' ERR
+trap 'echo "failed at line $LINENO: $BASH_COMMAND"; journalctl -n 25 -o cat | cut -c -250' ERR
 
 config=/etc/swarmd/swarmd.toml
 step() { echo "== $*"; }
@@ -18,9 +18,9 @@ prints() {
 }
 
 systemctl is-system-running --wait >/dev/null || true
-ip link add eth0 up type veth peer name eth1
-ip link set eth1 up
-ip addr add 192.0.2.1/24 dev eth0
+busybox ip link add eth0 type bridge
+busybox ip link set eth0 up
+busybox ip addr add 192.0.2.1/24 dev eth0
 tar -C /usr -c bin/busybox | docker import - busybox >/dev/null
 docker run -d --name plain --network none --stop-timeout 0 busybox busybox sleep 9999 >/dev/null
 
@@ -30,7 +30,7 @@ dpkg -i /dist/*.deb
 [ "$(property docker MainPID)" = "$engine" ]
 [ "$(property swarmd ActiveState) $(property swarmd UnitFileState)" = "inactive disabled" ]
 fails systemctl start swarmd.socket 2>/dev/null
-[ -z "$(systemd-analyze verify --man=no swarmd.service swarmd.socket 2>&1 | tee /dev/stderr)" ]
+systemd-analyze verify --man=no swarmd.service swarmd.socket 2>&1 | fails grep .
 ls /usr/share/man/man1/swarm{d,ctl-service-create,-db}.1.gz \
     /usr/share/bash-completion/completions/swarmctl /usr/share/swarmd/monitoring/* >/dev/null
 
@@ -55,7 +55,7 @@ step "pairing"
 printf '%s\n' 'listen-metrics = "127.0.0.1:9323"' 'backup-dir = "/var/backups/swarmd"' >$config
 swarmd-pair enable
 swarmd-pair enable
-[ -z "$(systemd-analyze verify --man=no {swarmd,docker}.{service,socket} 2>&1 | grep swarmd)" ]
+systemd-analyze verify --man=no {swarmd,docker}.{service,socket} 2>&1 | fails grep swarmd
 docker swarm init --advertise-addr 192.0.2.1 >/dev/null
 prints manager property swarmd StatusText
 prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9323/metrics
@@ -98,7 +98,8 @@ prints plain docker ps -a
 
 step "the tarball serves the same state"
 tar -xzf /dist/*.tar.gz -C /usr/local --strip-components=1 --keep-directory-symlink --no-overwrite-dir
-swarm-db verify /var/lib/swarmd
+hash -r
+swarm-db verify /var/lib/swarmd >/dev/null
 swarmd-pair enable
 prints web docker service ls
 
