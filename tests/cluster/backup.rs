@@ -2,7 +2,7 @@
 
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{SOON, pace_writer, scaled, wait_for};
 use crate::harness::{members, short_or_full};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -68,6 +68,7 @@ impl Load {
                         return;
                     }
                     acknowledged.lock().unwrap().insert(name);
+                    pace_writer(CALLERS).await;
                 }
             })
         });
@@ -362,7 +363,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             .collect()
     };
     let mut seen = BTreeSet::new();
-    wait_for("four backups", SOON, || {
+    wait_for("four backups", 3 * SOON, || {
         let now = complete(&node);
         seen.extend(now.iter().cloned());
         match seen.len() {

@@ -4,7 +4,7 @@
 use super::nodes::{join, sleepers, wait_state};
 use crate::harness::members::{id_of, kill_together, leader_of, wait_acknowledged, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, eventually, scaled, wait_for};
+use crate::harness::{SOON, assert_within, eventually, pace_writer, scaled, wait_for};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -101,6 +101,7 @@ impl Writer {
                             done.push(name);
                             let now = begin.elapsed().as_millis() as u64;
                             last.store(now, Ordering::Relaxed);
+                            pace_writer(1).await;
                         }
                         Err(status) => {
                             failures.push(status.to_string());

@@ -3,7 +3,7 @@
 
 use crate::harness::members::status;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, short_or_full, wait_for};
+use crate::harness::{SOON, pace_writer, scaled, short_or_full, wait_for};
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::{Arc, Mutex};
@@ -87,6 +87,7 @@ async fn create_until_cut_off(
             Ok(_) => acknowledged.lock().unwrap().insert(name),
             Err(_) => return,
         };
+        pace_writer(1).await;
     }
 }
 

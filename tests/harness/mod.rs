@@ -54,6 +54,14 @@ pub fn assert_within(took: Duration, target: Duration) {
     assert!(took < limit, "took {took:?}; the limit is {limit:?}");
 }
 
+/// Pauses a background writer, except in `make soak`. Unpaced writers starve the other tests, and
+/// the longer they run, the more state their own test has to check.
+pub async fn pace_writer(writers: usize) {
+    if scale() < 1.0 {
+        tokio::time::sleep(Duration::from_millis(10 * writers as u64)).await;
+    }
+}
+
 /// Returns a command that is killed if it hangs, so that the test fails with its nodes' logs.
 pub fn bounded_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
