@@ -35,7 +35,10 @@ pub enum KeyError {
         path: PathBuf,
         error: io::Error,
     },
-    #[error("invalid worker key {}: {reason}", path.display())]
+    #[error(
+        "invalid worker key {}: {reason}; move its directory aside to discard this node's task \
+         records", path.display()
+    )]
     Invalid { path: PathBuf, reason: String },
     #[error("worker key: {0}")]
     Seal(#[from] SealError),

@@ -8,8 +8,23 @@ use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
 use crate::storage::log::LogError;
+use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDirError;
 use crate::storage::{OpenError, StoreError};
+
+/// The `strerror` texts of failures that say nothing about the data. RocksDB reports no error codes.
+const HOST_ERRORS: [&str; 8] = [
+    "Cannot allocate memory",
+    "Disk quota exceeded",
+    "No space left",
+    "Operation not permitted",
+    "Permission denied",
+    "Read-only file system",
+    "Resource temporarily unavailable",
+    "Too many open files",
+];
+/// The remedy that every storage layer gives for data in another format version.
+const OTHER_RELEASE: &str = "the release that wrote it";
 
 /// The reason why a manager failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +58,12 @@ pub enum ManagerError {
     Join(#[from] JoinGroupError),
     #[error("rejoin failed (raft data unchanged): {0}")]
     Rejoin(JoinGroupError),
+    #[error("{error}. {flag} is set but was already used; run `{rearm}` first")]
+    FlagUsed {
+        error: Box<ManagerError>,
+        flag: OneShotFlag,
+        rearm: String,
+    },
     #[error(transparent)]
     Force(#[from] ForceError),
     /// A quorum of this epoch removed the member, and therefore holds its committed entries.
@@ -59,6 +80,21 @@ pub enum ManagerError {
 }
 
 impl ManagerError {
+    /// Returns whether opening failed because of the raft data itself. Only then may `--rejoin`
+    /// replace data that it could not examine.
+    pub(super) fn is_corruption(&self) -> bool {
+        match self {
+            _ if self.is_disk_full() => false,
+            ManagerError::Open(_) | ManagerError::Store(_) | ManagerError::Force(_) => {
+                let text = self.to_string();
+                !text.contains(OTHER_RELEASE)
+                    && !HOST_ERRORS.iter().any(|cause| text.contains(cause))
+            }
+            ManagerError::OtherNode(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether the start can succeed once disk space is freed.
     pub fn is_disk_full(&self) -> bool {
         match self {
@@ -68,5 +104,33 @@ impl ManagerError {
             ) => true,
             _ => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn host_errors_are_not_corruption() {
+        let is_corruption = |errno: Errno| {
+            ManagerError::Open(LogError::Watermark(errno.to_string()).into()).is_corruption()
+        };
+        for errno in [
+            Errno::NOMEM,
+            Errno::DQUOT,
+            Errno::NOSPC,
+            Errno::PERM,
+            Errno::ACCESS,
+            Errno::ROFS,
+            Errno::AGAIN,
+            Errno::MFILE,
+            Errno::NFILE,
+        ] {
+            assert!(!is_corruption(errno), "{errno}");
+        }
+        assert!(is_corruption(Errno::IO) && is_corruption(Errno::NOENT));
     }
 }

@@ -38,6 +38,7 @@ use crate::services::server::proxy::{LeaderLookup, Proxy};
 use crate::services::server::{self, Listener, ServeError};
 use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
+use crate::storage::safety::OneShotFlag;
 use crate::storage::{OpenError, Store};
 use join::progress::JoinProgress;
 use recovery::monitor::{Finding, Monitor};
@@ -94,7 +95,7 @@ impl Manager {
             store,
             incoming,
             directory,
-            last,
+            history,
             joined,
         } = start_member(&config).await?;
         let checkpoints = match Checkpoints::open(&config.state_dir) {
@@ -150,6 +151,9 @@ impl Manager {
             member: member.clone(),
             store: store.clone(),
             directory: directory.clone(),
+            rearm_force: config
+                .force_new_cluster
+                .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
         };
         let lookup = LeaderLookup::new(
             Arc::new(diagnostics.clone()),
@@ -259,7 +263,7 @@ impl Manager {
             member: member.clone(),
             directory,
             managers: config.managers.clone(),
-            last_at_start: last,
+            history,
         };
         let report = failure.clone();
         tokio::spawn(stop_serving.clone().run_until_cancelled_owned(async move {

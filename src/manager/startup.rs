@@ -20,13 +20,13 @@ use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at;
 use crate::raft::membership::start_mode::{
-    self, LocalLog, RaftData, Request, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, RaftData, Request, StartError, StartFacts, StartMode,
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
 use crate::raft::{self, ForcePlan, Handle, Transport};
-use crate::storage::log::{FORCED_MARKER, Identity, LogPosition, RESTORED_MARKER, RaftLog};
+use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::quarantine::{self, Kind};
-use crate::storage::safety::OneShotFlag;
+use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::snapshot::Incoming;
 use crate::storage::{EngineOptions, Engines, Store};
 
@@ -50,8 +50,7 @@ pub struct Started {
     /// The spool for snapshots from other members.
     pub incoming: Arc<Incoming>,
     pub directory: Arc<PeerDirectory>,
-    /// The end of the log before the member started.
-    pub last: LogPosition,
+    pub history: EpochHistory,
     /// Whether the member joined in this start and has yet to catch up.
     pub joined: bool,
 }
@@ -70,35 +69,71 @@ pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerErro
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
     let mut data = match open(config).await {
-        // A full disk is not corruption, and a fresh copy would not fit either.
-        Err(error) if error.is_disk_full() => return Err(error),
+        Err(error) if !error.is_corruption() => return Err(error),
         data => data,
     };
     let request = request(config, data.as_mut().ok())?;
     let (condition, addrs) = summarize(config, &data)?;
     let members = data.as_ref().map_or(0, |data| data.members.len());
-    let mode = match choose_mode(config, request, condition, members, addrs).await {
+    let history = EpochHistory::load(&config.state_dir)?;
+    let mode = match choose_mode(config, request, condition, &history, members, addrs).await {
         // The error from opening names the corrupt file.
-        Err(error @ StartError::Corrupt) => return Err(data.err().unwrap_or(error.into())),
+        Err(error @ StartError::Corrupt) => {
+            return Err(with_used_flag(config, data.err().unwrap_or(error.into())));
+        }
         mode => mode?,
     };
     tracing::info!(?mode, "starting raft member");
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
-        StartMode::Join => join(config, data?).await?,
+        StartMode::Join(target) => join(config, data?, target, &history).await?,
         StartMode::Resume => data?,
         StartMode::Force { detached } => force(config, data?, *detached).await?,
-        StartMode::Rejoin { via } => rejoin(config, data, via.as_ref(), request).await?,
+        StartMode::Rejoin(target) => rejoin(config, data, target, &history, request).await?,
     };
     if request == Request::Rejoin {
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
     }
-    let joined = matches!(mode, StartMode::Join | StartMode::Rejoin { .. });
+    if mode != StartMode::Bootstrap {
+        log_bootstrap_flags(config);
+    }
+    let joined = matches!(mode, StartMode::Join(_) | StartMode::Rejoin(_));
     let started = launch(config, data, joined).await?;
     if let StartMode::Force { .. } = mode {
         await_leadership(&started.member).await?;
     }
     Ok(started)
+}
+
+/// Adds to a corruption error that the flag which it suggests is set, but has already acted.
+fn with_used_flag(config: &ManagerConfig, error: ManagerError) -> ManagerError {
+    let flags = [
+        (OneShotFlag::Rejoin, config.rejoin),
+        (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
+    ];
+    for (flag, given) in flags {
+        if given && flag.is_used(&config.state_dir).unwrap_or_default() {
+            return ManagerError::FlagUsed {
+                error: error.into(),
+                flag,
+                rearm: flag.rearm_command(config.state_dir.path()),
+            };
+        }
+    }
+    error
+}
+
+/// Logs the flags that apply only when a cluster is created.
+fn log_bootstrap_flags(config: &ManagerConfig) {
+    if config.autolock && config.security.key_file().kek().key().is_none() {
+        tracing::warn!(
+            remedy = "swarmctl cluster update --autolock",
+            "--autolock not used: the cluster already exists"
+        );
+    }
+    if !config.network.default_address_pool.is_empty() {
+        tracing::info!("--default-addr-pool not used: the cluster already exists");
+    }
 }
 
 async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
@@ -116,6 +151,8 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
         let Engines { db, log, loss, .. } = Engines::open(&dir, &ring, &options)?;
         if let Some(loss) = loss {
             tracing::warn!(%loss, "accepted raft log loss");
+        } else if options.accept_log_loss {
+            tracing::warn!("raft log is intact; --accept-log-loss now counts as used");
         }
         if options.accept_log_loss {
             OneShotFlag::AcceptLogLoss.mark_used(&dir)?;
@@ -168,8 +205,9 @@ fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), Ma
         (REJOINED_MARKER, OneShotFlag::Rejoin, config.rejoin),
     ] {
         if log.marker(marker)?.is_some() {
-            if given {
-                flag.mark_used(&config.state_dir)?;
+            flag.mark_used(&config.state_dir)?;
+            if !given {
+                flag.mark_omitted(&config.state_dir)?;
             }
             log.set_marker(marker, None)?;
         }
@@ -219,6 +257,7 @@ async fn choose_mode(
     config: &ManagerConfig,
     request: Request,
     data: RaftData,
+    history: &EpochHistory,
     members: usize,
     mut addrs: BTreeSet<String>,
 ) -> Result<StartMode, StartError> {
@@ -242,6 +281,7 @@ async fn choose_mode(
             data,
             can_bootstrap: config.can_bootstrap,
             has_join_addr: config.join_addr.is_some(),
+            history,
             peers: &peers,
         };
         match start_mode::choose(&facts) {
@@ -276,19 +316,27 @@ fn bootstrap(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerErro
 }
 
 /// Joins with an empty log. The raft ID is stored first, which makes the request idempotent.
-async fn join(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerError> {
+async fn join(
+    config: &ManagerConfig,
+    mut data: Data,
+    target: &JoinTarget,
+    history: &EpochHistory,
+) -> Result<Data, ManagerError> {
     let raft_id = data
         .log
         .identity()
         .map_or_else(raft::new_raft_id, |own| own.raft_id);
     store_raft_id(config, &mut data.log, raft_id)?;
     let joiner = joiner(config, raft_id, data.log.last_index());
-    let admission = join::join(joiner, &config.managers, join::ROUNDS_MAX).await?;
+    let managers = join_addrs(config, target, history, &[]);
+    let accepts = |epoch| target.accepts(epoch, history);
+    let admission = join::join(joiner, &managers, &accepts, join::ROUNDS_MAX).await?;
+    EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let changed = admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if changed && data.log.last_index() > 0 {
         return Err(ManagerError::Removed);
     }
-    adopt(config, data, admission, &config.managers).await
+    adopt(config, data, admission).await
 }
 
 /// Replaces the raft data with a copy from the group.
@@ -298,29 +346,38 @@ async fn join(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerErr
 async fn rejoin(
     config: &ManagerConfig,
     old: Result<Data, ManagerError>,
-    via: Option<&String>,
+    target: &JoinTarget,
+    history: &EpochHistory,
     request: Request,
 ) -> Result<Data, ManagerError> {
-    let mut managers = config.managers.clone();
-    match old {
-        Ok(old) => {
-            old.store.close();
-            for RaftMember { addr, .. } in old.members {
-                if addr != config.advertise.to_string() && !managers.contains(&addr) {
-                    managers.push(addr);
-                }
+    let members = match old {
+        Ok(Data {
+            log,
+            store,
+            members,
+        }) => {
+            store.close();
+            // Data from a backup or from version 0.1 is not in the history yet.
+            if history.current().is_none() {
+                EpochHistory::record(&config.state_dir, log.epoch()?.id, None)?;
             }
+            members
         }
-        Err(error) => tracing::warn!(%error, "replacing unusable raft data"),
-    }
-    // The other known managers may be on the wrong side of a split brain.
-    if let Some(addr) = via.or(config.join_addr.as_ref()) {
-        managers = vec![addr.clone()];
-    }
+        Err(error) => {
+            tracing::warn!(%error, "replacing unusable raft data");
+            Vec::new()
+        }
+    };
+    let managers = join_addrs(config, target, history, &members);
+    let accepts = |epoch| target.accepts(epoch, history);
     let joiner = joiner(config, raft::new_raft_id(), 0);
-    let admission = join::join(joiner, &managers, REJOIN_ROUNDS)
+    let admission = join::join(joiner, &managers, &accepts, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
+    if members.iter().any(|old| old.raft_id == admission.raft_id) {
+        return Err(ManagerError::Rejoin(join::JoinGroupError::OldRaftId));
+    }
+    EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let kind = if request == Request::Rejoin {
         Kind::Raft
     } else {
@@ -328,7 +385,30 @@ async fn rejoin(
     };
     let dir = config.state_dir.clone();
     blocking_step(move || Ok(quarantine::create(&dir, kind)?)).await?;
-    adopt(config, open(config).await?, admission, &managers).await
+    fail::fail_point!("join::quarantined");
+    adopt(config, open(config).await?, admission).await
+}
+
+/// Returns the addresses through which to join `target`, in order of preference.
+fn join_addrs(
+    config: &ManagerConfig,
+    target: &JoinTarget,
+    history: &EpochHistory,
+    members: &[RaftMember],
+) -> Vec<String> {
+    match target {
+        JoinTarget::Peer { addr, .. } => vec![addr.clone()],
+        JoinTarget::JoinAddr => Vec::from_iter(config.join_addr.clone()),
+        JoinTarget::Known => {
+            let mut seen = BTreeSet::from([config.advertise.to_string()]);
+            let known = config.managers.iter().chain(history.join_addr());
+            known
+                .chain(members.iter().map(|member| &member.addr))
+                .filter(|&addr| seen.insert(addr.clone()))
+                .cloned()
+                .collect()
+        }
+    }
 }
 
 fn joiner(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Joiner<'_> {
@@ -348,12 +428,11 @@ async fn adopt(
     config: &ManagerConfig,
     mut data: Data,
     admission: Admission,
-    managers: &[String],
 ) -> Result<Data, ManagerError> {
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
     fail::fail_point!("join::admitted");
-    join::adopt_unlock_key(&config.security, managers).await?;
+    join::adopt_unlock_key(&config.security, &admission).await?;
     tracing::info!(
         raft_id = format!("{:x}", admission.raft_id),
         members = admission.members.len(),
@@ -433,6 +512,7 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
     for member in members {
         directory.announce(member.raft_id, &member.addr);
     }
+    let history = EpochHistory::record(&config.state_dir, directory.epoch().id, None)?;
     let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
     let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
     raft_config.tick = config.raft_tick;
@@ -442,7 +522,7 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
 
     let (transport, attach) =
         Transport::new(directory.clone(), config.security.clone(), store.clone());
-    let (last, machine) = (log.last(), store.clone());
+    let machine = store.clone();
     let member =
         blocking_step(move || Ok(raft::start(raft_config, log, machine, Box::new(transport))?))
             .await?;
@@ -452,7 +532,7 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
         store,
         incoming,
         directory,
-        last,
+        history,
         joined,
     })
 }

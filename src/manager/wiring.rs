@@ -219,6 +219,7 @@ impl Parts {
                     .leader
                     .filter(|_| has_leader(&status))
                     .unwrap_or_default(),
+                last_term: status.last_term,
                 ..own
             }
         };

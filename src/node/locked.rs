@@ -380,7 +380,7 @@ mod tests {
                 worker_key.log_key("task").unwrap().expose(),
                 self.worker_key.log_key("task").unwrap().expose()
             );
-            key_file.set_follower(worker_key.follower(&self.worker_path()));
+            key_file.add_follower(worker_key.follower(&self.worker_path()));
             key_file
         }
 

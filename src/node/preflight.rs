@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::api::roles::Role;
-use crate::api::types::HeartbeatRequest;
 use crate::api::types::dispatcher_client::DispatcherClient;
+use crate::api::types::node_ca_client::NodeCaClient;
+use crate::api::types::{HeartbeatRequest, NodeCertificateStatusRequest};
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::enroll::join::download_root;
 use crate::identity::tls::connect::{Address, connect_manager};
@@ -15,11 +16,14 @@ use crate::identity::{JoinToken, SecurityConfig};
 use crate::storage::EngineOptions;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::recovery::ReadOnlyEngines;
-use crate::storage::safety::OneShotFlag;
+use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
 /// The longest that a silent `--join-addr` delays a node that has already joined.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same limit with `--rejoin`, which cannot proceed without that manager anyway.
+const REJOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A flag that contradicts the node's identity.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +38,11 @@ pub enum PreflightError {
     NoIdentity { flag: OneShotFlag, dir: PathBuf },
     #[error("cannot use {0}: this node is a worker; start without the flag")]
     Worker(OneShotFlag),
+    #[error(
+        "cannot use {flag} (raft data unchanged): it has already acted on this node; start without \
+         the flag, or run `{rearm}` to let it act once more"
+    )]
+    AlreadyUsed { flag: OneShotFlag, rearm: String },
     #[error(
         "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; run \
          `swarmd leave` first, or start without --join-addr and --join-token"
@@ -54,16 +63,17 @@ pub enum IdentityState {
 pub fn pending_flag(
     dir: &StateDir,
     flags: [(OneShotFlag, bool); 3],
-) -> Result<Option<OneShotFlag>, StateDirError> {
+) -> Result<Option<OneShotFlag>, PreflightError> {
     let mut pending = None;
     for (flag, given) in flags {
         if !given {
             continue;
         }
-        if flag.is_used(dir)? {
-            tracing::warn!(%flag, "flag was already used; start once without it to use it again");
-        } else {
-            pending = pending.or(Some(flag));
+        let rearm = flag.rearm_command(dir.path());
+        match flag.state(dir)? {
+            FlagState::Armed => pending = pending.or(Some(flag)),
+            FlagState::Used => tracing::warn!(%flag, rearm, "flag was already used; ignoring it"),
+            FlagState::Withdrawn => return Err(PreflightError::AlreadyUsed { flag, rearm }),
         }
     }
     Ok(pending)
@@ -72,24 +82,30 @@ pub fn pending_flag(
 /// Checks the join flags of a node that already has an identity.
 ///
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
-/// not an error. With `may_replace`, the identity of a removed node is quarantined.
+/// not an error. The identity of a removed node is quarantined, unless a flag other than `--rejoin`
+/// is `pending`.
 pub async fn check_token(
     dir: &StateDir,
     security: &SecurityConfig,
     addr: &str,
     token: &JoinToken,
-    may_replace: bool,
+    pending: Option<OneShotFlag>,
 ) -> Result<IdentityState, PreflightError> {
     let credentials = security.current();
-    match tokio::time::timeout(PROBE_TIMEOUT, probe(security, addr, token)).await {
+    let is_rejoin = pending == Some(OneShotFlag::Rejoin);
+    let timeout = if is_rejoin {
+        REJOIN_PROBE_TIMEOUT
+    } else {
+        PROBE_TIMEOUT
+    };
+    // The other side of a split brain cannot remove a manager from this side.
+    let is_binding = |conflict: &Conflict| matches!(conflict, Conflict::Removed { epoch } if local_epoch(dir, security).is_none_or(|local| local == *epoch));
+    match tokio::time::timeout(timeout, probe(security, addr, token, is_rejoin)).await {
         Ok(Some(Conflict::OtherCluster)) => Err(PreflightError::OtherCluster {
             addr: addr.to_owned(),
             cluster_id: credentials.cluster_id().to_owned(),
         }),
-        // The other side of a split brain cannot remove a manager from this side.
-        Ok(Some(Conflict::Removed { epoch }))
-            if may_replace && local_epoch(dir, security).is_none_or(|local| local == epoch) =>
-        {
+        Ok(Some(conflict)) if is_rejoin || (pending.is_none() && is_binding(&conflict)) => {
             tracing::warn!(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
@@ -97,6 +113,9 @@ pub async fn check_token(
             // The new identity could not open task records under the old unlock key.
             let locked = security.key_file().kek().key().is_some();
             quarantine::create(dir, if locked { Kind::Node } else { Kind::Removed })?;
+            if is_rejoin {
+                OneShotFlag::Rejoin.mark_used(dir)?;
+            }
             Ok(IdentityState::Quarantined)
         }
         _ => {
@@ -113,18 +132,37 @@ pub async fn check_token(
 /// A conflict between the local identity and the cluster that the join flags name.
 enum Conflict {
     OtherCluster,
-    Removed { epoch: u64 },
+    Removed {
+        epoch: u64,
+    },
+    /// The cluster was recovered to a state from before this node joined.
+    UnknownNode,
 }
 
-async fn probe(security: &SecurityConfig, addr: &str, token: &JoinToken) -> Option<Conflict> {
+async fn probe(
+    security: &SecurityConfig,
+    addr: &str,
+    token: &JoinToken,
+    is_rejoin: bool,
+) -> Option<Conflict> {
     let same_root = token.digest == *security.current().root().digest();
     match connect_manager(security, addr).await {
         Ok(channel) if same_root => {
             // Both roles may send a heartbeat, and without a session it has no effect.
-            let response = DispatcherClient::new(channel)
+            let response = DispatcherClient::new(channel.clone())
                 .heartbeat(HeartbeatRequest::default())
                 .await;
-            removal_epoch(&response.err()?).map(|epoch| Conflict::Removed { epoch })
+            if let Some(epoch) = removal_epoch(&response.err()?) {
+                return Some(Conflict::Removed { epoch });
+            }
+            if !is_rejoin {
+                return None;
+            }
+            let node_id = security.current().node_id().to_owned();
+            let response = NodeCaClient::new(channel)
+                .node_certificate_status(NodeCertificateStatusRequest { node_id })
+                .await;
+            (response.err()?.code() == tonic::Code::NotFound).then_some(Conflict::UnknownNode)
         }
         Err(error) if error.is_untrusted() && !same_root => {
             download_root(&Address::tcp(addr), Some(&token.digest), security.clock())

@@ -24,6 +24,7 @@ use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
 use crate::api::roles::Role;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
+use crate::identity::keys::quarantined::QuarantinedKeys;
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::runtime::blocking;
 use crate::storage::quarantine;
@@ -63,6 +64,7 @@ impl Node {
             .await
             .ok_or(NodeError::Interrupted)??;
         let worker_key = open_worker_key(&state_dir, &security)?;
+        QuarantinedKeys::follow(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new)?;
 
         // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
@@ -276,7 +278,7 @@ async fn checked_identity(
             addresses::with_default_port(addr),
             JoinToken::parse(token).map_err(StartError::Token)?,
         );
-        let state = preflight::check_token(state_dir, &security, &addr, &token, pending.is_none());
+        let state = preflight::check_token(state_dir, &security, &addr, &token, pending);
         if state.await? == IdentityState::Quarantined {
             return Ok((identity(config, state_dir).await?, true));
         }
@@ -339,7 +341,7 @@ fn open_worker_key(
     let path = worker_dir.join("key");
     let key_file = security.key_file();
     let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
-    key_file.set_follower(key.follower(&path));
+    key_file.add_follower(key.follower(&path));
     Ok(key)
 }
 

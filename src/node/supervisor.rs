@@ -31,6 +31,7 @@ use crate::services::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
 use crate::storage::quarantine::{self, Kind};
+use crate::storage::safety::EpochHistory;
 use crate::storage::state_dir::StateDir;
 
 /// The time to wait for each of two certificate renewals after removal from the group.
@@ -107,6 +108,7 @@ impl Supervisor {
             if key_file.dek().is_some() {
                 key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
             }
+            EpochHistory::erase(&state_dir)?;
             Ok(quarantine::erase_superseded(&state_dir)?)
         })
         .await

@@ -92,6 +92,8 @@ pub struct Status {
     pub first: u64,
     /// The last index in the log.
     pub last: u64,
+    /// The term of the last entry.
+    pub last_term: u64,
     pub commit: u64,
     pub applied: u64,
     /// All voters and learners, ordered by raft ID.

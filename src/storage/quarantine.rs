@@ -17,6 +17,7 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::files;
+use super::safety::EpochHistory;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
 /// Copies kept of each kind. The oldest is removed first.
@@ -84,8 +85,12 @@ pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
 
 /// Returns the copies of one kind, oldest first.
 pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
-    let root = dir.quarantine();
-    let mut copies = children(&root).map_err(|error| StateDirError::read(&root, error))?;
+    list_in(&dir.quarantine(), kind)
+}
+
+/// Returns the copies of one kind in the quarantine directory `root`, oldest first.
+pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
+    let mut copies = children(root).map_err(|error| StateDirError::read(root, error))?;
     copies.retain(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let time = name.strip_prefix(kind.prefix());
@@ -166,6 +171,7 @@ fn fill(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
         Kind::Removed | Kind::Node => {
             move_into(&dir.certificates(), target)?;
             move_into(&dir.state_json(), target)?;
+            EpochHistory::erase(dir).map_err(io::Error::other)?;
         }
     }
     if kind == Kind::Node {

@@ -1,16 +1,21 @@
-//! Durable records of used one-shot flags.
+//! Safety state: the one-shot flags that a manager has used, and the epochs that it has left.
 //!
-//! A recovery flag that stays in a unit file must not act twice. Each used flag is an empty file
-//! in `safety/`. That directory is outside `raft/`, so it survives demotion and rejoin. Only a
-//! start without the flag removes the record.
+//! It is stored in `safety/`, outside `raft/`, so that it survives the loss of the raft data.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
 
 use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
+/// The file that holds the [`EpochHistory`].
+const EPOCHS_FILE: &str = "epochs.json";
+/// Epochs kept in the history.
+const EPOCHS_MAX: usize = 16;
+
 /// A `swarmd` flag that can discard data and therefore acts only once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum OneShotFlag {
     /// `--force-new-cluster`.
     ForceNewCluster,
@@ -20,28 +25,77 @@ pub enum OneShotFlag {
     AcceptLogLoss,
 }
 
+/// The state of a [`OneShotFlag`]. No sequence of starts leads back to `Armed`, so a flag that
+/// stays in a unit file never acts twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlagState {
+    /// The flag acts when it is given.
+    Armed,
+    /// The flag has acted and was given at every start since. It is ignored.
+    Used,
+    /// The flag has acted and was omitted later. A start with it is refused, because a new request
+    /// looks the same as an old unit file.
+    Withdrawn,
+}
+
+impl FlagState {
+    /// Returns the state after a start without the flag.
+    pub(crate) fn omitted(self) -> FlagState {
+        match self {
+            FlagState::Armed => FlagState::Armed,
+            FlagState::Used | FlagState::Withdrawn => FlagState::Withdrawn,
+        }
+    }
+}
+
 impl OneShotFlag {
-    /// Returns whether the flag has acted and has been given at every start since.
-    pub fn is_used(self, dir: &StateDir) -> Result<bool, StateDirError> {
-        let path = self.path(dir);
-        path.try_exists()
-            .map_err(|error| StateDirError::read(&path, error))
+    /// Reads the state, which is encoded in the name of an empty file.
+    pub(crate) fn state(self, dir: &StateDir) -> Result<FlagState, StateDirError> {
+        let exists = |path: PathBuf| {
+            path.try_exists()
+                .map_err(|error| StateDirError::read(&path, error))
+        };
+        Ok(if exists(self.used_path(dir))? {
+            FlagState::Used
+        } else if exists(self.withdrawn_path(dir))? {
+            FlagState::Withdrawn
+        } else {
+            FlagState::Armed
+        })
+    }
+
+    /// Returns whether the flag has acted since it was last armed.
+    pub(crate) fn is_used(self, dir: &StateDir) -> Result<bool, StateDirError> {
+        Ok(self.state(dir)? != FlagState::Armed)
     }
 
     /// Durably records that the flag has acted.
-    pub fn mark_used(self, dir: &StateDir) -> Result<(), StateDirError> {
+    pub(crate) fn mark_used(self, dir: &StateDir) -> Result<(), StateDirError> {
         state_dir::create_dir(&dir.safety())?;
-        state_dir::write_atomic(&self.path(dir), b"", FILE_MODE)
+        state_dir::write_atomic(&self.used_path(dir), b"", FILE_MODE)
     }
 
-    /// Lets the flag act again.
-    pub fn rearm(self, dir: &StateDir) -> Result<(), StateDirError> {
-        let path = self.path(dir);
-        match fs::remove_file(&path) {
-            Ok(()) => state_dir::sync_dir(&dir.safety()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(StateDirError::io("remove", &path, error)),
+    /// Durably records a start without the flag. Works on a full disk.
+    pub(crate) fn mark_omitted(self, dir: &StateDir) -> Result<(), StateDirError> {
+        let state = self.state(dir)?;
+        if state.omitted() == state {
+            return Ok(());
         }
+        let path = self.used_path(dir);
+        fs::rename(&path, self.withdrawn_path(dir))
+            .map_err(|error| StateDirError::io("rename", &path, error))?;
+        state_dir::sync_dir(&dir.safety())
+    }
+
+    /// Lets the flag act once more. Only an operator's explicit command may cause this.
+    pub fn rearm(self, dir: &StateDir) -> Result<(), StateDirError> {
+        remove(dir, &self.withdrawn_path(dir))?;
+        remove(dir, &self.used_path(dir))
+    }
+
+    /// Returns the command line that rearms the flag in the state directory `dir`.
+    pub fn rearm_command(self, dir: &Path) -> String {
+        format!("swarm-db rearm {} {}", dir.display(), self.name())
     }
 
     fn name(self) -> &'static str {
@@ -52,7 +106,11 @@ impl OneShotFlag {
         }
     }
 
-    fn path(self, dir: &StateDir) -> PathBuf {
+    fn withdrawn_path(self, dir: &StateDir) -> PathBuf {
+        self.used_path(dir).with_extension("withdrawn")
+    }
+
+    fn used_path(self, dir: &StateDir) -> PathBuf {
         dir.safety().join(self.name())
     }
 }
@@ -61,4 +119,86 @@ impl fmt::Display for OneShotFlag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--{}", self.name())
     }
+}
+
+/// The recovery epochs that a manager has been a member of. It returns to an earlier one only on
+/// an operator's command, however often a rejoin is interrupted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochHistory {
+    /// Distinct epoch IDs, with the current one last.
+    epochs: Vec<u64>,
+    /// The address through which the manager last joined.
+    join_addr: Option<String>,
+}
+
+impl EpochHistory {
+    /// Reads the history. A malformed file counts as empty, so that it cannot prevent a start.
+    pub fn load(dir: &StateDir) -> Result<EpochHistory, StateDirError> {
+        let path = dir.safety().join(EPOCHS_FILE);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+                tracing::warn!(path = %path.display(), %error, "ignoring malformed epoch history");
+                EpochHistory::default()
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(EpochHistory::default()),
+            Err(error) => Err(StateDirError::read(&path, error)),
+        }
+    }
+
+    /// Durably makes `epoch` the current one, and returns the new history.
+    pub(crate) fn record(
+        dir: &StateDir,
+        epoch: u64,
+        join_addr: Option<&str>,
+    ) -> Result<EpochHistory, StateDirError> {
+        let stored = EpochHistory::load(dir)?;
+        let mut history = stored.clone();
+        history.enter(epoch, join_addr);
+        if history != stored {
+            let path = dir.safety().join(EPOCHS_FILE);
+            let bytes = serde_json::to_vec(&history)
+                .map_err(|error| StateDirError::io("write", &path, error.into()))?;
+            state_dir::create_dir(&dir.safety())?;
+            state_dir::write_atomic(&path, &bytes, FILE_MODE)?;
+        }
+        Ok(history)
+    }
+
+    /// Erases the history of a node that is no longer a manager. Any epoch may promote it.
+    pub(crate) fn erase(dir: &StateDir) -> Result<(), StateDirError> {
+        remove(dir, &dir.safety().join(EPOCHS_FILE))
+    }
+
+    /// Makes `epoch` the current one.
+    pub(crate) fn enter(&mut self, epoch: u64, join_addr: Option<&str>) {
+        self.epochs.retain(|known| *known != epoch);
+        self.epochs.push(epoch);
+        self.epochs
+            .drain(..self.epochs.len().saturating_sub(EPOCHS_MAX));
+        if let Some(addr) = join_addr {
+            self.join_addr = Some(addr.to_owned());
+        }
+    }
+
+    pub(crate) fn current(&self) -> Option<u64> {
+        self.epochs.last().copied()
+    }
+
+    /// Returns whether the manager has left `epoch` for another one.
+    pub(crate) fn has_left(&self, epoch: u64) -> bool {
+        self.epochs.contains(&epoch) && self.current() != Some(epoch)
+    }
+
+    pub(crate) fn join_addr(&self) -> Option<&String> {
+        self.join_addr.as_ref()
+    }
+}
+
+/// Durably removes a file in `safety/`, if it exists.
+fn remove(dir: &StateDir, path: &Path) -> Result<(), StateDirError> {
+    if !path.exists() {
+        return Ok(());
+    }
+    fs::remove_file(path).map_err(|error| StateDirError::io("remove", path, error))?;
+    state_dir::sync_dir(&dir.safety())
 }

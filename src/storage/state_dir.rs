@@ -12,7 +12,7 @@
 //! raft/incoming/             snapshots being received
 //! raft/checkpoints/<index>/  retained checkpoints
 //! worker/                    agent key and tasks
-//! safety/                    one-shot flags that have been used
+//! safety/                    used one-shot flags, and the history of recovery epochs
 //! quarantine/raft-<time>/    raft data replaced by a rejoin, still encrypted
 //! quarantine/node-<time>/    a node that left while locked, including its keys
 //! ```

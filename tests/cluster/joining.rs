@@ -2,10 +2,12 @@
 
 use crate::failpoints::arm;
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, create, group, kill_together, status, wait_converged};
+use crate::harness::members::{
+    IDLE, create, group, kill_together, status, wait_applied, wait_converged,
+};
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{SOON, free_port, wait_for};
 
 /// Spawns a joiner that pauses at a failpoint. It takes the next index in the network.
 fn joiner(group: &Group, point: &str) -> Swarmd {
@@ -147,4 +149,39 @@ async fn corrupt_snapshot_is_sent_again() {
     node.wait_line("snapshot is unusable");
     nodes.push(node);
     wait_converged(&nodes);
+}
+
+#[test]
+fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
+    let mut nodes = group(3);
+    wait_applied(&nodes);
+    nodes.iter_mut().for_each(Swarmd::kill);
+    // The chosen side moves, so that only the abandoned one is among the known managers.
+    let mut chosen = nodes.remove(0);
+    chosen.port = free_port();
+    chosen.extra.push("--force-new-cluster".to_owned());
+    chosen.revive();
+
+    let mut node = nodes.remove(0);
+    node.extra
+        .extend(["--rejoin", "--join-addr", &chosen.remote()].map(str::to_owned));
+    arm(&mut node, "join::quarantined", 1);
+    node.spawn();
+    assert!(!node.ready_or_ended());
+    node.wait_end();
+    chosen.kill();
+
+    nodes.iter_mut().for_each(Swarmd::revive);
+    node.variables.clear();
+    node.extra.truncate(IDLE.len());
+    node.extra
+        .extend(["--join-addr".to_owned(), nodes[0].remote()]);
+    node.spawn();
+    node.wait_line("is on another side of a forced recovery");
+    node.kill();
+    drop(nodes);
+
+    chosen.revive();
+    node.revive();
+    wait_converged(&[chosen, node]);
 }

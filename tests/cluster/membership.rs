@@ -3,7 +3,7 @@
 
 use super::failover::Writer;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, raft_ids, status, wait_applied, wait_converged,
+    IDLE, config_count, create, group, id_of, raft_ids, rearm, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, assert_within, scaled, short_or_full, wait_for};
@@ -114,11 +114,10 @@ fn node_objects_converge_with_raft_membership() {
             // With two members, wiping one would lose quorum.
             (1, true) if members.len() > 2 => {
                 nodes[at].stop();
+                rearm(&nodes[at], "rejoin");
                 nodes[at].extra.push("--rejoin".to_owned());
                 nodes[at].revive();
                 nodes[at].extra.pop();
-                nodes[at].stop();
-                nodes[at].revive();
                 "rejoined"
             }
             (_, true) if members.len() > 2 => {

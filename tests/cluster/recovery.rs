@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use crate::forced::refused;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, kill_together, raft_ids, status, wait_applied,
+    IDLE, config_count, create, group, id_of, kill_together, raft_ids, rearm, status, wait_applied,
     wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
@@ -56,11 +56,11 @@ fn wait_output(node: &Swarmd, args: &[&str], expected: &str) -> String {
     })
 }
 
-fn wait_status(node: &Swarmd, expected: &str) -> String {
+pub fn wait_status(node: &Swarmd, expected: &str) -> String {
     wait_output(node, &["cluster", "status"], expected)
 }
 
-fn wait_config(node: &Swarmd, name: &str) {
+pub fn wait_config(node: &Swarmd, name: &str) {
     wait_output(node, &["config", "ls"], name);
 }
 
@@ -76,7 +76,7 @@ fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
         .unwrap()
 }
 
-fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
+pub fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
     entries
         .into_iter()
@@ -164,6 +164,17 @@ async fn force_flag_stays_used_after_demotion() {
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
+
+    // A start by hand, without the flag, does not rearm the one in the unit file.
+    nodes.iter_mut().for_each(Swarmd::kill);
+    set_flags(&mut nodes[2], &[]);
+    nodes[2].revive();
+    nodes[2].kill();
+    set_flags(&mut nodes[2], &[FORCE]);
+    assert_contains(&refused(&mut nodes[2]), "swarm-db rearm");
+    rearm(&nodes[2], "force-new-cluster");
+    nodes[2].revive();
+    wait_converged(&nodes[2..]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,6 +274,41 @@ async fn restore_beside_a_live_majority_is_refused() {
     nodes[2].revive();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
+}
+
+#[test]
+fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
+    let mut first = Swarmd::start(IDLE);
+    let backup = back_up(&first);
+    let mut late = join(&first, "manager");
+    let id = id_of(&late);
+    late.kill();
+    first.kill();
+    std::fs::remove_dir_all(first.state_dir()).unwrap();
+    assert!(
+        swarm_db("restore", &[&backup, &first.state_dir()])
+            .status
+            .success()
+    );
+    set_flags(&mut first, &[FORCE]);
+    first.restart();
+
+    late.extra.push("--rejoin".to_owned());
+    late.restart();
+    assert_ne!(id_of(&late), id);
+    assert!(quarantined(&late)[0].join("raft/db/ACTIVE").exists());
+    wait_converged(&[first, late]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_beside_a_longer_log_is_refused() {
+    let mut nodes = group(3);
+    nodes[2].kill();
+    create(&nodes[0], "acked").await;
+    nodes.iter_mut().for_each(Swarmd::kill);
+    nodes[1].revive();
+    set_flags(&mut nodes[2], &[FORCE]);
+    assert_contains(&refused(&mut nodes[2]), "has entries that this one lacks");
 }
 
 #[tokio::test(flavor = "multi_thread")]

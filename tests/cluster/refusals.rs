@@ -45,6 +45,27 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
         .await
         .expect_err("it is too large");
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
+
+    // This one passes the gRPC limit, but does not fit into a raft entry.
+    let annotations = Annotations {
+        name: "labelled".to_string(),
+        labels: [("big".to_string(), "x".repeat(2 << 20))].into(),
+        ..Default::default()
+    };
+    let spec = Some(SecretSpec {
+        annotations: Some(annotations),
+        data: vec![7],
+        ..Default::default()
+    });
+    let status = control
+        .create_secret(CreateSecretRequest { spec })
+        .await
+        .unwrap_err();
+    assert!(
+        status.message().contains("bytes, limit 1572864"),
+        "{status:?}"
+    );
+
     let secrets = control
         .list_secrets(ListSecretsRequest::default())
         .await

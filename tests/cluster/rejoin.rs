@@ -1,13 +1,13 @@
 //! Managers whose raft data is lost, corrupt, rolled back or copied.
 
 use crate::harness::members::{
-    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, status,
+    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, rearm, status,
     wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
+use crate::recovery::{quarantined, wait_config, wait_status};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Overwrites a part of the newest file of the raft log.
@@ -21,12 +21,6 @@ fn corrupt_log(node: &Swarmd) {
     let mut bytes = std::fs::read(&newest).expect("a log file");
     bytes[100..300].fill(0xa5);
     std::fs::write(&newest, bytes).expect("a damaged file");
-}
-
-fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
-    let entries = entries.into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).collect()
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
@@ -67,36 +61,48 @@ async fn copy_of_a_running_manager_is_refused() {
     assert_eq!(config_count(&nodes[2]).await, 2);
 }
 
+/// A new leader counts no earlier acknowledgements, so the copy may keep its raft ID. It must then
+/// honour them: it alone has to carry the write into the next election.
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = group(3);
-    nodes[2].stop();
-    let copy = clone_node(&nodes[2]);
-    nodes[2].revive();
+    let before = raft_ids(&nodes[0]);
+    nodes.iter_mut().for_each(Swarmd::kill);
+    let (lagging, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
+    nodes.iter_mut().for_each(Swarmd::revive);
     wait_converged(&nodes);
     create(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
-    nodes[2].kill();
-    // Force an election.
-    let (first, rest) = nodes.split_at_mut(1);
-    first[0].stop();
-    first[0].revive();
-    wait_for("a leader is elected", SOON, || {
-        if [&first[0], &rest[0]]
-            .iter()
-            .any(|node| status(node)["isLeader"] == true)
-        {
-            Ok(())
-        } else {
-            Err("no leader".to_owned())
-        }
-    });
+    nodes.iter_mut().for_each(Swarmd::kill);
 
     nodes[2] = copy;
-    nodes[2].revive();
+    nodes.iter_mut().for_each(Swarmd::revive);
+    wait_status(&nodes[0], &nodes[2].remote());
     wait_converged(&nodes);
     wait_acknowledged(&nodes);
-    assert_eq!(config_count(&nodes[2]).await, 1);
+    assert_eq!(raft_ids(&nodes[0]), before);
+
+    nodes.iter_mut().for_each(Swarmd::kill);
+    roll_back(&nodes[1], &lagging);
+    nodes[1..].iter_mut().for_each(Swarmd::revive);
+    wait_config(&nodes[2], "kept");
+}
+
+/// Replaces the state of a stopped node with an earlier copy.
+fn roll_back(node: &Swarmd, earlier: &Swarmd) {
+    std::fs::remove_dir_all(node.state_dir()).expect("a directory");
+    std::fs::rename(earlier.state_dir(), node.state_dir()).expect("a disk put back");
+}
+
+#[test]
+fn rejoin_keeps_data_of_another_release() {
+    let mut nodes = group(3);
+    nodes[2].kill();
+    let format = nodes[2].state_dir().join("raft/FORMAT");
+    std::fs::write(format, "swarm-manager raft data, format 99\n").unwrap();
+    let text = refused(&nodes[2], &["--rejoin"]);
+    assert!(text.contains("says format 99"), "{text}");
+    assert!(quarantined(&nodes[2]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,11 +145,16 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
         corrupt.values().collect::<Vec<_>>()
     );
 
-    // The flag acts once, and a start without it rearms it.
+    // The flag acts once, until it is rearmed.
     for (flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
         nodes[2].extra.retain(|known| known != "--rejoin");
+        if raft_id_changes {
+            let text = refused(&nodes[2], &["--rejoin"]);
+            assert!(text.contains("swarm-db rearm"), "{text}");
+            rearm(&nodes[2], "rejoin");
+        }
         if flag {
             nodes[2].extra.push("--rejoin".to_owned());
         }
@@ -167,8 +178,7 @@ async fn rolled_back_disk_is_reported() {
     wait_acknowledged(&nodes);
     let term = status(&nodes[0])["term"].as_u64();
     nodes[2].kill();
-    std::fs::remove_dir_all(nodes[2].state_dir()).expect("a directory");
-    std::fs::rename(earlier.state_dir(), nodes[2].state_dir()).expect("a disk put back");
+    roll_back(&nodes[2], &earlier);
     nodes[2].spawn();
     wait_for("the rollback is detected", SOON, || {
         let log = nodes[2].drain().join("\n");
@@ -246,6 +256,7 @@ async fn rejoin_survives_kills() {
     let rounds = scaled(20).max(2) as u64;
     for round in 0..rounds {
         nodes[2].kill();
+        rearm(&nodes[2], "rejoin");
         if round % 2 == 0 {
             corrupt_log(&nodes[2]);
         }

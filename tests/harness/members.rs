@@ -41,6 +41,16 @@ pub fn clone_node(node: &Swarmd) -> Swarmd {
     copy
 }
 
+/// Lets a recovery flag of a stopped node act again.
+pub fn rearm(node: &Swarmd, flag: &str) {
+    let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        .arg("rearm")
+        .arg(node.state_dir())
+        .arg(flag)
+        .output();
+    super::stdout(output.expect("swarm-db runs")).expect("a rearmed flag");
+}
+
 pub fn status(node: &Swarmd) -> Value {
     let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
     serde_json::from_slice(&output.stdout).unwrap_or_default()

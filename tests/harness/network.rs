@@ -4,7 +4,7 @@
 //! the owner of its socket. A lost link behaves like packet loss: connections stay open and
 //! buffered data arrives if the link recovers in time.
 
-use std::io;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -40,6 +40,7 @@ type Members = Arc<Mutex<Vec<PathBuf>>>;
 pub struct Network {
     links: watch::Sender<Links>,
     members: Members,
+    owners: Arc<Owners>,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -52,6 +53,7 @@ impl Network {
         Network {
             links: watch::Sender::new([[Link::Open; MEMBERS_MAX]; MEMBERS_MAX]),
             members: Members::default(),
+            owners: Arc::default(),
             runtime: Some(runtime.expect("a runtime")),
         }
     }
@@ -70,6 +72,7 @@ impl Network {
             target,
             links: self.links.clone(),
             members: self.members.clone(),
+            owners: self.owners.clone(),
         };
         let runtime = self.runtime.as_ref().expect("a runtime");
         runtime.spawn(async move {
@@ -121,15 +124,18 @@ struct Proxy {
     target: SocketAddr,
     links: watch::Sender<Links>,
     members: Members,
+    owners: Arc<Owners>,
 }
 
 impl Proxy {
     async fn serve(self, dialled: TcpStream, from: SocketAddr) {
-        let members = self.members.lock().expect("members").clone();
         let to = dialled.local_addr().expect("an address");
-        let owner = tokio::task::spawn_blocking(move || owner(&members, from, to)).await;
+        let owner = self
+            .owners
+            .find(&self.members, (from.port(), to.port()))
+            .await;
         // Closed connections and those from the test itself have no owner.
-        let from = owner.expect("a look-up").unwrap_or(self.number);
+        let from = owner.unwrap_or(self.number);
         let Ok(target) = TcpStream::connect(self.target).await else {
             return;
         };
@@ -221,39 +227,86 @@ impl Direction {
     }
 }
 
-/// Finds the member that dialled a connection.
-fn owner(members: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<usize> {
-    // The table is not a snapshot: a read can skip a socket while others are closed. A connection
-    // without an owner would bypass every partition.
-    let lookup = |_| inode(&std::fs::read_to_string("/proc/net/tcp").ok()?, from, to);
-    let inode = (0..5).find_map(lookup)?;
-    let expected = format!("socket:[{inode}]");
-    let processes = std::fs::read_dir("/proc").ok()?;
-    processes.flatten().find_map(|process| {
-        let command = std::fs::read(process.path().join("cmdline")).ok()?;
-        let number = members.iter().position(|state_dir| {
-            let state_dir = state_dir.as_os_str().as_encoded_bytes();
-            command.split(|byte| *byte == 0).any(|arg| arg == state_dir)
-        })?;
-        holds(&process.path(), &expected).ok()?.then_some(number)
-    })
+/// The local and remote port of a loopback connection.
+type Ports = (u16, u16);
+
+/// The last scan of the members' connections.
+///
+/// All connections that wait share the next scan. With one scan each, a slow machine falls behind
+/// the managers' dial timeout, and their retries then keep it from ever catching up.
+#[derive(Default)]
+struct Owners(tokio::sync::Mutex<Scan>);
+
+#[derive(Default)]
+struct Scan {
+    started: Option<Instant>,
+    owners: HashMap<Ports, usize>,
 }
 
-fn holds(process: &Path, expected: &str) -> io::Result<bool> {
-    let descriptors = std::fs::read_dir(process.join("fd"))?.flatten();
-    Ok(descriptors
-        .filter_map(|descriptor| std::fs::read_link(descriptor.path()).ok())
-        .any(|target| target.as_os_str() == expected))
+impl Owners {
+    /// Returns the member that dialled an established connection.
+    async fn find(&self, members: &Members, ports: Ports) -> Option<usize> {
+        // The kernel may skip a line of its table while other sockets close, and a connection
+        // without an owner would bypass every partition.
+        for _ in 0..5 {
+            let asked = Some(Instant::now());
+            let mut last = self.0.lock().await;
+            if last.started < asked {
+                last.started = Some(Instant::now());
+                let members = members.lock().expect("members").clone();
+                last.owners = tokio::task::spawn_blocking(move || scan(&members))
+                    .await
+                    .ok()?;
+            }
+            if let Some(owner) = last.owners.get(&ports) {
+                return Some(*owner);
+            }
+        }
+        None
+    }
 }
 
-/// Finds a socket's inode in the kernel's TCP table.
-fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<String> {
-    const INODE_COLUMN: usize = 9;
-    // Addresses are in the byte order of the machine; loopback ones need only their ports compared.
-    let ends = [from, to].map(|address| format!(":{:04X}", address.port()));
-    table.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let is_it = columns.get(1)?.ends_with(&ends[0]) && columns.get(2)?.ends_with(&ends[1]);
-        is_it.then(|| columns.get(INODE_COLUMN).map(|text| text.to_string()))?
-    })
+/// Matches the kernel's TCP table with the members' open sockets.
+fn scan(members: &[PathBuf]) -> HashMap<Ports, usize> {
+    let mut by_inode = HashMap::new();
+    for (number, state_dir) in members.iter().enumerate() {
+        by_inode.extend(
+            socket_inodes(state_dir)
+                .into_iter()
+                .map(|inode| (inode, number)),
+        );
+    }
+    let port = |address: &str| u16::from_str_radix(address.split_once(':')?.1, 16).ok();
+    let parse = |line: &str| {
+        let mut columns = line.split_ascii_whitespace();
+        let (local, remote, inode) = (columns.nth(1)?, columns.next()?, columns.nth(6)?);
+        let owner = *by_inode.get(inode)?;
+        Some(((port(local)?, port(remote)?), owner))
+    };
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("the TCP table");
+    // Most lines are closed sockets in state TIME_WAIT.
+    let open = table.lines().filter(|line| !line.contains(" 06 "));
+    open.filter_map(parse).collect()
+}
+
+/// Returns the socket inodes of the process that has locked a state directory.
+fn socket_inodes(state_dir: &Path) -> Vec<String> {
+    let pid = std::fs::read_to_string(state_dir.join("LOCK")).unwrap_or_default();
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", pid.trim()));
+    let inode = |descriptor: std::fs::DirEntry| {
+        let target = std::fs::read_link(descriptor.path()).ok()?;
+        Some(
+            target
+                .to_str()?
+                .strip_prefix("socket:[")?
+                .strip_suffix(']')?
+                .to_owned(),
+        )
+    };
+    descriptors
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(inode)
+        .collect()
 }

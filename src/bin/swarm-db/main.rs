@@ -1,7 +1,7 @@
 //! `swarm-db`: offline inspection, backup and recovery of a stopped node's state directory.
 //!
 //! This binary only parses arguments and prints; the logic is in `storage::inspect` and
-//! `storage::backup`. Only `renew-certs` modifies an existing state directory.
+//! `storage::backup`. Only `renew-certs` and `rearm` modify an existing state directory.
 
 mod commands;
 mod keys;
@@ -14,8 +14,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    backup, check, diff, export, inspect, log, objects, recover, renew_certs, restore, stats,
-    verify,
+    backup, check, diff, export, inspect, log, objects, rearm, recover, renew_certs, restore,
+    stats, verify,
 };
 use swarm_manager::cli::output::{causes, print_completion};
 
@@ -76,6 +76,8 @@ enum Command {
     Restore(restore::Arguments),
     /// Compare surviving managers after quorum loss and choose one to recover from
     Recover(recover::Arguments),
+    /// Let a recovery flag of swarmd that has already acted act once more
+    Rearm(rearm::Arguments),
     /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Arguments),
     /// Show disk usage
@@ -104,6 +106,7 @@ fn main() -> ExitCode {
         Command::Backup(arguments) => backup::run(&arguments),
         Command::Restore(arguments) => restore::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
+        Command::Rearm(arguments) => rearm::run(&arguments),
         Command::RenewCerts(arguments) => renew_certs::run(&arguments),
         Command::Stats(arguments) => stats::run(&arguments),
         Command::Diff(arguments) => return exit_code(diff::run(&arguments)),

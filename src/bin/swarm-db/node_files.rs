@@ -10,6 +10,7 @@ use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
+use swarm_manager::storage::safety::EpochHistory;
 
 /// Checks the certificate chain, the keys and the manager list, and that the raft data belongs to
 /// the node in the certificate.
@@ -66,6 +67,7 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
     if worker_key.exists() {
         WorkerKey::verify(&worker_key, &kek)?;
     }
+    EpochHistory::load(dir)?;
     let path = dir.state_json();
     remotes::load(&path)
         .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use crate::args::{KeyFlags, NodeFlags};
 use swarm_manager::manager::recovery;
+use swarm_manager::storage::safety::OneShotFlag;
 
 pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
     let preview = recovery::preview(&flags.state_dir, flags.discard_uncommitted, &keys.read()?)?;
     println!("Dry run: nothing is changed.\n");
     if preview.already_used {
-        println!("--force-new-cluster was already used; start once without it to use it again.\n");
+        let rearm = OneShotFlag::ForceNewCluster.rearm_command(&flags.state_dir);
+        println!("--force-new-cluster was already used; run `{rearm}` to use it again.\n");
     }
     println!(
         "Node {} would be the only manager of its cluster.",

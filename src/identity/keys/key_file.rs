@@ -11,7 +11,7 @@
 //! both keys during the change, so a crash cannot make it unreadable.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
@@ -92,7 +92,8 @@ impl std::fmt::Debug for Kek {
 
 /// Another local file whose key is wrapped by the KEK.
 pub trait KekFollower: Send + Sync {
-    /// Durably rewraps the file so that exactly these KEKs open it.
+    /// Durably rewraps the file for these KEKs: the old and the new one during a change, and
+    /// only the new one after it.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError>;
 }
 
@@ -121,7 +122,7 @@ pub struct NodePair {
 pub struct KeyFile {
     dir: PathBuf,
     state: Mutex<State>,
-    follower: OnceLock<Arc<dyn KekFollower>>,
+    followers: Mutex<Vec<Arc<dyn KekFollower>>>,
 }
 
 impl std::fmt::Debug for KeyFile {
@@ -150,7 +151,7 @@ impl KeyFile {
         KeyFile {
             dir: dir.to_owned(),
             state: Mutex::new(state),
-            follower: OnceLock::new(),
+            followers: Mutex::default(),
         }
     }
 
@@ -162,9 +163,9 @@ impl KeyFile {
         self.dir.join(CERT_NAME)
     }
 
-    /// Registers the file to rewrap on KEK changes. Later calls are ignored.
-    pub fn set_follower(&self, follower: Arc<dyn KekFollower>) {
-        let _ = self.follower.set(follower);
+    /// Registers a file to rewrap on KEK changes.
+    pub(crate) fn add_follower(&self, follower: Arc<dyn KekFollower>) {
+        self.followers.lock().push(follower);
     }
 
     /// Returns the KEK that encrypts the file.
@@ -306,18 +307,22 @@ impl KeyFile {
         deks.needs_rotation |= state.kek.key().is_none() && changes && deks.current.is_some();
         let mut block = self.key_block(key, &kek)?;
         block.headers.extend(headers(&deks, &kek)?);
-        let follower = self.follower.get().filter(|_| changes);
-        if let Some(follower) = follower {
+        let followers = if changes {
+            self.followers.lock().clone()
+        } else {
+            Vec::new()
+        };
+        for follower in &followers {
             follower.wrap_for(&[&state.kek, &kek])?;
             fail::fail_point!("kek::before_key");
         }
         self.write_key(&block)?;
         fail::fail_point!("kek::after_key");
         (state.kek, state.deks) = (kek, deks);
-        if let Some(follower) = follower
-            && let Err(error) = follower.wrap_for(&[&state.kek])
-        {
-            tracing::warn!(%error, "failed to revoke the previous unlock key; will retry at next start");
+        for follower in &followers {
+            if let Err(error) = follower.wrap_for(&[&state.kek]) {
+                tracing::warn!(%error, "failed to revoke the previous unlock key; will retry at next start");
+            }
         }
         Ok(())
     }

@@ -4,4 +4,5 @@ pub mod ca_key;
 pub mod dek;
 pub mod key_cipher;
 pub mod key_file;
+pub(crate) mod quarantined;
 pub mod unlock_key;

@@ -32,6 +32,7 @@ use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory
 use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
 use crate::raft::{Handle, RaftError};
 use crate::services::server::health::{HealthService, RAFT};
+use crate::services::server::proxy::NO_LEADER;
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
 
 /// Rounds over the known managers before a join fails.
@@ -50,6 +51,8 @@ pub struct Admission {
     pub raft_id: u64,
     pub members: Vec<RaftMember>,
     pub epoch: Epoch,
+    /// The address of the manager that took the request.
+    pub via: String,
 }
 
 /// A failed attempt to join the raft group.
@@ -65,6 +68,11 @@ pub enum JoinGroupError {
          migrations only; pass --allow-engine-managers to proceed"
     )]
     EngineManager(String),
+    #[error(
+        "manager {0} is on another side of a forced recovery; start with --join-addr and a manager \
+         of this node's side, or change sides with --rejoin --join-addr {0}"
+    )]
+    OtherEpoch(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("manager {address} rejected the join request: {status}", status = .status.message())]
@@ -81,6 +89,18 @@ pub enum JoinGroupError {
     KeyFile(#[from] KeyFileError),
     #[error("manager {0} responded without a raft ID")]
     NoRaftId(String),
+    #[error(
+        "the leader kept this node's old raft ID, as Docker Engines do; demote the node and \
+         promote it again"
+    )]
+    OldRaftId,
+    #[error("{0} is this node's own address; name another manager with --join-addr")]
+    OwnAddress(String),
+    #[error(
+        "manager {0} has no leader, and joining needs a quorum without this node; run `swarmctl \
+         cluster status` there"
+    )]
+    NoQuorum(String),
     #[error("configuration change failed: {0}")]
     Change(RaftError),
     #[error(transparent)]
@@ -102,6 +122,9 @@ impl JoinGroupError {
     }
 }
 
+/// A predicate for the epochs that a manager may join.
+type EpochFilter<'a> = &'a (dyn Fn(u64) -> bool + Sync);
+
 /// A manager that joins a group.
 pub struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
@@ -121,6 +144,7 @@ pub struct Joiner<'a> {
 pub async fn join(
     joiner: Joiner<'_>,
     managers: &[String],
+    accepts: EpochFilter<'_>,
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
     let Joiner {
@@ -144,14 +168,14 @@ pub async fn join(
         stub_routes(capabilities, stop.clone()),
         stop.clone(),
     ));
-    let request = request_join_any(
+    let client = JoinClient {
         security,
         advertise,
-        None,
+        hello: None,
         allow_engine_managers,
-        managers,
-        rounds,
-    );
+        accepts,
+    };
+    let request = try_each(managers, rounds, |address| client.request(address));
     let result = stopping.run_until_cancelled(request).await;
     server::shutdown(stub, &stop, STUB_SHUTDOWN_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
@@ -167,6 +191,13 @@ pub async fn update_address(
     stop: CancellationToken,
 ) -> Result<(), JoinGroupError> {
     let addr = advertise.to_string();
+    let client = JoinClient {
+        security: &security,
+        advertise,
+        hello: Some(directory.hello()),
+        allow_engine_managers: true,
+        accepts: &|epoch| epoch == directory.epoch().id,
+    };
     let mut leadership = member.leadership();
     loop {
         let leads = leadership.borrow_and_update().term().is_some();
@@ -200,16 +231,9 @@ pub async fn update_address(
                         .await
                         .map_err(JoinGroupError::Change)
                 } else {
-                    request_join_any(
-                        &security,
-                        advertise,
-                        Some(directory.hello()),
-                        true,
-                        &others,
-                        1,
-                    )
-                    .await
-                    .map(drop)
+                    try_each(&others, 1, |address| client.request(address))
+                        .await
+                        .map(drop)
                 };
                 match result {
                     Err(error) if error.is_final() => return Err(error),
@@ -230,26 +254,29 @@ pub async fn update_address(
     }
 }
 
-async fn request_join_any(
-    security: &SecurityConfig,
-    advertise: SocketAddr,
-    hello: Option<&Hello>,
-    allow_engine_managers: bool,
-    managers: &[String],
+/// Calls `request` with each of `managers` until it succeeds, for up to `rounds` rounds.
+async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
+    managers: &'a [String],
     rounds: usize,
-) -> Result<Admission, JoinGroupError> {
+    request: impl Fn(&'a str) -> F,
+) -> Result<T, JoinGroupError> {
     let mut last = JoinGroupError::NoManager;
     for round in 0..rounds {
         if round > 0 {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         for address in managers {
-            match request_join(security, advertise, hello, allow_engine_managers, address).await {
+            match request(address).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.is_final() => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, round, "join attempt failed");
-                    last = error;
+                    // A response explains more than a failure to connect.
+                    if matches!(last, JoinGroupError::NoManager | JoinGroupError::Connect(_))
+                        || !matches!(error, JoinGroupError::Connect(_))
+                    {
+                        last = error;
+                    }
                 }
             }
         }
@@ -257,49 +284,81 @@ async fn request_join_any(
     Err(last)
 }
 
-async fn request_join(
-    security: &SecurityConfig,
+/// The parameters of a `Join` request.
+struct JoinClient<'a> {
+    security: &'a SecurityConfig,
     advertise: SocketAddr,
-    hello: Option<&Hello>,
+    /// The handshake of a running member that updates its address.
+    hello: Option<&'a Hello>,
     allow_engine_managers: bool,
-    address: &str,
-) -> Result<Admission, JoinGroupError> {
-    let channel = connect_manager(security, address).await?;
-    let message = JoinRequest {
-        addr: advertise.to_string(),
-    };
-    let mut request = match hello {
-        Some(hello) => hello.request(message),
-        None => Request::new(message),
-    };
-    request.set_timeout(JOIN_TIMEOUT);
-    let refused = |status| JoinGroupError::Refused {
-        address: address.to_owned(),
-        status: Box::new(status),
-    };
-    // SwarmKit's join response has no field for the epoch, so it is fetched separately.
-    let peer = tokio::time::timeout(JOIN_TIMEOUT, handshake::fetch_capabilities(channel.clone()))
-        .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
-        .map_err(refused)?;
-    if peer.is_none() && !allow_engine_managers {
-        return Err(JoinGroupError::EngineManager(address.to_owned()));
+    accepts: EpochFilter<'a>,
+}
+
+impl JoinClient<'_> {
+    async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
+        let channel = connect_manager(self.security, address).await?;
+        let refused = |status: Status| {
+            let address = address.to_owned();
+            // That error suggests forcing "this manager", which would be read as the joiner.
+            if status.message().starts_with(NO_LEADER) {
+                return JoinGroupError::NoQuorum(address);
+            }
+            JoinGroupError::Refused {
+                address,
+                status: Box::new(status),
+            }
+        };
+        // SwarmKit's join response has no field for the epoch, so it is fetched separately.
+        let peer =
+            tokio::time::timeout(JOIN_TIMEOUT, handshake::fetch_capabilities(channel.clone()))
+                .await
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+                .map_err(refused)?;
+        if peer.is_none() && !self.allow_engine_managers {
+            return Err(JoinGroupError::EngineManager(address.to_owned()));
+        }
+        if let Some(peer) = &peer
+            && peer.instance == handshake::instance()
+            && peer.node_id == self.security.current().node_id()
+        {
+            return Err(JoinGroupError::OwnAddress(address.to_owned()));
+        }
+        let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
+        let mut hello = self.hello.cloned();
+        if let Some(epoch) = &epoch {
+            if !(self.accepts)(epoch.id) {
+                return Err(JoinGroupError::OtherEpoch(address.to_owned()));
+            }
+            // The request may be forwarded, so the leader checks the epoch again.
+            hello.get_or_insert_default().epoch = epoch.id;
+        }
+        let message = JoinRequest {
+            addr: self.advertise.to_string(),
+        };
+        let mut request = match hello {
+            Some(hello) => hello.request(message),
+            None => Request::new(message),
+        };
+        request.set_timeout(JOIN_TIMEOUT);
+        let mut client =
+            RaftMembershipClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let response = client.join(request).await.map_err(refused)?.into_inner();
+        if response.raft_id == 0 {
+            return Err(JoinGroupError::NoRaftId(address.to_owned()));
+        }
+        let epoch = match epoch {
+            Some(epoch) => epoch,
+            None => epoch_of_any(self.security, &response.members)
+                .await
+                .unwrap_or_default(),
+        };
+        Ok(Admission {
+            raft_id: response.raft_id,
+            members: response.members,
+            epoch,
+            via: address.to_owned(),
+        })
     }
-    let mut client =
-        RaftMembershipClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let response = client.join(request).await.map_err(refused)?.into_inner();
-    if response.raft_id == 0 {
-        return Err(JoinGroupError::NoRaftId(address.to_owned()));
-    }
-    let epoch = match peer {
-        Some(peer) => peer.epoch,
-        None => epoch_of_any(security, &response.members).await,
-    };
-    Ok(Admission {
-        raft_id: response.raft_id,
-        members: response.members,
-        epoch: epoch.unwrap_or_default(),
-    })
 }
 
 /// Returns the epoch that one of `members` reports. Docker Engines have none.
@@ -374,24 +433,21 @@ pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<Unlock
 /// could then no longer look it up.
 pub(super) async fn adopt_unlock_key(
     security: &SecurityConfig,
-    managers: &[String],
+    admission: &Admission,
 ) -> Result<(), JoinGroupError> {
-    let mut last = JoinGroupError::NoManager;
-    for round in 0..ROUNDS_MAX {
-        if round > 0 {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        for address in managers {
-            match request_unlock_key(security, address).await {
-                Ok(kek) => return adopt(security, kek).await,
-                Err(error) => {
-                    tracing::warn!(%error, round, "failed to get the unlock key");
-                    last = error;
-                }
-            }
+    let mut managers = vec![admission.via.clone()];
+    for member in &admission.members {
+        if member.raft_id != admission.raft_id && member.addr != admission.via {
+            managers.push(member.addr.clone());
         }
     }
-    Err(last)
+    let kek = try_each(&managers, ROUNDS_MAX, |address| {
+        request_unlock_key(security, address)
+    })
+    .await?;
+    let keys = security.key_file().clone();
+    let adopted = tokio::task::spawn_blocking(move || keys.adopt_kek(kek)).await;
+    Ok(adopted.map_err(|_| JoinGroupError::Stopped)??)
 }
 
 async fn request_unlock_key(
@@ -404,14 +460,6 @@ async fn request_unlock_key(
         address: address.to_owned(),
         status: Box::new(status),
     })
-}
-
-async fn adopt(security: &SecurityConfig, kek: Kek) -> Result<(), JoinGroupError> {
-    let keys = security.key_file().clone();
-    match tokio::task::spawn_blocking(move || keys.adopt_kek(kek)).await {
-        Ok(adopted) => Ok(adopted?),
-        Err(_) => Err(JoinGroupError::NoManager),
-    }
 }
 
 #[cfg(test)]
@@ -437,7 +485,7 @@ mod tests {
             allow_engine_managers: false,
             stop: &stop,
         };
-        let joining = join(joiner, &managers, ROUNDS_MAX);
+        let joining = join(joiner, &managers, &|_| true, ROUNDS_MAX);
         tokio::pin!(joining);
         let pause = Duration::from_millis(100);
         assert!(tokio::time::timeout(pause, &mut joining).await.is_err());

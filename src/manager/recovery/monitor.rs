@@ -13,11 +13,13 @@ use super::probe::probe_all;
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
 use crate::raft::membership::start_mode::{
-    self, LocalLog, PeerReport, RaftData, Request, Standing, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, Request, Standing, StartError, StartFacts,
+    StartMode,
 };
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
 use crate::storage::log::LogPosition;
+use crate::storage::safety::EpochHistory;
 
 /// The interval between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -48,8 +50,7 @@ pub struct Monitor {
     pub directory: Arc<PeerDirectory>,
     /// Addresses from `--join-addr` and `state.json`, probed while there is no leader.
     pub managers: Vec<String>,
-    /// The end of the log at startup.
-    pub last_at_start: LogPosition,
+    pub history: EpochHistory,
 }
 
 impl Monitor {
@@ -122,19 +123,13 @@ impl Monitor {
 
     /// Applies the startup rules to the running member.
     fn evaluate(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
-        // The current term is an upper bound for the term of entries appended since the start.
-        let last = if status.last == self.last_at_start.index {
-            self.last_at_start
-        } else {
-            LogPosition {
-                index: status.last,
-                term: status.term,
-            }
-        };
         let log = LocalLog {
             epoch: self.directory.epoch().id,
             raft_id: status.raft_id,
-            last,
+            last: LogPosition {
+                index: status.last,
+                term: status.last_term,
+            },
             ..LocalLog::default()
         };
         let facts = StartFacts {
@@ -142,10 +137,11 @@ impl Monitor {
             data: RaftData::Intact(log),
             can_bootstrap: false,
             has_join_addr: false,
+            history: &self.history,
             peers,
         };
         match start_mode::choose(&facts) {
-            Ok(StartMode::Rejoin { via }) => via.map(Finding::Superseded),
+            Ok(StartMode::Rejoin(JoinTarget::Peer { addr, .. })) => Some(Finding::Superseded(addr)),
             Err(StartError::NodeRemoved(addr)) => Some(Finding::NodeRemoved(addr)),
             _ => None,
         }

@@ -13,6 +13,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::membership::epoch::Epoch;
 use crate::raft::membership::start_mode::{PeerReport, Standing};
 use crate::raft::transport::handshake::{self, Hello};
+use crate::storage::log::LogPosition;
 
 /// The most addresses taken from one peer's response.
 const PEER_ADDRS_MAX: usize = 64;
@@ -62,6 +63,10 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
         raft_id: peer.raft_id,
+        last: LogPosition {
+            index: peer.last_index,
+            term: peer.last_term,
+        },
         peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
         standing: if peer.caller_removed {

@@ -204,10 +204,10 @@ impl Daemon {
     fn first_phase(&self) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Only the command line rearms a flag. Later starts in this process never have one.
+        // Only the command line counts. Later starts in this process never have a flag.
         for (flag, given) in config.one_shot_flags() {
             if !given {
-                flag.rearm(&self.state_dir)?;
+                flag.mark_omitted(&self.state_dir)?;
             }
         }
         let settings = if locked::has_node(&self.state_dir) {

@@ -4,6 +4,8 @@
 //! compared for equality only: if the newer one won, one forced manager could overrule a healthy
 //! majority.
 
+use std::cmp::Ordering;
+
 use crate::api::admin::{ForkPoint, FormerMember};
 use crate::api::types::RaftMember;
 use crate::storage::log::LogPosition;
@@ -29,14 +31,18 @@ impl Epoch {
         }
     }
 
-    /// Returns a successor that keeps the log up to `at` and removes the `former` members.
+    /// Returns a successor that keeps the log up to `at` and removes the `former` members. `commit`
+    /// is the known commit index of that log.
     #[must_use]
-    pub fn fork(&self, id: u64, at: LogPosition, former: &[RaftMember]) -> Epoch {
+    pub fn fork(&self, id: u64, at: LogPosition, commit: u64, former: &[RaftMember]) -> Epoch {
         let mut forks = self.forks.clone();
+        // A learner inherits the fork points before it has the entries that they describe.
+        forks.retain(|fork| fork.index <= at.index);
         forks.push(ForkPoint {
             epoch: self.id,
             index: at.index,
             term: at.term,
+            commit,
         });
         forks.drain(..forks.len().saturating_sub(FORKS_MAX));
 
@@ -54,15 +60,19 @@ impl Epoch {
         }
     }
 
-    /// Returns whether this epoch descends from `epoch`, and a log of `epoch` that ends at `last`
-    /// ends at or before the fork point.
+    /// Returns whether this epoch provably holds every committed entry of a log of `epoch` that
+    /// ends at `last`.
     ///
-    /// The term matters too: a shorter log of a later term holds entries that replaced the forced
-    /// member's uncommitted tail.
+    /// Two logs that end in the same term are prefixes of that term's leader's log. A log that ends
+    /// in an earlier term may differ anywhere after the commit index, and a later leader may have
+    /// committed its version (Raft paper, figure 8).
     pub fn covers(&self, epoch: u64, last: LogPosition) -> bool {
-        self.forks
-            .iter()
-            .any(|fork| fork.epoch == epoch && last.index <= fork.index && last.term <= fork.term)
+        let mut forks = self.forks.iter().filter(|fork| fork.epoch == epoch);
+        forks.any(|fork| match last.term.cmp(&fork.term) {
+            Ordering::Less => last.index <= fork.commit,
+            Ordering::Equal => last.index <= fork.index,
+            Ordering::Greater => false,
+        })
     }
 }
 
@@ -76,8 +86,8 @@ mod tests {
 
     #[test]
     fn successor_covers_logs_up_to_the_fork_point() {
-        let second = Epoch::new(1).fork(2, at(10, 3), &[]);
-        let third = second.fork(3, at(20, 5), &[]);
+        let second = Epoch::new(1).fork(2, at(10, 3), 4, &[]);
+        let third = second.fork(3, at(20, 5), 20, &[]);
         for epoch in [&second, &third] {
             assert!(epoch.covers(1, at(10, 3)));
             assert!(epoch.covers(1, at(4, 2)));
@@ -89,13 +99,26 @@ mod tests {
     }
 
     #[test]
+    fn uncommitted_tail_does_not_cover_an_earlier_term() {
+        let successor = Epoch::new(1).fork(2, at(2, 3), 1, &[]);
+        assert!(successor.covers(1, at(1, 1)));
+        assert!(!successor.covers(1, at(2, 2)));
+    }
+
+    #[test]
+    fn forced_learner_drops_fork_points_beyond_its_log() {
+        let second = Epoch::new(1).fork(2, at(10, 3), 10, &[]);
+        assert!(!second.fork(3, at(9, 3), 9, &[]).covers(1, at(10, 3)));
+    }
+
+    #[test]
     fn lineage_is_bounded() {
         let epoch = (1..100).fold(Epoch::new(0), |epoch, id| {
             let member = RaftMember {
                 addr: format!("m:{id}"),
                 ..Default::default()
             };
-            epoch.fork(id, at(id, 1), &[member])
+            epoch.fork(id, at(id, 1), id, &[member])
         });
         assert_eq!(epoch.forks.len(), FORKS_MAX);
         assert_eq!(epoch.former_members.len(), FORMER_MEMBERS_MAX);

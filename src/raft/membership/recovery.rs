@@ -43,6 +43,8 @@ pub struct ForcePlan {
     pub identity: Identity,
     /// The last entry to keep.
     pub fork: LogPosition,
+    /// The known commit index.
+    commit: u64,
     /// The voters and learners at the fork point, including this member.
     pub members: Vec<RaftMember>,
     /// The number of entries beyond the known commit index.
@@ -71,6 +73,7 @@ impl ForcePlan {
                 term: log.term(index)?,
             },
             members: members_at(log, membership, applied, index)?,
+            commit: committed,
             uncertain: last - committed,
         })
     }
@@ -91,7 +94,9 @@ impl ForcePlan {
             addr: addr.to_owned(),
             status: None,
         };
-        let mut epoch = log.epoch()?.fork(new_epoch_id(), self.fork, &self.members);
+        let mut epoch = log
+            .epoch()?
+            .fork(new_epoch_id(), self.fork, self.commit, &self.members);
         if detached {
             epoch.forks.clear();
         }

@@ -205,7 +205,7 @@ impl MembershipService {
         }
     }
 
-    /// Rejects a request from a member of another epoch. A joiner has no epoch yet.
+    /// Rejects a request that is meant for another epoch.
     fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
         match Hello::of(request)? {
             Some(hello) if hello.epoch != self.epoch => Err(Rejection::OtherEpoch.into()),
@@ -366,8 +366,8 @@ impl RaftMembership for MembershipService {
         self.check_epoch(&request)?;
         if !(self.is_known)(&caller.node_id) {
             return Err(permanent_rejection(format!(
-                "the cluster has no node {}: it was removed. It can join as a new one, with an empty state directory and \
-                 a join token",
+                "the cluster has no node {}: it was removed, or a recovery went back to before it \
+                 joined; start it with --rejoin, --join-addr and --join-token to join as a new node",
                 caller.node_id
             )));
         }
@@ -402,9 +402,21 @@ impl RaftMembership for MembershipService {
             // A running member that merely lags looks rolled back until its first acknowledgement.
             let is_unheard =
                 |view: &MemberView| view.raft_id == found.raft_id && view.match_index == 0;
-            if Hello::of(&request)?.is_some() && before.members.iter().any(is_unheard) {
+            let is_running = Hello::of(&request)?.is_some_and(|hello| hello.raft_id != 0);
+            if is_running && before.members.iter().any(is_unheard) {
                 return Err(Status::unavailable(
                     "the member has not responded to this leader yet",
+                ));
+            }
+            // The removal could not commit now, but would when the old data is started again.
+            let voters: Vec<_> = before.members.iter().filter(|view| !view.learner).collect();
+            if voters.len() == 2
+                && !is_running
+                && voters.iter().any(|view| view.node_id == caller.node_id)
+            {
+                return Err(Status::failed_precondition(
+                    "a group of two has no quorum without this node's old raft data; start it with \
+                     that data, or use --force-new-cluster on the other manager",
                 ));
             }
             let is_down = |view: &MemberView| !view.reachable && view.node_id != caller.node_id;

@@ -3,6 +3,7 @@
 
 use super::epoch::Epoch;
 use crate::storage::log::LogPosition;
+use crate::storage::safety::EpochHistory;
 
 /// The recovery that the operator requested. A flag that has already been used counts as `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +53,8 @@ pub struct PeerReport {
     pub epoch: Epoch,
     /// The peer's raft ID, or 0 if it denied the probe.
     pub raft_id: u64,
+    /// The last entry of the peer's log.
+    pub last: LogPosition,
     /// The leader that the peer is in contact with.
     pub leader: Option<u64>,
     /// The peer's view of the probing manager.
@@ -83,6 +86,8 @@ pub struct StartFacts<'a> {
     pub can_bootstrap: bool,
     /// Whether `--join-addr` was given.
     pub has_join_addr: bool,
+    /// The epochs that this manager has been a member of.
+    pub history: &'a EpochHistory,
     /// The peers that responded.
     pub peers: &'a [PeerReport],
 }
@@ -93,7 +98,7 @@ pub enum StartMode {
     /// Create a group of one.
     Bootstrap,
     /// Join an existing group with an empty log.
-    Join,
+    Join(JoinTarget),
     /// Continue with the local data.
     Resume,
     /// Start a new epoch as its only member.
@@ -103,10 +108,36 @@ pub enum StartMode {
         detached: bool,
     },
     /// Join under a new raft ID and quarantine the local data.
-    Rejoin {
-        /// The manager to join through, or `None` for the configured ones.
-        via: Option<String>,
-    },
+    Rejoin(JoinTarget),
+}
+
+/// The group that a manager may join. In a split brain, its known managers lead to several.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JoinTarget {
+    /// The group of any known manager, unless this manager has left its epoch.
+    Known,
+    /// The group that the operator named with `--rejoin --join-addr`.
+    JoinAddr,
+    /// The group of a probed manager, if it is still in the same epoch.
+    Peer { addr: String, epoch: u64 },
+}
+
+impl JoinTarget {
+    fn of(peer: &PeerReport) -> JoinTarget {
+        JoinTarget::Peer {
+            addr: peer.addr.clone(),
+            epoch: peer.epoch.id,
+        }
+    }
+
+    /// Returns whether a manager with this `history` may join the epoch `found`.
+    pub fn accepts(&self, found: u64, history: &EpochHistory) -> bool {
+        match self {
+            JoinTarget::Known => !history.has_left(found),
+            JoinTarget::JoinAddr => true,
+            JoinTarget::Peer { epoch, .. } => *epoch == found,
+        }
+    }
 }
 
 /// A contradiction between the flags, the raft data and the cluster.
@@ -134,6 +165,19 @@ pub enum StartError {
          outdated, or stop the other managers first"
     )]
     ClusterAlive(String),
+    /// `--force-new-cluster` although the manager at this address has a more up-to-date log.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): the manager at {0} has entries that \
+         this one lacks; start without the flag and, if there is still no quorum, recover there. \
+         To give up those entries, stop that manager first"
+    )]
+    Outdated(String),
+    /// `--rejoin` without `--join-addr` while the managers at these addresses are in two epochs.
+    #[error(
+        "cannot rejoin (raft data unchanged): the managers at {0} and {1} are on different sides \
+         of a split brain; choose one with --join-addr"
+    )]
+    AmbiguousRejoin(String, String),
     /// `--rejoin` without another manager.
     #[error(
         "cannot rejoin (raft data unchanged): this is the only manager of its group; restore a \
@@ -163,13 +207,16 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     if let Some(peer) = removed_by(facts) {
         return Err(StartError::NodeRemoved(peer.addr.clone()));
     }
+    let is_new = facts.can_bootstrap && facts.history.current().is_none();
     match (facts.data, facts.request) {
-        (RaftData::Empty, Request::None) if facts.can_bootstrap => Ok(StartMode::Bootstrap),
-        (RaftData::Empty, Request::None | Request::Rejoin) => Ok(StartMode::Join),
+        (RaftData::Empty, Request::None) if is_new => Ok(StartMode::Bootstrap),
+        (RaftData::Empty, Request::None | Request::Rejoin) => {
+            Ok(StartMode::Join(join_target(facts)?))
+        }
         (RaftData::Empty, Request::ForceNewCluster) => Err(StartError::NothingToRecover),
-        (RaftData::Corrupt, Request::Rejoin) => Ok(StartMode::Rejoin { via: None }),
+        (RaftData::Corrupt, Request::Rejoin) => Ok(StartMode::Rejoin(join_target(facts)?)),
         (RaftData::Corrupt, Request::None | Request::ForceNewCluster) => Err(StartError::Corrupt),
-        (RaftData::Intact(log), Request::None) => resume(&log, facts.peers),
+        (RaftData::Intact(log), Request::None) => resume(&log, facts.peers, facts.history),
         (RaftData::Intact(log), Request::ForceNewCluster) => force(&log, facts.peers),
         (RaftData::Intact(log), Request::Rejoin) => rejoin(&log, facts),
     }
@@ -193,7 +240,34 @@ fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     peers.find(|peer| peer.standing == Standing::NodeRemoved)
 }
 
-fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> {
+/// Chooses the group to join. In a split brain, a manager never changes sides by a guess.
+fn join_target(facts: &StartFacts<'_>) -> Result<JoinTarget, StartError> {
+    let is_rejoin = facts.request == Request::Rejoin;
+    if is_rejoin && facts.has_join_addr {
+        return Ok(JoinTarget::JoinAddr);
+    }
+    let mut pairs = facts.peers.windows(2);
+    match pairs.find(|pair| pair[0].epoch.id != pair[1].epoch.id) {
+        Some([one, other]) if is_rejoin => Err(StartError::AmbiguousRejoin(
+            one.addr.clone(),
+            other.addr.clone(),
+        )),
+        Some(_) => {
+            let is_home = |peer: &&PeerReport| {
+                peer.leader.is_some() && facts.history.current() == Some(peer.epoch.id)
+            };
+            let home = facts.peers.iter().find(is_home);
+            Ok(home.map_or(JoinTarget::Known, JoinTarget::of))
+        }
+        None => Ok(JoinTarget::Known),
+    }
+}
+
+fn resume(
+    log: &LocalLog,
+    peers: &[PeerReport],
+    history: &EpochHistory,
+) -> Result<StartMode, StartError> {
     if log.restored {
         return Err(StartError::Restored);
     }
@@ -203,34 +277,38 @@ fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError>
     if with_leader(log, peers).any(|peer| peer.epoch.id == log.epoch) {
         return Ok(StartMode::Resume);
     }
-    let successor = with_leader(log, peers).find(|peer| peer.epoch.covers(log.epoch, log.last));
+    let successor = with_leader(log, peers)
+        .find(|peer| peer.epoch.covers(log.epoch, log.last) && !history.has_left(peer.epoch.id));
     Ok(match successor {
-        Some(peer) => StartMode::Rejoin {
-            via: Some(peer.addr.clone()),
-        },
+        Some(peer) => StartMode::Rejoin(JoinTarget::of(peer)),
         None => StartMode::Resume,
     })
 }
 
 fn force(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> {
+    let is_ahead = |peer: &&PeerReport| {
+        peer.epoch.id == log.epoch
+            && (peer.last.term, peer.last.index) > (log.last.term, log.last.index)
+    };
     match with_leader(log, peers).next() {
-        None => Ok(StartMode::Force { detached: false }),
+        None => match peers.iter().find(is_ahead) {
+            Some(peer) => Err(StartError::Outdated(peer.addr.clone())),
+            None => Ok(StartMode::Force { detached: false }),
+        },
         Some(_) if log.restored && log.new_address => Ok(StartMode::Force { detached: true }),
         Some(peer) => Err(StartError::ClusterAlive(peer.addr.clone())),
     }
 }
 
 fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
-    if facts.has_join_addr {
-        return Ok(StartMode::Rejoin { via: None });
+    if join_target(facts)? == JoinTarget::JoinAddr {
+        return Ok(StartMode::Rejoin(JoinTarget::JoinAddr));
     }
-    // In a split brain, the flag gives up the local side.
+    // If only another epoch responds, the flag gives up the local one.
     match with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
-        Some(peer) => Ok(StartMode::Rejoin {
-            via: Some(peer.addr.clone()),
-        }),
+        Some(peer) => Ok(StartMode::Rejoin(JoinTarget::of(peer))),
         None if log.sole_member => Err(StartError::SoleMember),
-        None => Ok(StartMode::Rejoin { via: None }),
+        None => Ok(StartMode::Rejoin(JoinTarget::Known)),
     }
 }
 
@@ -266,29 +344,37 @@ mod tests {
         let addr = || "m2:2377".to_owned();
         let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
         let live = PeerReport { leader: Some(2), ..idle.clone() };
+        let longer = PeerReport { last: at(11), ..idle.clone() };
         let stale = PeerReport { leader: Some(1), ..idle.clone() };
         let copy = PeerReport { raft_id: 1, ..stale.clone() };
-        let successor = PeerReport { epoch: Epoch::new(7).fork(8, at(10), &[]), ..live.clone() };
+        let successor = PeerReport { epoch: Epoch::new(7).fork(8, at(10), 10, &[]), ..live.clone() };
+        let abandoned = PeerReport { epoch: Epoch::new(7).fork(6, at(10), 10, &[]), ..live.clone() };
         let unrelated = PeerReport { epoch: Epoch::new(9), ..live.clone() };
         let denies = PeerReport { standing: Standing::NodeRemoved, ..idle.clone() };
         let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
 
         let plain = Request::None;
         let force = |detached| Ok(StartMode::Force { detached });
-        let rejoin = |via| Ok(StartMode::Rejoin { via });
+        let join = || Ok(StartMode::Join(JoinTarget::Known));
+        let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Known));
+        let follow = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
         let alive = || Err(StartError::ClusterAlive(addr()));
+        let ambiguous = || Err(StartError::AmbiguousRejoin(addr(), addr()));
         let removed = || Err(StartError::NodeRemoved(addr()));
         let table = [
-            (Empty,    plain,           vec![],                  Ok(StartMode::Join)),
+            (Empty,    plain,           vec![],                  join()),
             (Empty,    plain,           vec![&denies],           removed()),
-            (Empty,    Rejoin,          vec![],                  Ok(StartMode::Join)),
+            (Empty,    plain,           vec![&successor, &live], Ok(StartMode::Join(JoinTarget::of(&live)))),
+            (Empty,    Rejoin,          vec![],                  join()),
             (Empty,    ForceNewCluster, vec![],                  Err(StartError::NothingToRecover)),
             (Corrupt,  plain,           vec![&live],             Err(StartError::Corrupt)),
             (Corrupt,  ForceNewCluster, vec![],                  Err(StartError::Corrupt)),
-            (Corrupt,  Rejoin,          vec![&live],             rejoin(None)),
+            (Corrupt,  Rejoin,          vec![&successor, &idle], ambiguous()),
+            (Corrupt,  Rejoin,          vec![&live],             rejoin()),
             (member,   plain,           vec![],                  Ok(StartMode::Resume)),
             (member,   plain,           vec![&copy],             Err(StartError::Duplicate(addr()))),
-            (member,   plain,           vec![&successor, &idle], rejoin(Some(addr()))),
+            (member,   plain,           vec![&successor, &idle], follow(&successor)),
+            (member,   plain,           vec![&abandoned],        Ok(StartMode::Resume)),
             (member,   plain,           vec![&successor, &live], Ok(StartMode::Resume)),
             (ahead,    plain,           vec![&successor],        Ok(StartMode::Resume)),
             (member,   plain,           vec![&unrelated],        Ok(StartMode::Resume)),
@@ -296,23 +382,29 @@ mod tests {
             (member,   plain,           vec![&denies, &live],    Ok(StartMode::Resume)),
             (member,   plain,           vec![&foreign_denies],   Ok(StartMode::Resume)),
             (member,   ForceNewCluster, vec![&idle, &stale],     force(false)),
+            (member,   ForceNewCluster, vec![&longer],           Err(StartError::Outdated(addr()))),
+            (ahead,    ForceNewCluster, vec![&longer],           force(false)),
             (member,   ForceNewCluster, vec![&live],             alive()),
             (member,   ForceNewCluster, vec![&copy],             alive()),
             (member,   ForceNewCluster, vec![&successor],        alive()),
             (member,   ForceNewCluster, vec![&denies],           removed()),
-            (member,   Rejoin,          vec![&live],             rejoin(None)),
+            (member,   Rejoin,          vec![&live],             rejoin()),
+            (member,   Rejoin,          vec![&successor, &idle], ambiguous()),
             (member,   Rejoin,          vec![&denies],           removed()),
             (sole,     Rejoin,          vec![],                  Err(StartError::SoleMember)),
-            (sole,     Rejoin,          vec![&unrelated],        rejoin(Some(addr()))),
+            (sole,     Rejoin,          vec![&unrelated],        follow(&unrelated)),
             (restored, plain,           vec![],                  Err(StartError::Restored)),
             (restored, ForceNewCluster, vec![],                  force(false)),
             (restored, ForceNewCluster, vec![&live],             alive()),
-            (restored, Rejoin,          vec![&live],             rejoin(None)),
+            (restored, Rejoin,          vec![&live],             rejoin()),
             (drill,    ForceNewCluster, vec![&live],             force(true)),
         ];
+        let mut history = EpochHistory::default();
+        history.enter(6, None);
+        history.enter(7, None);
         for (data, request, peers, expected) in table {
             let peers: &Vec<_> = &peers.into_iter().cloned().collect();
-            let facts = StartFacts { request, data, peers, can_bootstrap: false, has_join_addr: false };
+            let facts = StartFacts { request, data, peers, history: &history, can_bootstrap: true, has_join_addr: false };
             assert_eq!(choose(&facts), expected, "{facts:?}");
         }
     }

@@ -334,6 +334,7 @@ impl<L: LogStore> Node<L> {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
         let last_index = self.raw.raft.raft_log.last_index();
+        self.rollback.check_leader_log(&message, &self.raw.raft);
         if !self.rollback.allows(&message, last_index, now) {
             return;
         }
@@ -928,6 +929,10 @@ impl<L: LogStore> Node<L> {
             is_leader: self.leader_state.is_announced(),
             first: self.raw.store().log().first_index(),
             last: raft.raft_log.last_index(),
+            last_term: raft
+                .raft_log
+                .term(raft.raft_log.last_index())
+                .unwrap_or(raft.term),
             commit: raft.raft_log.committed,
             applied: self.apply.applied(),
             members: self

@@ -47,7 +47,7 @@ impl Hello {
         request
     }
 
-    /// Returns the handshake of a request. Version 0.1 and joining managers send none.
+    /// Returns the handshake of a request. Version 0.1 sends none, and a joiner only the epoch.
     pub fn of<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
         let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
             return Ok(None);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::raft::transport::handshake::PeerDirectory;
-use crate::raft::{Handle, Leadership};
+use crate::raft::{Handle, Leadership, QuorumStatus};
 use crate::services::bootstrap::default_cluster;
 use crate::services::control::Member;
 use crate::services::server::proxy::Group;
@@ -20,6 +20,8 @@ pub struct Diagnostics {
     pub store: Store,
     /// The source of the split-brain alarm.
     pub directory: Arc<PeerDirectory>,
+    /// The command that rearms `--force-new-cluster`, if that flag is set and has acted.
+    pub rearm_force: Option<String>,
 }
 
 impl Diagnostics {
@@ -83,6 +85,18 @@ impl Group for Diagnostics {
                     member.node_id, member.addr
                 ));
             }
+        }
+        let voters = status.members.iter().filter(|member| !member.learner);
+        let quorum = QuorumStatus::of(voters.map(|member| member.reachable));
+        if let Some(rearm) = &self.rearm_force
+            && warnings.is_empty()
+            && status.leader.is_none()
+            && !quorum.holds()
+        {
+            warnings.push(format!(
+                "--force-new-cluster is set but was already used; if the missing managers are lost \
+                 for good, stop this one, run `{rearm}` and start it again"
+            ));
         }
         warnings
     }

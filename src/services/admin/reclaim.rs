@@ -16,6 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const QUIET_ENTRIES_MAX: u64 = 100;
 /// A pass is followed by a pause this many times as long, which bounds its share of the disk.
 const PAUSE_FACTOR: u32 = 100;
+/// The longest pause, so that one slow pass does not delay the next for hours.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Reclaims space whenever the store has changed and become quiet, until `stop`.
 pub async fn run(store: Store, stop: CancellationToken) {
@@ -38,6 +40,6 @@ pub async fn run(store: Store, stop: CancellationToken) {
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to reclaim database space"),
         }
-        not_before = start + start.elapsed() * PAUSE_FACTOR;
+        not_before = Instant::now() + PAUSE_MAX.min(start.elapsed() * PAUSE_FACTOR);
     }
 }

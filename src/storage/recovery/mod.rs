@@ -353,6 +353,8 @@ fn read_disk_state<F: FileSystem>(
         match known.then(|| log.term(index)).transpose() {
             // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
+            // The applied entry implies that earlier ones match, and compaction repairs them.
+            Err(_) if index < applied.index => Ok(None),
             term => term,
         }
     };
@@ -448,12 +450,13 @@ fn read_format(dir: &StateDir) -> Result<(), OpenError> {
         .and_then(|number| number.parse::<u32>().ok());
     let reason = match version {
         Some(FORMAT_VERSION) => return Ok(()),
-        Some(other) => {
-            format!("says format {other}, this release knows format {FORMAT_VERSION}")
-        }
-        None => "is unreadable".into(),
+        Some(found) => ValidationError::OtherVersion {
+            found,
+            known: FORMAT_VERSION,
+        },
+        None => ValidationError::Format("is unreadable".into()),
     };
-    Err(refused(dir, ValidationError::Format(reason)))
+    Err(refused(dir, reason))
 }
 
 fn is_empty(path: &Path) -> Result<bool, OpenError> {

@@ -99,8 +99,13 @@ pub enum ValidationError {
         .voters - 1
     )]
     NotSingleVoter { voters: usize },
-    #[error("raft/FORMAT {0}; start the release that wrote it")]
+    #[error("raft/FORMAT {0}; {RESTORE}")]
     Format(String),
+    #[error(
+        "raft/FORMAT says format {found}, this release knows format {known}; start the release \
+         that wrote it"
+    )]
+    OtherVersion { found: u32, known: u32 },
 }
 
 impl ValidationError {

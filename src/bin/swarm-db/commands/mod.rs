@@ -7,6 +7,7 @@ pub mod export;
 pub mod inspect;
 pub mod log;
 pub mod objects;
+pub mod rearm;
 pub mod recover;
 pub mod renew_certs;
 pub mod restore;

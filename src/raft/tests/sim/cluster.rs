@@ -20,12 +20,14 @@ use crate::raft::membership::conf_change::Change;
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::service::{JoinPlan, plan_join};
 use crate::raft::membership::start_mode::{
-    self, LocalLog, PeerReport, RaftData, Request, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, Request, StartError, StartFacts, StartMode,
 };
 use crate::raft::node::{Applied, Node, inbox};
 use crate::raft::storage::LogView;
 use crate::raft::transport::handshake::{PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
+use crate::storage::quarantine::COPIES_MAX;
+use crate::storage::safety::{EpochHistory, FlagState};
 use crate::storage::{Proposal, Proposer as _};
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
@@ -44,6 +46,8 @@ pub enum Mechanism {
     Learners,
     EpochCheck,
     Handshake,
+    EpochHistory,
+    OneShotFlags,
 }
 
 /// A broken invariant.
@@ -55,6 +59,10 @@ pub enum Violation {
     Diverged { host: String, index: u64 },
     #[error("the connected majority around {0} commits nothing")]
     NoLeader(String),
+    #[error("{0} returned to an epoch that it had left")]
+    Returned(String),
+    #[error("a flag acted twice on {0}")]
+    ActedTwice(String),
     #[error("the repaired cluster does not converge")]
     NotConverged,
     #[error("raft member failed: {0}")]
@@ -87,19 +95,29 @@ struct Member {
 }
 
 /// A manager that is calling `Join`.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Joiner {
     raft_id: u64,
-    /// The epoch to join, or any.
-    epoch: Option<u64>,
-    /// Set for a rejoin, which discards the old data after admission.
-    discard: Option<Discard>,
+    target: JoinTarget,
+    request: Request,
 }
 
+/// The recovery flag in a host's unit file. The operator never removes it.
+struct UnitFlag {
+    request: Request,
+    state: FlagState,
+    has_acted: bool,
+}
+
+/// The fate of raft data that a host gives up.
 #[derive(Clone, Copy, PartialEq)]
 enum Discard {
-    ByOperator,
-    Automatic,
+    /// Deleted by the operator.
+    Wipe,
+    /// Quarantined with its keys, until newer copies evict it.
+    Quarantine,
+    /// Quarantined without its keys, so it does not count as a copy.
+    Superseded,
 }
 
 #[derive(Default)]
@@ -121,6 +139,14 @@ pub struct Host {
     /// The host does not join again after it is removed.
     demoted: bool,
     process: Process,
+    flag: Option<UnitFlag>,
+    history: EpochHistory,
+    /// Every epoch that the host has entered, in order, to check `history` against.
+    entered: Vec<u64>,
+    /// The writes in each quarantined copy, oldest first.
+    quarantine: Vec<BTreeSet<u64>>,
+    /// The host crashes in its next join, right after giving up its old data.
+    pub interrupt_join: bool,
 }
 
 struct Packet {
@@ -248,8 +274,37 @@ impl Cluster {
 
     // Operator and client actions
 
-    /// Starts a host's manager, killing it first if it runs.
+    /// Starts a host's manager by hand, killing it first if it runs. A flag is rearmed and stays
+    /// in the unit file.
     pub fn start(&mut self, host: usize, request: Request) -> Result {
+        let flag = &mut self.hosts[host].flag;
+        if request != Request::None {
+            *flag = Some(UnitFlag {
+                request,
+                state: FlagState::Armed,
+                has_acted: false,
+            });
+        } else if let Some(flag) = flag {
+            flag.state = flag.state.omitted();
+        }
+        self.start_member(host, request)
+    }
+
+    /// Restarts a host's manager with the flag in its unit file.
+    pub fn reboot(&mut self, host: usize) -> Result {
+        let flag = self.hosts[host].flag.as_ref();
+        match flag.map(|flag| (flag.state, flag.request)) {
+            Some((FlagState::Armed, request)) => self.start_member(host, request),
+            Some((FlagState::Used, _)) | None => self.start_member(host, Request::None),
+            Some((FlagState::Withdrawn, _)) => {
+                self.crash(host, false);
+                self.log(host, "start refused: flag already used");
+                Ok(())
+            }
+        }
+    }
+
+    fn start_member(&mut self, host: usize, request: Request) -> Result {
         self.crash(host, false);
         self.hosts[host].demoted = false;
         match self.choose(host, request) {
@@ -283,7 +338,16 @@ impl Cluster {
     /// Kills a host's manager and deletes its raft data.
     pub fn wipe(&mut self, host: usize) -> Result {
         self.crash(host, false);
-        self.discard(host, Discard::ByOperator)
+        self.discard(host, Discard::Wipe)
+    }
+
+    /// Kills a host's manager and restores an earlier copy of its raft data. This is outside raft's
+    /// fault model, so the entries after that copy may be decided again.
+    pub fn roll_back(&mut self, host: usize, data: Data) {
+        self.hashes
+            .retain(|(_, index), _| *index <= data.last().index);
+        self.hosts[host].disk.lock().data = data;
+        self.crash(host, false);
     }
 
     /// Restarts a host's manager at a new address.
@@ -368,10 +432,12 @@ impl Cluster {
                 epoch: directory.epoch().clone(),
                 raft_id: handle.raft_id(),
                 leader: handle.status().leader,
+                last: self.hosts[peer].disk.lock().data.last(),
                 ..PeerReport::default()
             }
         };
-        let peers: Vec<_> = self.known_peers(host).into_iter().map(report).collect();
+        let reports = self.known_peers(host).into_iter().map(report);
+        let peers: Vec<_> = reports.filter(|peer| peer.last.index > 0).collect();
         let data = &self.hosts[host].disk.lock().data;
         let log = LocalLog {
             epoch: data.epoch.id,
@@ -389,6 +455,7 @@ impl Cluster {
             },
             can_bootstrap: self.last_epoch == 0,
             has_join_addr: self.hosts[host].join_via.is_some(),
+            history: &self.hosts[host].history,
             peers: &peers,
         })
     }
@@ -396,7 +463,7 @@ impl Cluster {
     fn enter(&mut self, host: usize, mode: &StartMode, request: Request) -> Result {
         let raft_id = self.next_id();
         let own = self.record(host, raft_id);
-        let epoch = self.hosts[host].join_via.map(|via| self.epoch(via));
+
         let disk = self.hosts[host].disk.clone();
         match mode {
             StartMode::Resume => {}
@@ -408,48 +475,41 @@ impl Cluster {
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
             }
             StartMode::Force { .. } => {
+                self.use_flag(host)?;
                 let data = &mut disk.lock().data;
                 let former: Vec<_> = data.last_members().members().cloned().collect();
                 let ids: Vec<_> = former.iter().map(|member| member.raft_id).collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
                 let entries = fork_entries(&own, &ids, fork.index, hard_state.term);
+                let commit = hard_state.commit;
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
-                data.epoch = data.epoch.fork(self.last_epoch, fork, &former);
+                data.epoch = data.epoch.fork(self.last_epoch, fork, commit, &former);
                 (data.raft_id, data.lost) = (raft_id, Default::default());
             }
-            StartMode::Join => {
+            StartMode::Join(target) => {
                 let stored = &mut disk.lock().data.raft_id;
                 if *stored == 0 {
                     *stored = raft_id;
                 }
                 self.hosts[host].process = Process::Joining(Joiner {
                     raft_id: *stored,
-                    epoch,
-                    discard: None,
+                    target: target.clone(),
+                    request,
                 });
                 return Ok(());
             }
-            StartMode::Rejoin { via } => {
-                let via = self
-                    .hosts
-                    .iter()
-                    .position(|peer| Some(&peer.addr) == via.as_ref());
-                let epoch = via.map(|via| self.epoch(via)).or(epoch);
-                let discard = Some(if request == Request::Rejoin {
-                    Discard::ByOperator
-                } else {
-                    Discard::Automatic
-                });
+            StartMode::Rejoin(target) => {
                 self.hosts[host].process = Process::Joining(Joiner {
                     raft_id,
-                    epoch,
-                    discard,
+                    target: target.clone(),
+                    request,
                 });
                 return Ok(());
             }
         }
+        self.enter_epoch(host, self.epoch(host));
         self.launch(host)
     }
 
@@ -473,7 +533,21 @@ impl Cluster {
     }
 
     fn join(&mut self, host: usize, joiner: Joiner) -> Result {
-        let Some(leader) = self.leader_for(host, joiner.epoch) else {
+        let Host {
+            join_via, history, ..
+        } = &self.hosts[host];
+        let is_asked = |peer: &usize| match &joiner.target {
+            JoinTarget::Known => true,
+            JoinTarget::JoinAddr => *join_via == Some(*peer),
+            JoinTarget::Peer { addr, .. } => *addr == self.hosts[*peer].addr,
+        };
+        let leader = self
+            .reachable(host)
+            .filter(is_asked)
+            .map(|peer| self.epoch(peer))
+            .filter(|epoch| joiner.target.accepts(*epoch, history))
+            .find_map(|epoch| self.leader_for(host, Some(epoch)));
+        let Some(leader) = leader else {
             return Ok(());
         };
         let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
@@ -481,12 +555,28 @@ impl Cluster {
             self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
             return Ok(());
         }
-        let writes = self.hosts[host].disk.lock().data.writes();
-        if joiner.discard == Some(Discard::Automatic) {
-            self.check_holds(&[leader], &writes, host)?;
-        }
-        self.discard(host, joiner.discard.unwrap_or(Discard::Automatic))?;
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
+        let by_operator = joiner.request == Request::Rejoin;
+        let entered = &self.hosts[host].entered;
+        if !by_operator && entered.contains(&epoch.id) && entered.last() != Some(&epoch.id) {
+            return Err(Violation::Returned(name(host)));
+        }
+        self.enter_epoch(host, epoch.id);
+        let old = self.hosts[host].disk.lock().data.clone();
+        if by_operator && old.hard_state.commit > 0 {
+            self.discard(host, Discard::Quarantine)?;
+        } else {
+            self.check_holds(&[leader], &old.writes(), host)?;
+            self.discard(host, Discard::Superseded)?;
+        }
+        if std::mem::take(&mut self.hosts[host].interrupt_join) {
+            self.log(host, "crashed while joining");
+            self.crash(host, false);
+            return Ok(());
+        }
+        if by_operator {
+            self.use_flag(host)?;
+        }
         {
             let data = &mut self.hosts[host].disk.lock().data;
             (data.raft_id, data.epoch) = (raft_id, epoch);
@@ -497,6 +587,25 @@ impl Cluster {
                 .unwrap()
                 .directory
                 .announce(peer.raft_id, &peer.addr);
+        }
+        Ok(())
+    }
+
+    fn enter_epoch(&mut self, host: usize, epoch: u64) {
+        self.hosts[host].entered.push(epoch);
+        if self.disabled != Some(Mechanism::EpochHistory) {
+            self.hosts[host].history.enter(epoch, None);
+        }
+    }
+
+    /// Records that the host's flag acts, and checks that it has not acted before.
+    fn use_flag(&mut self, host: usize) -> Result {
+        let flag = self.hosts[host].flag.as_mut().unwrap();
+        if std::mem::replace(&mut flag.has_acted, true) {
+            return Err(Violation::ActedTwice(name(host)));
+        }
+        if self.disabled != Some(Mechanism::OneShotFlags) {
+            flag.state = FlagState::Used;
         }
         Ok(())
     }
@@ -564,12 +673,9 @@ impl Cluster {
             self.call_join(host, leader, hello.raft_id, status.last);
         }
         if leaderless_seconds >= 4
-            && matches!(
-                self.choose(host, Request::None),
-                Ok(StartMode::Rejoin { .. })
-            )
+            && matches!(self.choose(host, Request::None), Ok(StartMode::Rejoin(_)))
         {
-            self.start(host, Request::None)?;
+            self.start_member(host, Request::None)?;
         }
         Ok(())
     }
@@ -607,7 +713,7 @@ impl Cluster {
         match self.disabled {
             Some(Mechanism::EpochCheck) => hello.epoch = receiver.directory.epoch().id,
             Some(Mechanism::Handshake) => hello.addr.clear(),
-            Some(Mechanism::Learners) | None => {}
+            _ => {}
         }
         let result =
             receiver
@@ -707,10 +813,10 @@ impl Cluster {
             }
             for host in 0..HOSTS {
                 self.step_member(host)?;
-                if let Process::Joining(joiner) = self.hosts[host].process
+                if let Process::Joining(joiner) = &self.hosts[host].process
                     && self.step.is_multiple_of(TICK)
                 {
-                    self.join(host, joiner)?;
+                    self.join(host, joiner.clone())?;
                 }
                 if self.step.is_multiple_of(SECOND) {
                     self.monitor(host)?;
@@ -747,13 +853,13 @@ impl Cluster {
         self.check_applied(host)?;
         match result {
             Ok(_) => {}
-            Err(Fatal::RestartRequired) => self.start(host, Request::None)?,
+            Err(Fatal::RestartRequired) => self.start_member(host, Request::None)?,
             Err(Fatal::Removed) => {
                 self.log(host, "removed");
                 self.crash(host, false);
-                self.discard(host, Discard::Automatic)?;
+                self.discard(host, Discard::Superseded)?;
                 if !self.hosts[host].demoted {
-                    self.start(host, Request::None)?;
+                    self.start_member(host, Request::None)?;
                 }
             }
             Err(Fatal::Log(reason)) if reason == POWER_LOSS => {
@@ -804,10 +910,18 @@ impl Cluster {
     /// Deletes a host's raft data. Only an operator may delete the last copy of a write.
     fn discard(&mut self, host: usize, discard: Discard) -> Result {
         let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
-        if discard == Discard::ByOperator {
-            self.released.extend(&writes);
+        let copies = &mut self.hosts[host].quarantine;
+        match discard {
+            Discard::Wipe => self.released.extend(&writes),
+            Discard::Quarantine => copies.push(writes.clone()),
+            Discard::Superseded => {}
         }
-        self.check_holds(&Vec::from_iter(0..HOSTS), &(&writes - &self.released), host)
+        if copies.len() > COPIES_MAX {
+            self.released.extend(copies.remove(0));
+        }
+        let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
+        let needed = copies.fold(&writes - &self.released, |needed, copy| &needed - copy);
+        self.check_holds(&Vec::from_iter(0..HOSTS), &needed, host)
     }
 
     /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
@@ -924,12 +1038,17 @@ impl Cluster {
                 .refusal
                 .or(status.log_repair)
                 .map(|fault| format!(" ({fault})"));
+            let copies = self.hosts[host].quarantine.iter();
+            let quarantined: Vec<_> = copies
+                .map(|writes| format!(" quarantined={}", writes.len()))
+                .collect();
             text += &format!(
-                "{} {role:<10} epoch={} writes={} members=[{}]{}\n",
+                "{} {role:<10} epoch={} writes={} members=[{}]{}{}\n",
                 name(host),
                 data.epoch.id,
                 data.state.writes.len(),
                 members.join(" "),
+                quarantined.concat(),
                 fault.unwrap_or_default(),
             );
         }

@@ -29,6 +29,8 @@ enum Action {
     Wipe,
     Force,
     Rejoin,
+    Reboot,
+    InterruptJoin,
     CheckLiveness,
 }
 
@@ -39,7 +41,7 @@ const BASE: [(Action, u32); 3] = [
     (Action::CheckLiveness, 5),
 ];
 /// Each seed uses a random subset of these, so that rare combinations are not drowned out.
-const FAULTS: [(Action, u32); 13] = [
+const FAULTS: [(Action, u32); 15] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
     (Action::Disk(Fault::PowerLoss), 2),
@@ -52,7 +54,9 @@ const FAULTS: [(Action, u32); 13] = [
     (Action::Demote, 5),
     (Action::Wipe, 1),
     (Action::Force, 3),
-    (Action::Rejoin, 1),
+    (Action::Rejoin, 2),
+    (Action::Reboot, 3),
+    (Action::InterruptJoin, 2),
 ];
 
 fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
@@ -75,6 +79,8 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         Action::Wipe => cluster.wipe(host)?,
         Action::Force => cluster.start(host, Request::ForceNewCluster)?,
         Action::Rejoin => cluster.start(host, Request::Rejoin)?,
+        Action::Reboot => cluster.reboot(host)?,
+        Action::InterruptJoin => cluster.hosts[host].interrupt_join = true,
         Action::CheckLiveness => cluster.check_liveness()?,
     }
     Ok(())
@@ -131,7 +137,11 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
         if may_need_force && leaderless_seconds % 8 == 7 {
             let has_data =
                 |host: &usize| cluster.hosts[*host].disk.lock().data.hard_state.commit > 0;
-            let Some(survivor) = (0..hosts).find(has_data) else {
+            let log_end = |host: &usize| {
+                let last = cluster.hosts[*host].disk.lock().data.last();
+                (last.term, last.index)
+            };
+            let Some(survivor) = (0..hosts).filter(has_data).max_by_key(log_end) else {
                 return Ok(());
             };
             perform(cluster, Action::Force, survivor)?;
@@ -208,5 +218,21 @@ fn majority_elects_no_leader_without_the_handshake() {
     assert!(
         violations_without(Mechanism::Handshake)
             .any(|found| matches!(found, Violation::NoLeader(_)))
+    );
+}
+
+#[test]
+fn abandoned_side_is_joined_without_the_epoch_history() {
+    assert!(
+        violations_without(Mechanism::EpochHistory)
+            .any(|found| matches!(found, Violation::Returned(_)))
+    );
+}
+
+#[test]
+fn flag_acts_twice_without_its_record() {
+    assert!(
+        violations_without(Mechanism::OneShotFlags)
+            .any(|found| matches!(found, Violation::ActedTwice(_)))
     );
 }

@@ -3,6 +3,9 @@
 //! | Command | Effect |
 //! |---|---|
 //! | `start`, `force`, `rejoin` HOST... | Start without a flag, with `--force-new-cluster`, with `--rejoin` |
+//! | `reboot` HOST... | Restart with the last flag still in the unit file |
+//! | `interrupt_join` HOST... | Crash in the next join, after giving up the old data |
+//! | `via` HOST=HOST | Set the first host's `--join-addr` |
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
 //! | `demote`, `renumber` HOST... | Request removal; restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
@@ -26,6 +29,12 @@ struct Script {
     saved: Data,
 }
 
+fn host_named(text: &str) -> Result<usize, &'static str> {
+    (0..HOSTS)
+        .find(|host| name(*host) == text)
+        .ok_or("unknown host")
+}
+
 impl Script {
     fn perform(&mut self, command: &str, argument: &str) -> Result<(), Box<dyn Error>> {
         let cluster = &mut self.cluster;
@@ -33,14 +42,14 @@ impl Script {
             let millis = humantime::parse_duration(argument)?.as_millis() as u64;
             return Ok(cluster.run(millis * SECOND / 1000)?);
         }
-        let host = (0..HOSTS)
-            .find(|host| name(*host) == argument)
-            .ok_or("unknown host")?;
+        let host = host_named(argument)?;
         let disk = cluster.hosts[host].disk.clone();
         match command {
             "start" => cluster.start(host, Request::None)?,
             "force" => cluster.start(host, Request::ForceNewCluster)?,
             "rejoin" => cluster.start(host, Request::Rejoin)?,
+            "reboot" => cluster.reboot(host)?,
+            "interrupt_join" => cluster.hosts[host].interrupt_join = true,
             "kill" => cluster.crash(host, false),
             "cut_power" => cluster.crash(host, true),
             "demote" => cluster.demote(host),
@@ -52,10 +61,7 @@ impl Script {
             "free" => disk.lock().fault = None,
             "corrupt" => cluster.corrupt(host),
             "save" => self.saved = disk.lock().data.clone(),
-            "roll_back" => {
-                disk.lock().data = self.saved.clone();
-                cluster.crash(host, false);
-            }
+            "roll_back" => cluster.roll_back(host, self.saved.clone()),
             "write" => {
                 let leader = cluster.leader_for(host, Some(cluster.epoch(host)));
                 let write = leader.and_then(|leader| cluster.write(leader));
@@ -79,6 +85,11 @@ impl Runner for Script {
             return Ok(self.cluster.status());
         }
         for argument in &command.args {
+            if let ("via", Some(joiner)) = (&*command.name, &argument.key) {
+                self.cluster.hosts[host_named(joiner)?].join_via =
+                    Some(host_named(&argument.value)?);
+                continue;
+            }
             self.perform(&command.name, &argument.value)?;
         }
         Ok(self

@@ -90,6 +90,22 @@ fn corrupt_entries_around_applied_index_are_discarded_on_request() {
 }
 
 #[test]
+fn corrupt_applied_entry_at_the_watermark_is_tolerated() {
+    let temp = TempDir::new().unwrap();
+    let mut engines = member(temp.path(), 5);
+    engines.log.update_watermark().unwrap();
+    append(&mut engines, 6);
+    apply(&engines, 6);
+    let location = scan::locate(engines.log.dir(), 5).unwrap();
+    drop(engines);
+    flip(&location.file, location.offset as usize + 30, 1);
+
+    let engines = open(temp.path(), &options()).unwrap();
+    assert!(engines.log.term(5).is_err());
+    assert_eq!(engines.applied.index, 6);
+}
+
+#[test]
 fn corrupt_footer_hiding_later_entries_is_rejected() {
     let temp = TempDir::new().unwrap();
     let engines = member(temp.path(), 30);

@@ -323,7 +323,8 @@ fn data_of_another_cluster_or_format_is_rejected() {
             matches!(
                 &error,
                 OpenError::Refused {
-                    refusal: ValidationError::Format(_),
+                    refusal: ValidationError::Format(_)
+                        | ValidationError::OtherVersion { found: 2, .. },
                     ..
                 }
             ),

@@ -1,0 +1,23 @@
+//! `swarm-db rearm`: lets a used recovery flag act once more.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use swarm_manager::storage::safety::OneShotFlag;
+use swarm_manager::storage::state_dir::StateDir;
+
+#[derive(Args)]
+pub struct Arguments {
+    /// State directory of a stopped node
+    state_dir: PathBuf,
+    /// The swarmd flag, without its dashes
+    flag: OneShotFlag,
+}
+
+pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<bool> {
+    // Opening for writing would create a directory whose name was mistyped.
+    drop(StateDir::open_shared(state_dir)?);
+    flag.rearm(&StateDir::open(state_dir)?)?;
+    println!("{flag} acts at the next start that has it.");
+    Ok(true)
+}

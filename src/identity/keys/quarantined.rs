@@ -1,0 +1,94 @@
+//! KEK rotation for the node keys in quarantined copies.
+//!
+//! A copy holds the cluster's secrets and the keys that open them. Left alone, it would defeat a
+//! later autolock or unlock key rotation.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::key_file::{Kek, KekFollower, KeyFile, KeyFileError};
+use crate::identity::files::FileError;
+use crate::storage::quarantine::{self, Kind};
+use crate::storage::state_dir::StateDir;
+
+/// The key files under a quarantine directory.
+pub(crate) struct QuarantinedKeys {
+    root: PathBuf,
+}
+
+impl QuarantinedKeys {
+    /// Keeps the quarantined keys in `dir` encrypted with the KEK of `key_file`.
+    pub(crate) fn follow(dir: &StateDir, key_file: &KeyFile) {
+        let keys = QuarantinedKeys {
+            root: dir.quarantine(),
+        };
+        keys.rewrap_all(&Kek::default(), &key_file.kek());
+        key_file.add_follower(Arc::new(keys));
+    }
+
+    /// Rewraps each copy. Failures are only logged, so that a copy cannot block a KEK rotation.
+    fn rewrap_all(&self, old: &Kek, new: &Kek) {
+        // A demotion unlocks the node, but must not expose the cluster's secrets on a worker.
+        if *new == Kek::default() {
+            return;
+        }
+        for kind in [Kind::Raft, Kind::Removed] {
+            for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
+                if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
+                    tracing::warn!(%error, "quarantined copy keeps an earlier unlock key");
+                }
+            }
+        }
+    }
+}
+
+impl KekFollower for QuarantinedKeys {
+    /// Switches before the node key does, because the old KEK is unknown after that.
+    fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
+        if let [old, new] = keks {
+            self.rewrap_all(old, new);
+        }
+        Ok(())
+    }
+}
+
+fn rewrap(certificates: &Path, old: &Kek, new: &Kek) -> Result<(), KeyFileError> {
+    let open = |kek: &Kek| {
+        let file = KeyFile::new(certificates, kek.clone());
+        file.read().map(|_| file)
+    };
+    open(old).or_else(|_| open(new))?.adopt_kek(new.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::identity::testutil::TestCluster;
+
+    #[test]
+    fn copy_follows_the_unlock_key_and_stays_locked_on_a_worker() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let live = KeyFile::new(&dir.certificates(), Kek::default());
+        let pair = TestCluster::new().pair("node", Role::Manager);
+        live.write(&pair.certificate_pem, &pair.key, None).unwrap();
+        let dek = live.ensure_dek().unwrap();
+        let copy = quarantine::create(&dir, Kind::Raft).unwrap();
+        let opens = |key: &str| {
+            let file = KeyFile::new(&copy.join("certificates"), Kek::new(key.as_bytes(), 0));
+            file.read().is_ok() && file.dek().as_ref() == Some(&dek)
+        };
+
+        live.follow_kek(Kek::new(b"one", 1)).unwrap();
+        QuarantinedKeys::follow(&dir, &live);
+        assert!(opens("one") && !opens(""));
+        live.follow_kek(Kek::new(b"two", 2)).unwrap();
+        assert!(opens("two") && !opens("one"));
+        live.follow_kek(Kek::new(b"", 3)).unwrap();
+        assert!(opens(""));
+        live.follow_kek(Kek::new(b"three", 4)).unwrap();
+        live.clear_manager_keys().unwrap();
+        assert!(opens("three") && !opens(""));
+    }
+}
