@@ -54,7 +54,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 enum Failure {
     Peers(Finding),
-    Removed,
     RestartRequired,
     Other(String),
 }
@@ -322,9 +321,7 @@ impl Manager {
                 StartError::NodeRemoved(addr).into()
             }
             Some(Failure::Peers(Finding::Superseded(addr))) => ManagerError::Superseded(addr),
-            Some(Failure::Removed | Failure::Peers(Finding::MemberRemoved)) => {
-                ManagerError::Removed
-            }
+            Some(Failure::Peers(Finding::MemberRemoved)) => ManagerError::Removed,
             Some(Failure::RestartRequired) => ManagerError::RestartRequired,
             Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
             None => ManagerError::Ended("the manager", "all tasks exited".to_owned()),
@@ -404,7 +401,7 @@ fn watch_member(
         let end = member.ended().await;
         if !stopping.is_cancelled() {
             let reason = match end {
-                Err(RaftError::MemberRemoved) => Failure::Removed,
+                Err(RaftError::MemberRemoved) => Failure::Peers(Finding::MemberRemoved),
                 Err(RaftError::RestartRequired) => Failure::RestartRequired,
                 Ok(()) => Failure::Other("the raft member ended".to_owned()),
                 Err(error) => Failure::Other(format!("the raft member: {error}")),

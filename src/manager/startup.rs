@@ -14,7 +14,6 @@ use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::join::{self, Admission, Joiner};
 use super::recovery::probe::probe_all;
-use crate::api::time;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
@@ -449,13 +448,13 @@ fn store_raft_id(
     raft_id: u64,
 ) -> Result<(), ManagerError> {
     let credentials = config.security.current();
-    let identity = Identity {
+    let addr = config.advertise.to_string();
+    let identity = Identity::new(
         raft_id,
-        node_id: credentials.node_id().to_owned(),
-        cluster_id: credentials.cluster_id().to_owned(),
-        address: config.advertise.to_string(),
-        created_unix_s: u64::try_from(time::now().seconds).unwrap_or_default(),
-    };
+        credentials.node_id(),
+        credentials.cluster_id(),
+        &addr,
+    );
     match log.identity() {
         None => log.claim(identity, &Default::default(), &[])?,
         Some(stored) if stored.raft_id != raft_id => log.set_identity(identity)?,

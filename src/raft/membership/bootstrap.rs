@@ -1,7 +1,5 @@
 //! The initial log of a new group: one committed configuration change that adds its first member.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use raft::eraftpb::{Entry, HardState};
 
 use crate::api::types::RaftMember;
@@ -46,14 +44,7 @@ pub fn bootstrap(
         status: None,
     };
     let (hard_state, entries) = first_log(&[member]);
-    let created = SystemTime::now().duration_since(UNIX_EPOCH);
-    let identity = Identity {
-        raft_id,
-        node_id: node_id.to_owned(),
-        cluster_id: cluster_id.to_owned(),
-        address: addr.to_owned(),
-        created_unix_s: created.map_or(0, |since| since.as_secs()),
-    };
+    let identity = Identity::new(raft_id, node_id, cluster_id, addr);
     log.claim(identity, &hard_state, &entries)?;
     Ok(raft_id)
 }

@@ -81,13 +81,8 @@ impl ForcePlan {
     /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records
     /// no fork points.
     pub fn execute(&self, log: &mut RaftLog, addr: &str, detached: bool) -> Result<(), ForceError> {
-        let now = time::now();
-        let identity = Identity {
-            raft_id: new_raft_id(),
-            address: addr.to_owned(),
-            created_unix_s: u64::try_from(now.seconds).unwrap_or_default(),
-            ..self.identity.clone()
-        };
+        let old = &self.identity;
+        let identity = Identity::new(new_raft_id(), &old.node_id, &old.cluster_id, addr);
         let own = RaftMember {
             raft_id: identity.raft_id,
             node_id: identity.node_id.clone(),
@@ -109,7 +104,7 @@ impl ForcePlan {
             &epoch,
             &entries,
             &hard_state,
-            &time::rfc3339_nano(&now),
+            &time::rfc3339_nano(&time::now()),
         )?)
     }
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::time;
 use crate::storage::codec::Record;
 
 /// Keys of the records.
@@ -70,6 +71,19 @@ pub struct Identity {
     pub address: String,
     /// Seconds since 1970.
     pub created_unix_s: u64,
+}
+
+impl Identity {
+    /// Creates an identity with the current time.
+    pub(crate) fn new(raft_id: u64, node_id: &str, cluster_id: &str, address: &str) -> Identity {
+        Identity {
+            raft_id,
+            node_id: node_id.to_owned(),
+            cluster_id: cluster_id.to_owned(),
+            address: address.to_owned(),
+            created_unix_s: u64::try_from(time::now().seconds).unwrap_or_default(),
+        }
+    }
 }
 
 impl Record for Identity {
