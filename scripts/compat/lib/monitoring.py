@@ -72,7 +72,7 @@ def start_manager(n, flags=""):
 
 
 def start_workers(name, count):
-    spawn(f"workers-{count}", f"swarm-bench agents {count} --socket 1.sock --name {name}")
+    spawn(f"workers-{count}", f"swarm-bench agents {count} --socket 1.sock --name {name}-")
 
 
 def start_cluster():
