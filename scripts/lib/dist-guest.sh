@@ -55,7 +55,7 @@ step "pairing"
 printf '%s\n' 'listen-metrics = "127.0.0.1:9323"' 'backup-dir = "/var/backups/swarmd"' >$config
 swarmd-pair enable
 swarmd-pair enable
-systemd-analyze verify --man=no {swarmd,docker}.{service,socket} 2>&1 | fails grep swarmd
+systemd-analyze verify --man=no swarmd.service swarmd.socket docker.socket
 docker swarm init --advertise-addr 192.0.2.1 >/dev/null
 prints manager property swarmd StatusText
 prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9323/metrics
