@@ -23,6 +23,7 @@ use crate::raft::membership::start_mode::{
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
 use crate::raft::{self, ForcePlan, Handle, Transport};
+use crate::runtime::blocking;
 use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::safety::{EpochHistory, OneShotFlag};
@@ -145,7 +146,7 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
         accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_used(&dir)?,
         ..Default::default()
     };
-    blocking_step(move || {
+    blocking(move || {
         quarantine::resume(&dir)?;
         let Engines { db, log, loss, .. } = Engines::open(&dir, &ring, &options)?;
         if let Some(loss) = loss {
@@ -383,7 +384,7 @@ async fn rejoin(
         Kind::Superseded
     };
     let dir = config.state_dir.clone();
-    blocking_step(move || Ok(quarantine::create(&dir, kind)?)).await?;
+    blocking(move || quarantine::create(&dir, kind)).await?;
     fail::fail_point!("join::quarantined");
     adopt(config, open(config).await?, admission).await
 }
@@ -472,7 +473,7 @@ async fn force(
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
-    let mut data = blocking_step(move || {
+    let mut data = blocking(move || -> Result<Data, ManagerError> {
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),
@@ -523,8 +524,7 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
         Transport::new(directory.clone(), config.security.clone(), store.clone());
     let machine = store.clone();
     let member =
-        blocking_step(move || Ok(raft::start(raft_config, log, machine, Box::new(transport))?))
-            .await?;
+        blocking(move || raft::start(raft_config, log, machine, Box::new(transport))).await?;
     attach.attach(&member);
     Ok(Started {
         member,
@@ -548,13 +548,4 @@ async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
         "forced recovery",
         "member did not become leader".to_owned(),
     ))
-}
-
-/// Runs `work` on the blocking pool.
-async fn blocking_step<R: Send + 'static>(
-    work: impl FnOnce() -> Result<R, ManagerError> + Send + 'static,
-) -> Result<R, ManagerError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| ManagerError::Ended("startup", error.to_string()))?
 }

@@ -27,6 +27,7 @@ use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::connect_control;
 use crate::manager::{Manager, ManagerConfig, ManagerError};
 use crate::raft::membership::start_mode::StartError;
+use crate::runtime::{Backoff, blocking};
 use crate::services::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
@@ -101,7 +102,7 @@ impl Supervisor {
             return Ok(());
         }
         let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
-        tokio::task::spawn_blocking(move || {
+        blocking(move || {
             if state_dir.has_raft_data() {
                 quarantine::create(&state_dir, Kind::Raft)?;
             }
@@ -112,7 +113,6 @@ impl Supervisor {
             Ok(quarantine::erase_superseded(&state_dir)?)
         })
         .await
-        .map_err(|_| NodeError::Interrupted)?
     }
 
     /// Starts the manager when the node starts.
@@ -219,7 +219,7 @@ impl Supervisor {
 
     /// Follows the node's role until the node stops or the manager fails.
     pub async fn run(self, mut first: Option<Manager>) -> Result<(), NodeError> {
-        let mut retry = RETRY_MIN;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut successor = None;
         while self.wait_for_role(Role::Manager).await {
             let manager = match first.take() {
@@ -231,23 +231,20 @@ impl Supervisor {
                         error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
                     ) => return Err(error),
                     Err(error) => {
+                        if matches!(&error, NodeError::Manager(error) if error.is_disk_full()) {
+                            backoff.reset();
+                        }
+                        let retry = backoff.next_delay();
                         tracing::error!(%error, retry_in = ?retry, "cannot start manager");
                         tokio::select! {
                             () = tokio::time::sleep(retry) => {}
                             () = self.cancel.cancelled() => return Ok(()),
                         }
-                        let disk_full =
-                            matches!(&error, NodeError::Manager(error) if error.is_disk_full());
-                        retry = if disk_full {
-                            RETRY_MIN
-                        } else {
-                            (retry * 2).min(RETRY_MAX)
-                        };
                         continue;
                     }
                 },
             };
-            retry = RETRY_MIN;
+            backoff.reset();
             let reason = self.watch(&manager).await;
             self.running.send_replace(None);
             let stopped = manager.stop().await;
@@ -344,9 +341,7 @@ impl Supervisor {
     /// Quarantines the raft data of a member that its group has removed.
     async fn quarantine_raft_data(&self) -> Result<(), NodeError> {
         let state_dir = self.state_dir.clone();
-        tokio::task::spawn_blocking(move || quarantine::create(&state_dir, Kind::Superseded))
-            .await
-            .map_err(|_| NodeError::Interrupted)??;
+        blocking(move || quarantine::create(&state_dir, Kind::Superseded)).await?;
         Ok(())
     }
 }

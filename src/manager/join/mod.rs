@@ -31,6 +31,7 @@ use crate::raft::membership::epoch::Epoch;
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
 use crate::raft::{Handle, RaftError};
+use crate::runtime::blocking;
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::proxy::NO_LEADER;
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
@@ -446,8 +447,7 @@ pub(super) async fn adopt_unlock_key(
     })
     .await?;
     let keys = security.key_file().clone();
-    let adopted = tokio::task::spawn_blocking(move || keys.adopt_kek(kek)).await;
-    Ok(adopted.map_err(|_| JoinGroupError::Stopped)??)
+    Ok(blocking(move || keys.adopt_kek(kek)).await?)
 }
 
 async fn request_unlock_key(

@@ -18,6 +18,7 @@ use crate::api::admin::SnapshotChunk;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::tls::connect::connect_manager;
+use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
 
@@ -189,9 +190,7 @@ pub(super) async fn receive(
         tokio::spawn(expire(Arc::downgrade(slot), chunk.transfer_id));
     }
     // The blocking task completes even if the call is cancelled, so the offset matches the spool.
-    tokio::task::spawn_blocking(move || store(&mut partial, &incoming, chunk))
-        .await
-        .map_err(|error| Status::aborted(error.to_string()))?
+    blocking(move || store(&mut partial, &incoming, chunk)).await
 }
 
 fn store(

@@ -38,6 +38,7 @@ use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
 use crate::raft::membership::Members;
 use crate::raft::membership::service::{KnownNodes, MembershipService, plain};
+use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub use super::unary::MESSAGE_BYTES_MAX;
@@ -160,7 +161,7 @@ impl RaftRpc {
                 _guard: guard,
             })
         });
-        let mut spooling = spool(started.await?, &mut first).await?;
+        let mut spooling = spool(started.await.map_err(snapshot_status)?, &mut first).await?;
         while let Some(chunk) = chunks.message().await.map_err(size_error)? {
             let next = snapshot::next_chunk(head.index(), chunk.message);
             let mut message = next.map_err(chunk_status)?;
@@ -176,7 +177,8 @@ impl RaftRpc {
             let Spooling { spool, _guard } = spooling;
             spool.finish()
         })
-        .await?;
+        .await
+        .map_err(snapshot_status)?;
         Ok(head)
     }
 
@@ -337,19 +339,17 @@ struct Spooling {
 async fn spool(mut spooling: Spooling, message: &mut raftpb::Message) -> Result<Spooling, Status> {
     let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot);
     let data = snapshot.map_err(chunk_status)?.data.unwrap_or_default();
-    blocking(move || spooling.spool.push(&data).map(|()| spooling)).await
+    blocking(move || spooling.spool.push(&data).map(|()| spooling))
+        .await
+        .map_err(snapshot_status)
 }
 
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
-) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| Status::internal("receiving a snapshot was interrupted"))?
-        .map_err(|error| match error {
-            SnapshotError::Full => Status::resource_exhausted(error.to_string()),
-            SnapshotError::Corrupt(_) => Status::invalid_argument(error.to_string()),
-            _ => Status::internal(error.to_string()),
-        })
+fn snapshot_status(error: SnapshotError) -> Status {
+    match error {
+        SnapshotError::Full => Status::resource_exhausted(error.to_string()),
+        SnapshotError::Corrupt(_) => Status::invalid_argument(error.to_string()),
+        _ => Status::internal(error.to_string()),
+    }
 }
 
 /// Converts tonic's error for an oversized message to SwarmKit's code and text.

@@ -22,6 +22,7 @@ use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOTS};
+use crate::runtime::blocking;
 use crate::storage::metrics::observe;
 use crate::storage::{Store, StoreError};
 
@@ -133,10 +134,7 @@ async fn deliver_unary(
     message: raftpb::Message,
 ) -> Result<usize, Status> {
     let store = shared.store.clone();
-    let reading = tokio::task::spawn_blocking(move || read_into_message(&store, message));
-    let message = reading
-        .await
-        .map_err(|_| Status::internal("snapshot reader was interrupted"))??;
+    let message = blocking(move || read_into_message(&store, message)).await?;
     let bytes = message.encoded_len();
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, unary::deliver(channel, message)).await;
     response.map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))??;
