@@ -1,5 +1,6 @@
 use super::*;
 use crate::api::types::{Annotations, NodeSpec, NodeStatus, Platform};
+use crate::api::types::{EngineDescription, NodeDescription};
 
 /// Returns a worker with label `region=EU`, engine label `disk=ssd` and address 186.17.9.41.
 fn node() -> Node {
