@@ -63,9 +63,11 @@ check-build: deps
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
 
+# Fewer codegen units duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release --features static-rocksdb
+	$(CARGO) build --locked --release --features static-rocksdb \
+		--config profile.release.package.swarm-manager.codegen-units=2
 	@scripts/dist
 
 test-dist: dist
