@@ -20,6 +20,7 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
+use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -65,8 +66,8 @@ impl Repository {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Building a client reads the system's roots from disk.
-        let build = tokio::task::spawn_blocking(|| Client::builder().user_agent("swarmd").build());
-        let client = build.await.map_err(failure)?.map_err(failure)?;
+        let build = blocking(|| Client::builder().user_agent("swarmd").build());
+        let client = build.await.map_err(failure)?;
 
         let (host, name) = (reference.resolve_registry(), reference.repository());
         let mut base = format!("https://{host}/v2/");
