@@ -91,15 +91,16 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
     })
 }
 
-/// Erases a stopped node. A locked node is quarantined instead, in case its key is found later, and
-/// its new path is returned. Blocks.
+/// Erases a stopped node after a forced leave. A manager may hold the last copy of the cluster's
+/// state, and a locked node's key may be found later, so these are quarantined instead and their
+/// new path is returned. Blocks.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
-    if !is_locked(dir) {
-        return leave::wipe(dir).map(|()| None);
-    }
-    quarantine::create(dir, Kind::Node)
-        .map(Some)
-        .map_err(LeaveError::StateDir)
+    let path = (dir.has_raft_data() || is_locked(dir))
+        .then(|| quarantine::create(dir, Kind::Node))
+        .transpose()
+        .map_err(LeaveError::StateDir)?;
+    leave::wipe(dir)?;
+    Ok(path)
 }
 
 /// Reads the node's identity from its certificate, which is never encrypted.

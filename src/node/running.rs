@@ -206,7 +206,11 @@ impl Node {
         if tasks_left > 0 && !force {
             return Err(LeaveError::Tasks(tasks_left).into());
         }
-        blocking(move || leave::wipe(&state_dir)).await?;
+        if force {
+            blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
+        } else {
+            blocking(move || leave::wipe(&state_dir)).await?;
+        }
         Ok(tasks_left)
     }
 

@@ -44,7 +44,7 @@ pub enum Kind {
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
-    /// All state of a locked node.
+    /// All state of a locked node, or of a manager that left by force.
     Node,
 }
 

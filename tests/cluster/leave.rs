@@ -1,5 +1,6 @@
 //! Leaving a cluster.
 
+use crate::harness::members::{IDLE, create, group, wait_applied};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for, written};
 use std::path::Path;
@@ -87,5 +88,31 @@ fn the_last_manager_leaves_only_by_force() {
             Ok(())
         }
     });
-    assert!(left_in(&manager).is_empty(), "{:?}", left_in(&manager));
+    assert_eq!(left_in(&manager), ["quarantine"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
+    let mut nodes = group(2);
+    create(&nodes[0], "kept").await;
+    wait_applied(&nodes);
+    nodes[1].kill();
+    let output = leave(&nodes[0], &["--force"]);
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("quarantine"),
+        "{output:?}"
+    );
+    nodes[0].wait_end();
+
+    let mut copies = std::fs::read_dir(nodes[0].state_dir().join("quarantine")).unwrap();
+    let mut recovered = Swarmd::prepare(&[IDLE, &["--force-new-cluster"]].concat());
+    std::fs::rename(
+        copies.next().unwrap().unwrap().path(),
+        recovered.state_dir(),
+    )
+    .unwrap();
+    recovered.restart();
+    wait_for("the recovered config", SOON, || {
+        crate::harness::stdout(recovered.ctl_output(&["config", "inspect", "kept"]))
+    });
 }

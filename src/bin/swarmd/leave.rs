@@ -32,6 +32,13 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
          {id}` on a manager.",
         id = response.node_id
     );
+    let quarantine = state_dir.join("quarantine");
+    if quarantine.exists() {
+        println!(
+            "Cluster state that may be the last copy is kept in {}.",
+            quarantine.display()
+        );
+    }
     if response.tasks_left > 0 {
         println!(
             "{} tasks may still be running on this host.",
@@ -41,7 +48,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Erases the state of a stopped node, or quarantines it if the node is locked.
+/// Erases the state of a stopped node, or quarantines it if it may still be needed.
 fn erase(state_dir: &Path) -> anyhow::Result<()> {
     if !state_dir.is_dir() {
         bail!("there is no state directory at {}", state_dir.display());
@@ -49,8 +56,7 @@ fn erase(state_dir: &Path) -> anyhow::Result<()> {
     let state_dir = StateDir::open(state_dir).context("cannot erase the node")?;
     if let Some(path) = locked::erase_or_quarantine(&state_dir)? {
         println!(
-            "The node is locked; its encrypted state was moved to {}. Its tasks may still \
-             be running.",
+            "The node's state was moved to {}. Its tasks may still be running.",
             path.display()
         );
         return Ok(());
