@@ -23,7 +23,7 @@ fn start(dir: &Path) -> Child {
         .arg("--state-dir")
         .arg(dir.join("state"))
         .args([
-            "--listen-remote-api",
+            "--listen-addr",
             "127.0.0.1:0",
             "--executor",
             "none",

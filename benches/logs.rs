@@ -71,7 +71,7 @@ async fn measure(batch_lines: usize) -> Result<()> {
     let manager = Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .args([
             "--executor=none",
-            "--listen-remote-api=127.0.0.1:0",
+            "--listen-addr=127.0.0.1:0",
             "--state-dir",
         ])
         .arg(dir.path().join("state"))

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 pub const DEFAULT_REMOTE_PORT: u16 = 2377;
 
 /// The suffix of errors about choosing an address.
-pub(super) const FLAG_HINT: &str = " - specify one with --advertise-remote-api";
+pub(super) const FLAG_HINT: &str = " - specify one with --advertise-addr";
 
 /// The maximum number of local addresses listed in a warning.
 const CANDIDATES_MAX: usize = 8;
@@ -23,6 +23,14 @@ pub enum AddressError {
         "could not choose an IP address to advertise since this system has multiple addresses {0}{FLAG_HINT}"
     )]
     Several(String),
+    #[error(
+        "cannot advertise {advertise}: the listen address {listen} does not cover it; change \
+         --advertise-addr or --listen-addr"
+    )]
+    NotCovered {
+        advertise: SocketAddr,
+        listen: SocketAddr,
+    },
     #[error("invalid {flag} {text:?}: {reason}")]
     Invalid {
         flag: &'static str,
@@ -125,13 +133,41 @@ pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, Addres
 }
 
 /// Returns the address to advertise: `given`, else `bound` if it is specific, else the only one in
-/// `usable`. A missing or zero port means the bound port.
+/// `usable`. A missing or zero port means the bound port. Fails if connections to that address
+/// cannot reach `bound`.
 pub fn advertise(
     given: Option<&str>,
     bound: SocketAddr,
     usable: &[InterfaceAddress],
 ) -> Result<SocketAddr, AddressError> {
-    const FLAG: &str = "--advertise-remote-api";
+    let advertise = choose(given, bound, usable)?;
+    if !covers(bound, advertise, usable) {
+        return Err(AddressError::NotCovered {
+            advertise,
+            listen: bound,
+        });
+    }
+    Ok(advertise)
+}
+
+/// Returns whether a listener can receive connections to `advertise`. Within an address family,
+/// another port or another host's address is assumed to be forwarded to it.
+fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
+    let (own, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
+    if own.is_unspecified() {
+        return own.is_ipv6() || ip.is_ipv4();
+    }
+    let is_local = ip.is_loopback() || local.iter().any(|address| address.ip == ip);
+    let is_forwarded = advertise.port() != listen.port() || !(is_local || own.is_loopback());
+    own == ip || (own.is_ipv4() == ip.is_ipv4() && is_forwarded)
+}
+
+fn choose(
+    given: Option<&str>,
+    bound: SocketAddr,
+    usable: &[InterfaceAddress],
+) -> Result<SocketAddr, AddressError> {
+    const FLAG: &str = "--advertise-addr";
     if let Some(text) = given {
         let mut address = parse_listen(FLAG, text)?;
         if address.ip().is_unspecified() {
@@ -173,7 +209,7 @@ pub fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<St
     };
     Some(format!(
         "no interface of this machine has the advertised address {address}; unless it is \
-         behind NAT, change --advertise-remote-api. Addresses of this machine: {own}"
+         behind NAT, change --advertise-addr. Addresses of this machine: {own}"
     ))
 }
 
@@ -242,7 +278,7 @@ mod tests {
 
     #[test]
     fn listen_address_accepts_ips_and_interfaces() {
-        let parse = |text| parse_listen("--listen-remote-api", text);
+        let parse = |text| parse_listen("--listen-addr", text);
         assert_eq!(parse("0.0.0.0:4000"), Ok("0.0.0.0:4000".parse().unwrap()));
         assert_eq!(parse("127.0.0.1"), Ok("127.0.0.1:2377".parse().unwrap()));
         assert_eq!(parse("lo:99"), Ok("127.0.0.1:99".parse().unwrap()));
@@ -266,7 +302,7 @@ mod tests {
             advertise(None, any, &two).unwrap_err().to_string(),
             "could not choose an IP address to advertise since this system has multiple addresses on \
              different interfaces (10.0.0.5 on eth0 and 10.1.0.5 on eth1) - specify one with \
-             --advertise-remote-api"
+             --advertise-addr"
         );
         let same = [on("eth0", "10.0.0.5"), on("eth0", "10.0.0.6")];
         assert!(
@@ -278,11 +314,33 @@ mod tests {
     }
 
     #[test]
+    fn listener_must_cover_the_advertised_address() {
+        let local = [on("eth0", "10.0.0.5"), on("eth1", "10.1.0.5")];
+        for (listen, given, covered) in [
+            ("[::]:1", "10.0.0.5", true),
+            ("[::]:1", "fd42::1", true),
+            ("0.0.0.0:1", "fd42::1", false),
+            ("[fd42::1]:1", "10.0.0.5:2", false),
+            ("10.0.0.5:1", "10.1.0.5", false),
+            ("10.0.0.5:1", "127.0.0.1", false),
+            ("127.0.0.1:1", "192.0.2.1", false),
+            ("10.0.0.5:1", "192.0.2.1", true),
+            ("127.0.0.1:1", "10.0.0.5:2", true),
+        ] {
+            let result = advertise(Some(given), listen.parse().unwrap(), &local);
+            assert_eq!(result.is_ok(), covered, "{listen} {given}: {result:?}");
+        }
+        let ipv6_only = [on("eth0", "fd42::1")];
+        assert!(advertise(None, "0.0.0.0:1".parse().unwrap(), &ipv6_only).is_err());
+    }
+
+    #[test]
     fn explicit_advertise_address_takes_precedence() {
         let bound: SocketAddr = "127.0.0.1:4001".parse().unwrap();
         assert_eq!(advertise(None, bound, &[]), Ok(bound));
+        let any: SocketAddr = "[::]:4001".parse().unwrap();
         assert_eq!(
-            advertise(Some("10.0.0.9"), bound, &[]),
+            advertise(Some("10.0.0.9"), any, &[]),
             Ok("10.0.0.9:4001".parse().unwrap())
         );
         assert_eq!(
@@ -298,7 +356,7 @@ mod tests {
             assert_eq!(advertise(Some(without_port), bound, &[]), Ok(bound));
         }
         assert_eq!(
-            advertise(Some("fd00::9"), bound, &[]),
+            advertise(Some("fd00::9"), any, &[]),
             Ok("[fd00::9]:4001".parse().unwrap())
         );
         assert!(advertise(Some("0.0.0.0"), bound, &[]).is_err());

@@ -5,7 +5,9 @@ use crate::harness::members::{IDLE, create, group, id_of, status};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
+use swarm_manager::services::server::bind_remote;
 
 fn addresses(node: &Swarmd) -> Vec<String> {
     let status = status(node);
@@ -72,7 +74,7 @@ async fn restored_manager_drops_stale_address() {
             (Some(status), _) => {
                 let log = log();
                 assert!(!status.success());
-                assert!(log.contains("--advertise-remote-api"), "{log}");
+                assert!(log.contains("--advertise-addr"), "{log}");
                 Ok(())
             }
             (None, Some(address)) => {
@@ -139,7 +141,7 @@ async fn worker_behind_forwarded_port_reconnects() {
 #[test]
 fn non_local_address_is_reported_at_startup() {
     let dead_addr = format!("192.0.2.1:{}", free_port());
-    let mut node = Swarmd::prepare(&[IDLE, &["--advertise-remote-api", &dead_addr]].concat());
+    let mut node = Swarmd::prepare(&[IDLE, &["--advertise-addr", &dead_addr]].concat());
     node.spawn();
     node.wait_line("no interface of this machine has the advertised address 192.0.2.1;");
     node.wait_ready();
@@ -170,4 +172,21 @@ async fn moved_managers_find_each_other_through_a_third() {
             .map(drop)
             .ok_or_else(|| status(&nodes[2]).to_string())
     });
+}
+
+#[test]
+fn advertised_address_outside_the_listener_is_rejected() {
+    let node = Swarmd::prepare(&["--advertise-addr", "fd42::1"]);
+    let error = crate::leave::error_of(&node.command().output().unwrap());
+    assert!(error.contains("does not cover it"), "{error}");
+}
+
+#[tokio::test]
+async fn wildcard_listener_accepts_both_address_families() {
+    let listener = bind_remote("[::]:0".parse().unwrap()).await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    TcpStream::connect(("127.0.0.1", port)).unwrap();
+    if TcpListener::bind("[::1]:0").is_ok() {
+        TcpStream::connect(("::1", port)).unwrap();
+    }
 }

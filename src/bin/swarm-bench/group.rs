@@ -111,7 +111,7 @@ impl Member {
         let mut command = vec![
             "--state-dir".to_owned(),
             dir.join(number.to_string()).display().to_string(),
-            "--listen-remote-api".to_owned(),
+            "--listen-addr".to_owned(),
             format!("127.0.0.1:{port}"),
             "--listen-control-api".to_owned(),
             socket.display().to_string(),

@@ -127,7 +127,7 @@ async fn measure(
     let advertise = listener.local_addr()?.to_string();
     let mut plan = plan.clone();
     plan.flags
-        .extend(["--advertise-remote-api".to_owned(), advertise.clone()]);
+        .extend(["--advertise-addr".to_owned(), advertise.clone()]);
     let joiner = group.start_joiner(&plan, number).await?;
     tokio::spawn(link.clone().serve(listener, joiner.addr().parse()?));
 

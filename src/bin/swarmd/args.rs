@@ -17,7 +17,7 @@ Examples:
       Start a temporary one-node cluster
   swarmd --wait-for-init --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
       Pair with this host's Docker Engine and wait for `docker swarm init` or `join`
-  swarmd --state-dir /var/lib/swarmd --advertise-remote-api 10.0.0.5
+  swarmd --state-dir /var/lib/swarmd --advertise-addr 10.0.0.5
       Create a cluster, or restart its first manager
   swarmd --join-addr 10.0.0.5 --join-token SWMTKN-1-...
       Join that cluster
@@ -81,7 +81,8 @@ pub enum Command {
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
-        /// Leave even if the cluster would lose its quorum or tasks cannot be removed
+        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager's
+        /// state is moved to the quarantine directory
         #[arg(short, long)]
         force: bool,
     },
@@ -162,11 +163,11 @@ pub struct NodeFlags {
     #[arg(long)]
     pub hostname: Option<String>,
     /// Address to advertise to other nodes: an IP or interface, with an optional port
-    #[arg(long)]
-    pub advertise_remote_api: Option<String>,
-    /// Listen address for cluster traffic
-    #[arg(long, default_value = "0.0.0.0:2377")]
-    pub listen_remote_api: String,
+    #[arg(long, alias = "advertise-remote-api")]
+    pub advertise_addr: Option<String>,
+    /// Listen address for cluster traffic; the default covers IPv4 and IPv6
+    #[arg(long, alias = "listen-remote-api", default_value = "[::]:2377")]
+    pub listen_addr: String,
     /// Control socket for swarmctl
     #[arg(long, default_value = DEFAULT_SOCKET)]
     pub listen_control_api: PathBuf,

@@ -32,10 +32,10 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
     flags.state_dir = state_dir;
     flags.listen_control_api = socket.clone();
-    flags.listen_remote_api = format!("127.0.0.1:{}", free_port(DEFAULT_REMOTE_PORT)?);
+    flags.listen_addr = format!("127.0.0.1:{}", free_port(DEFAULT_REMOTE_PORT)?);
     let ui = SocketAddr::from(([127, 0, 0, 1], free_port(UI_PORT)?));
     flags.listen_ui = Some(ui);
-    let address = flags.listen_remote_api.clone();
+    let address = flags.listen_addr.clone();
     let daemon = Daemon::new(
         config(flags)?,
         DaemonConfig::default(),

@@ -32,7 +32,7 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::cli::output::{causes, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
-use swarm_manager::node::addresses::parse_listen;
+use swarm_manager::node::addresses::{advertise, all_addresses, parse_listen};
 use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
@@ -235,8 +235,13 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         )
     });
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
+    let listen_remote = parse_listen("--listen-addr", &flags.listen_addr)?;
+    if let Some(given) = &flags.advertise_addr {
+        // A worker would otherwise find the mistake only when it is promoted.
+        advertise(Some(given), listen_remote, &all_addresses()?)?;
+    }
     Ok(NodeConfig {
-        listen_remote: parse_listen("--listen-remote-api", &flags.listen_remote_api)?,
+        listen_remote,
         availability: availability(&flags.availability)?,
         network: flags.network.config()?,
         executor: executor::factory(&flags)?,
@@ -244,7 +249,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         join_addr: flags.join_addr,
         join_token: flags.join_token,
         hostname: flags.hostname.or(paired_hostname),
-        advertise_remote: flags.advertise_remote_api,
+        advertise_remote: flags.advertise_addr,
         control_socket: flags.listen_control_api,
         control_group,
         metrics: flags.listen_metrics,

@@ -254,10 +254,15 @@ impl Pairing {
             ..Settings::load(&self.state_dir)?
         };
         settings.save(&self.state_dir)?;
+        let mut listen = config.listen_remote;
+        if listen.ip().is_unspecified() {
+            // The Engine's own default, which it applies to both address families.
+            listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
+        }
         let request = json!({
             // A worker binds only the gossip port on this address. If it is ever promoted, it uses
             // its default port.
-            "ListenAddr": config.listen_remote.ip(),
+            "ListenAddr": listen.ip(),
             "AdvertiseAddr": advertise,
             "DataPathAddr": settings.data_path_addr,
             "RemoteAddrs": [manager],

@@ -140,7 +140,11 @@ impl Rendezvous {
     }
 
     async fn serve(&self, directory: &dyn Directory) {
-        let listen = SocketAddr::new(self.listen, PORT);
+        let mut listen = SocketAddr::new(self.listen, PORT);
+        // Members are known by address, so IPv4 senders must not appear as mapped IPv6 addresses.
+        if self.listen.is_unspecified() && self.advertise.is_ipv4() {
+            listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
+        }
         for attempt in 0u64.. {
             match Transport::bind(listen, SocketAddr::new(self.advertise, PORT), directory).await {
                 Ok(transport) => {

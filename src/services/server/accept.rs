@@ -139,6 +139,8 @@ impl Acceptor {
         address: SocketAddr,
         permit: OwnedSemaphorePermit,
     ) {
+        // A dual-stack listener reports IPv4 clients as `::ffff:a.b.c.d`.
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let Some(address_permit) = self.reserve_handshake(address.ip()) else {
             tracing::debug!(%address, "too many concurrent handshakes from this address");
             return;

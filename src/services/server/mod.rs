@@ -24,12 +24,12 @@ pub mod stream;
 mod tests;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -50,6 +50,8 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time allowed for forcibly closed connections to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of connections waiting to be accepted.
+const BACKLOG: u32 = 1024;
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -80,10 +82,26 @@ pub enum ServeError {
 
 /// Binds the remote port. Port 0 chooses a free one, see [`Listener::local_addr`].
 pub async fn bind_remote(address: SocketAddr) -> Result<Listener, ServeError> {
-    TcpListener::bind(address)
-        .await
+    let listener = if address.ip() == Ipv6Addr::UNSPECIFIED {
+        bind_dual_stack(address).await
+    } else {
+        TcpListener::bind(address).await
+    };
+    listener
         .map(Listener::Remote)
         .map_err(|source| ServeError::Bind { address, source })
+}
+
+/// Listens on IPv4 and IPv6 regardless of `net.ipv6.bindv6only`, or on IPv4 alone if the kernel
+/// has no IPv6.
+async fn bind_dual_stack(address: SocketAddr) -> io::Result<TcpListener> {
+    let Ok(socket) = TcpSocket::new_v6() else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await;
+    };
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// A bound remote port or control socket.
