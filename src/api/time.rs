@@ -19,9 +19,15 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 #[cfg(feature = "failpoints")]
 const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 
+/// Maximum magnitude of a duration from a client. Engines and the Docker API use 64-bit
+/// nanoseconds, which cover 292 years. Adding that much to a clock cannot overflow.
+pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
+
 /// Parses a label such as `10m` as a duration. Returns `None` if it is missing or invalid.
 pub fn duration_label(annotations: Option<&Annotations>, label: &str) -> Option<StdDuration> {
-    humantime::parse_duration(annotations?.labels.get(label)?).ok()
+    humantime::parse_duration(annotations?.labels.get(label)?)
+        .ok()
+        .filter(|duration| duration.as_secs() <= DURATION_SECONDS_MAX as u64)
 }
 
 /// Returns the wall-clock time as a timestamp.

@@ -2,6 +2,9 @@
 
 use prost_types::Duration;
 
+use super::time::{self, DURATION_SECONDS_MAX};
+use super::types::Annotations;
+
 /// A validation error. The message names the offending field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -18,9 +21,6 @@ pub const DNS_NAME_BYTES_MAX: usize = 63;
 
 /// Longest name of a secret or config, in bytes.
 pub const SECRET_NAME_BYTES_MAX: usize = 64;
-
-/// Maximum magnitude of a protobuf duration: 10,000 years.
-const DURATION_SECONDS_MAX: i64 = 315_576_000_000;
 
 /// Maximum magnitude of a duration's nanosecond field.
 const DURATION_NANOS_MAX: i32 = 999_999_999;
@@ -67,7 +67,22 @@ pub fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid>
             duration.seconds, duration.nanos
         )));
     }
-    Ok(super::time::duration_nanos(duration))
+    Ok(time::duration_nanos(duration))
+}
+
+/// Validates the duration in a label, if it is set and not empty.
+pub(crate) fn duration_label(
+    annotations: Option<&Annotations>,
+    label: &str,
+) -> Result<(), Invalid> {
+    match annotations.and_then(|annotations| annotations.labels.get(label)) {
+        Some(text) if !text.is_empty() && time::duration_label(annotations, label).is_none() => {
+            Err(Invalid(format!(
+                "label {label}: {text:?} is not a duration of up to 292 years, such as 10m"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Validates a non-negative duration and returns its nanoseconds, or 0 if it is absent.
@@ -183,7 +198,7 @@ mod tests {
             duration(-1, 5),
             duration(0, 1_000_000_000),
             duration(0, i32::MIN),
-            duration(315_576_000_001, 0),
+            duration(DURATION_SECONDS_MAX + 1, 0),
             duration(i64::MIN, 0),
         ] {
             let error = duration_nanos("delay", &malformed).unwrap_err();

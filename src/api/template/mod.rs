@@ -134,33 +134,36 @@ pub fn render(text: &str, document: &serde_json::Value) -> Result<String, Templa
 
 /// Replaces each templated field of a container spec with the result of `f`: environment values,
 /// the hostname, mount sources and targets, and volume label and driver option values. Map keys and
-/// environment variable names are not templated.
+/// environment variable names are not templated. `f` receives the field's name and text.
 pub fn visit<E>(
     spec: &mut ContainerSpec,
-    mut f: impl FnMut(&str) -> Result<String, E>,
+    mut f: impl FnMut(&str, &str) -> Result<String, E>,
 ) -> Result<(), E> {
     for entry in &mut spec.env {
         if let Some((name, value)) = entry.split_once('=') {
-            *entry = format!("{name}={}", f(value)?);
+            *entry = format!(
+                "{name}={}",
+                f(&format!("environment variable {name}"), value)?
+            );
         }
     }
     for mount in &mut spec.mounts {
-        mount.source = f(&mount.source)?;
-        mount.target = f(&mount.target)?;
+        mount.source = f("a mount source", &mount.source)?;
+        mount.target = f("a mount target", &mount.target)?;
         if let Some(options) = &mut mount.volume_options {
             for value in options.labels.values_mut() {
-                *value = f(value)?;
+                *value = f("a volume label", value)?;
             }
             let driver_options = options
                 .driver_config
                 .iter_mut()
                 .flat_map(|d| &mut d.options);
             for (_, value) in driver_options {
-                *value = f(value)?;
+                *value = f("a volume option", value)?;
             }
         }
     }
-    spec.hostname = f(&spec.hostname)?;
+    spec.hostname = f("the hostname", &spec.hostname)?;
     Ok(())
 }
 

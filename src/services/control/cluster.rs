@@ -10,6 +10,7 @@ use tonic::{Request, Response};
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, first_of, labels_match};
 use super::lookup::load_root_ca;
+use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::types::*;
+use crate::api::validate;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
@@ -28,6 +30,7 @@ use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
 use crate::services::keys::autolock;
 use crate::services::keys::root_key::keys_of;
 use crate::services::members::engine_manager;
+use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, StoreObject as _, Tx};
 
 /// Maximum number of nodes to name in an error.
@@ -85,6 +88,9 @@ impl ControlService {
         let version = present(request.cluster_version)?;
         let spec = present(request.spec)?;
         check_spec(&spec)?;
+        for label in [DOWN_NODE_RETENTION_LABEL, FAILED_TASK_RETENTION_LABEL] {
+            validate::duration_label(spec.annotations.as_ref(), label)?;
+        }
         let rotation = request.rotation.unwrap_or_default();
         let (store, security) = (self.store.clone(), self.security.clone());
         let cluster = self

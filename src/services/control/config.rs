@@ -7,7 +7,7 @@ use tonic::{Request, Response};
 use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, labels_match};
-use super::secret::reject_in_use;
+use super::secret::{reject_changes, reject_in_use};
 use super::{ControlService, fetch, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
@@ -59,11 +59,9 @@ impl ControlService {
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Config>> {
             let mut config = fetch_mut::<Config>(tx, "config", &request.config_id)?;
             let stored = config.spec.get_or_insert_default();
-            let has_changed = stored.annotations().name != spec.annotations().name
-                || !(spec.data.is_empty() || stored.data == spec.data);
-            if has_changed {
-                return Err(ControlError::invalid("only updates to Labels are allowed"));
-            }
+            let same_name = stored.annotations().name == spec.annotations().name;
+            let same_data = spec.data.is_empty() || stored.data == spec.data;
+            reject_changes("config", same_name, same_data)?;
             stored.annotations.get_or_insert_default().labels =
                 spec.annotations.unwrap_or_default().labels;
             set_version(&mut config, version);

@@ -50,7 +50,7 @@ pub use error::{ControlError, ControlResult};
 pub(super) use node::check_engine_promotion;
 pub use node::gc::{DOWN_NODE_RETENTION_LABEL, NodeGc};
 pub use node::orphans::OrphanSweep;
-pub use service::MAX_REPLICAS_LABEL;
+pub use validate::limits::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: the log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";

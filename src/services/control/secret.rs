@@ -66,12 +66,10 @@ impl ControlService {
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
             let mut secret = fetch_mut::<Secret>(tx, "secret", &request.secret_id)?;
             let stored = secret.spec.get_or_insert_default();
-            let has_changed = stored.annotations().name != spec.annotations().name
-                || !(spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data)));
+            let same_name = stored.annotations().name == spec.annotations().name;
+            let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
             spec.data.zeroize();
-            if has_changed {
-                return Err(ControlError::invalid("only updates to Labels are allowed"));
-            }
+            reject_changes("secret", same_name, same_data)?;
             stored.annotations.get_or_insert_default().labels =
                 spec.annotations.unwrap_or_default().labels;
             set_version(&mut secret, version);
@@ -123,6 +121,18 @@ impl ControlService {
         self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
     }
+}
+
+/// Rejects an update that changes the name or data of a secret or config.
+pub(super) fn reject_changes(kind: &str, same_name: bool, same_data: bool) -> ControlResult<()> {
+    let detail = match (same_name, same_data) {
+        (true, true) => return Ok(()),
+        (false, _) => "the name differs".to_owned(),
+        (true, false) => format!("the data differs; use `swarmctl {kind} rotate`"),
+    };
+    Err(ControlError::invalid(format!(
+        "only updates to Labels are allowed: {detail}"
+    )))
 }
 
 /// Fails with the names of `services` if there are any.

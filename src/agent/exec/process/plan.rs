@@ -169,7 +169,7 @@ fn context(task: &Task, node: &NodeDescription) -> Context {
 fn expanded(container: &ContainerSpec, context: &Context) -> Result<ContainerSpec, TaskError> {
     let mut container = container.clone();
     let mut expander = Expander::new(context);
-    template::visit(&mut container, |text| match expander.expand(text) {
+    template::visit(&mut container, |_, text| match expander.expand(text) {
         Ok(Some(text)) => Ok(text),
         Ok(None) => Err(rejected(format!(
             "template {text:?} uses unsupported syntax"

@@ -282,14 +282,19 @@ impl Testbed {
         let nodes = self.node_count();
         let mut vanishing = self.nodes.pop().context("there are no nodes")?;
         let lost = self.tasks_of(&vanishing.name).await?;
+        let with_replacements = self.task_count().await? + lost as u64;
         let stopwatch = self.begin().await?;
         vanishing
             .process
             .kill()
             .await
             .context("cannot end the nodes")?;
-        // Tasks on the dead nodes keep their last reported state.
-        self.until_running((self.replicas + lost) as u64).await?;
+        // The lost tasks count as running until their nodes are marked down, and are not reaped.
+        let start = Instant::now();
+        while self.task_count().await? < with_replacements {
+            pause(start, "the replacements").await?;
+        }
+        self.until_running(self.replicas as u64).await?;
         let work = format!(
             "{} of {nodes} nodes vanish with {lost} tasks",
             vanishing.count

@@ -19,11 +19,12 @@ use super::{
 };
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
-use crate::api::{pair, time};
 use crate::identity::keys::ca_key;
+use crate::api::{pair, time, validate};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};
+use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::members::{self, Member};
 use crate::storage::{By, Tx};
 use orphans::Orphaned;
@@ -195,8 +196,9 @@ impl ControlService {
     }
 }
 
-/// Validates the enum fields of a spec and returns the desired role.
+/// Validates a spec and returns the desired role.
 fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
+    validate::duration_label(spec.annotations.as_ref(), HEARTBEAT_GRACE_LABEL)?;
     known_enum::<node_spec::Membership>("membership", spec.membership)?;
     known_enum::<node_spec::Availability>("availability", spec.availability)?;
     known_enum::<NodeRole>("desired role", spec.desired_role)

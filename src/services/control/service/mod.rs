@@ -12,20 +12,15 @@ use super::error::{ControlError, ControlResult};
 use super::filter::{NameFilters, Values, first_of, labels_match};
 use super::network::has_ingress;
 use super::task::runtime_name;
-use super::validate::service;
+use super::validate::{limits, service};
 use super::{ControlService, fetch, fetch_mut, present, required};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
 use crate::runtime::blocking;
-use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater::records;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
-
-/// Cluster label with the maximum replica count or job concurrency of a service.
-pub const MAX_REPLICAS_LABEL: &str = "swarmmanager.max-replicas";
-const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 
 impl ControlService {
     pub(super) async fn create_service(
@@ -157,7 +152,7 @@ pub(super) async fn claim_ports(
 
 fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     let spec = service.spec.clone().unwrap_or_default();
-    check_replicas(tx, &spec, None)?;
+    limits::check(tx, &spec, None)?;
     check_networks(tx, &spec)?;
     ports.check(tx)?;
     check_ingress(tx, &spec)?;
@@ -235,30 +230,4 @@ fn reject_missing(kind: &str, missing: &[&str]) -> ControlResult<()> {
         "{kind}{plural} not found: {}",
         missing.join(", ")
     )))
-}
-
-/// Rejects a spec that needs more concurrent tasks than the cluster allows. A service that is
-/// already above the limit can be updated as long as it does not grow.
-fn check_replicas(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
-    let tasks = |spec: &ServiceSpec| match &spec.mode {
-        Some(service_spec::Mode::Replicated(mode)) => mode.replicas,
-        Some(service_spec::Mode::ReplicatedJob(job)) => {
-            job.max_concurrent.min(job.total_completions)
-        }
-        _ => 0,
-    };
-    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let limit: u64 = clusters
-        .first()
-        .and_then(|cluster| cluster.spec.as_ref()?.annotations.as_ref())
-        .and_then(|annotations| annotations.labels.get(MAX_REPLICAS_LABEL)?.parse().ok())
-        .unwrap_or(DEFAULT_MAX_REPLICAS);
-    let requested = tasks(spec);
-    if requested > limit.max(old.map_or(0, tasks)) {
-        return Err(ControlError::invalid(format!(
-            "{requested} replicas exceed the limit of {limit} per service; raise it with \
-             `swarmctl cluster update --max-replicas`"
-        )));
-    }
-    Ok(())
 }

@@ -1,4 +1,6 @@
 //! Desired, running and completed task counts per service.
+//!
+//! A task on a down node keeps its last reported state, but does not count as running.
 
 use std::collections::HashMap;
 
@@ -9,6 +11,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::services::control::ControlService;
 use crate::services::control::error::ControlResult;
+use crate::services::orchestrator::task::{COMPLETE, RUNNING, is_down};
 use crate::storage::{By, ReadTx};
 
 impl ControlService {
@@ -18,13 +21,14 @@ impl ControlService {
         request: ListServiceStatusesRequest,
     ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         self.list(move |tx| {
+            let lost = lost_tasks(tx)?;
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
                 let status = match cache.get(id.as_str()) {
                     Some(status) => status.clone(),
                     None => {
-                        let status = status_of(tx, id)?;
+                        let status = status_of(tx, id, &lost)?;
                         cache.insert(id, status.clone());
                         status
                     }
@@ -37,8 +41,28 @@ impl ControlService {
     }
 }
 
+/// Numbers of tasks last reported running on a down node, by service ID and job iteration.
+type LostTasks = HashMap<(String, Option<u64>), u64>;
+
+fn lost_tasks(tx: &ReadTx) -> ControlResult<LostTasks> {
+    let mut lost = LostTasks::new();
+    for node in tx
+        .find::<Node>(By::All)?
+        .iter()
+        .filter(|node| is_down(node))
+    {
+        for (_, task) in tx.task_digests(By::NodeId(node.id.clone()))? {
+            *lost
+                .entry((task.service_id, task.job_iteration))
+                .or_default() += u64::from(task.state == RUNNING);
+        }
+    }
+    Ok(lost)
+}
+
 /// Counts a service's tasks without decoding them, using digests for jobs and counters otherwise.
-fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
+fn status_of(tx: &ReadTx, id: &str, lost: &LostTasks) -> ControlResult<ServiceStatus> {
+    let lost = |iteration| lost.get(&(id.to_owned(), iteration)).copied().unwrap_or(0);
     let service = tx.get::<Service>(id)?;
     let spec = service.as_ref().and_then(|service| service.spec.as_ref());
     let mode = spec.and_then(|spec| spec.mode.as_ref());
@@ -50,13 +74,20 @@ fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
         let job = service.as_ref().and_then(|service| service.job_status);
         let iteration = job.unwrap_or_default().job_iteration.unwrap_or_default();
         count_job(tx, &mut status, mode, iteration.index)?;
+        status.running_tasks = status
+            .running_tasks
+            .saturating_sub(lost(Some(iteration.index)));
         return Ok(status);
     }
     let tasks = tx.tasks_of_service(id);
-    status.running_tasks = tasks.observed(TaskState::Running);
+    status.running_tasks = tasks
+        .observed(TaskState::Running)
+        .saturating_sub(lost(None));
     status.desired_tasks = match mode {
         Some(Mode::Replicated(mode)) => mode.replicas,
-        Some(Mode::Global(_)) => tasks.desired(TaskState::Running),
+        Some(Mode::Global(_)) => {
+            tasks.desired(TaskState::Running) + tasks.desired(TaskState::Ready)
+        }
         _ => 0,
     };
     Ok(status)
@@ -69,16 +100,14 @@ fn count_job(
     mode: Option<&Mode>,
     iteration: u64,
 ) -> ControlResult<()> {
-    let (running, complete) = (TaskState::Running as i32, TaskState::Complete as i32);
     let mut unfinished = 0;
     for (_, task) in tx.task_digests(By::ServiceId(status.service_id.clone()))? {
         if task.job_iteration != Some(iteration) {
             continue;
         }
-        status.running_tasks += u64::from(task.state == running);
-        status.completed_tasks += u64::from(task.state == complete);
-        let is_incomplete = task.desired_state == complete && task.state != complete;
-        unfinished += u64::from(task.desired_state == running || is_incomplete);
+        status.running_tasks += u64::from(task.state == RUNNING);
+        status.completed_tasks += u64::from(task.state == COMPLETE);
+        unfinished += u64::from(task.desired_state <= COMPLETE && task.state != COMPLETE);
     }
     status.desired_tasks = match mode {
         Some(Mode::ReplicatedJob(mode)) => mode.max_concurrent,

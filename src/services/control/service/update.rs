@@ -15,7 +15,7 @@ use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::validate::service;
+use crate::services::control::validate::{limits, service};
 use crate::services::control::{
     ControlService, fetch_mut, known_enum, present, required, set_version,
 };
@@ -86,7 +86,7 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
         revise(&mut service, change.spec, change.version);
     }
     let new = service.spec.clone().unwrap_or_default();
-    super::check_replicas(tx, &new, Some(&old))?;
+    limits::check(tx, &new, Some(&old))?;
     check_ingress(tx, &new)?;
     set_version(&mut service, change.version);
     Ok(tx.update(service)?)

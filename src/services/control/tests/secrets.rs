@@ -152,7 +152,9 @@ async fn secret_data_is_never_returned() {
 async fn only_labels_of_a_secret_can_be_changed() {
     let env = Fixture::new();
     let id = create_secret(&env, "s1", 3).await.unwrap().id;
-    let rejected = "InvalidArgument: only updates to Labels are allowed";
+    let renamed = "InvalidArgument: only updates to Labels are allowed: the name differs";
+    let changed = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
+                   `swarmctl secret rotate`";
     let stale = Some(Version { index: 98_765 });
     let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
     let spec = |name: &str, data: &[u8]| SecretSpec {
@@ -189,9 +191,9 @@ async fn only_labels_of_a_secret_can_be_changed() {
             Some(spec("s1", &[])),
             "NotFound: secret nope not found",
         ),
-        (id.as_str(), current(), Some(spec("s2", &[])), rejected),
-        (id.as_str(), current(), Some(spec("S1", &[])), rejected),
-        (id.as_str(), current(), Some(spec("s1", &[7, 7])), rejected),
+        (id.as_str(), current(), Some(spec("s2", &[])), renamed),
+        (id.as_str(), current(), Some(spec("S1", &[])), renamed),
+        (id.as_str(), current(), Some(spec("s1", &[7, 7])), changed),
         (
             id.as_str(),
             stale,
@@ -242,8 +244,14 @@ async fn only_labels_of_a_config_can_be_changed() {
         status_text(&Control::update_config(&env.control, Request::new(request)).await)
     };
     let rejected = "InvalidArgument: only updates to Labels are allowed";
-    assert_eq!(update("c2", &[]).await, rejected);
-    assert_eq!(update("c1", &[7]).await, rejected);
+    assert_eq!(
+        update("c2", &[]).await,
+        format!("{rejected}: the name differs")
+    );
+    assert_eq!(
+        update("c1", &[7]).await,
+        format!("{rejected}: the data differs; use `swarmctl config rotate`")
+    );
     assert_eq!(update("c1", &[]).await, "OK");
     assert_eq!(update("c1", &[7, 7, 7]).await, "OK");
     let stored = env.get::<Config>(&config.id).unwrap();

@@ -544,3 +544,14 @@ async fn endpoints() {
     ];
     check(&env, cases).await;
 }
+
+#[tokio::test]
+async fn template_error_names_the_variable_and_a_working_escape() {
+    let env = Fixture::new();
+    let mut spec = web("web");
+    container_of(&mut spec).env = strings(&["Q={{index .env 0}}"]);
+    let status = env.try_create(spec.clone()).await;
+    assert!(status.contains(r#"variable Q; write {{"{{"}}"#), "{status}");
+    container_of(&mut spec).env = strings(&[r#"Q={{"{{"}}index .env 0}}"#]);
+    assert_eq!(env.try_create(spec).await, "OK");
+}

@@ -155,3 +155,39 @@ async fn counts_depend_on_service_mode() {
     let none = ok(Control::list_service_statuses(&env.control, none).await);
     assert!(none.statuses.is_empty());
 }
+
+#[tokio::test]
+async fn lost_and_restarting_tasks_are_desired_but_not_running() {
+    let env = Fixture::new();
+    let mut down = crate::services::testutil::objects::node("down");
+    down.status
+        .get_or_insert_default()
+        .set_state(node_status::State::Down);
+    env.put([down]).await;
+    for (id, mode, iteration) in [
+        ("service", Mode::Global(GlobalService {}), None),
+        ("job", Mode::GlobalJob(GlobalJob {}), Some(0)),
+    ] {
+        env.put([service(id, mode, iteration)]).await;
+        put_tasks(
+            &env,
+            id,
+            &[
+                (1, Running, Running, iteration),
+                (1, TaskState::Ready, New, iteration),
+            ],
+        )
+        .await;
+        env.put([Task {
+            desired_state: Running as i32,
+            job_iteration: iteration.map(|index| Version { index }),
+            ..task(id, id, "down", Running)
+        }])
+        .await;
+        let request = Request::new(ListServiceStatusesRequest {
+            services: strings(&[id]),
+        });
+        let status = &ok(Control::list_service_statuses(&env.control, request).await).statuses[0];
+        assert_eq!((status.running_tasks, status.desired_tasks), (1, 3), "{id}");
+    }
+}

@@ -31,6 +31,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
             "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
         )));
     }
+    super::limits::max_replicas(spec)?;
     check_raft(spec)
 }
 

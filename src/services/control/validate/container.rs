@@ -12,6 +12,8 @@ use crate::services::control::error::{ControlError, ControlResult};
 /// Minimum non-zero duration in a health check.
 const HEALTH_DURATION_NANOS_MIN: i128 = 1_000_000;
 
+const ESCAPE_HINT: &str = r#"write {{"{{"}} for literal braces"#;
+
 /// Checks a container spec of a service with these annotations.
 pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> ControlResult<()> {
     check_secrets(&container.secrets)?;
@@ -19,6 +21,9 @@ pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> Control
     let expanded = expand(container, service)?;
     check_image(&container.image)?;
     check_mounts(&expanded.mounts)?;
+    if let Some(grace) = &container.stop_grace_period {
+        validate::duration_nanos("ContainerSpec: StopGracePeriod", grace)?;
+    }
     check_health(container.healthcheck.as_ref())
 }
 
@@ -104,16 +109,13 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);
     let mut expanded = container.clone();
-    let result = template::visit(&mut expanded, |text| {
-        let expanded = expander.expand(text)?;
-        Ok(expanded.unwrap_or_else(|| text.to_owned()))
-    });
-    match result {
-        Ok(()) => Ok(expanded),
+    template::visit(&mut expanded, |field, text| match expander.expand(text) {
+        Ok(expanded) => Ok(expanded.unwrap_or_else(|| text.to_owned())),
         Err(TemplateError(reason)) => Err(ControlError::InvalidArgument(format!(
-            "ContainerSpec: invalid template: {reason}"
+            "ContainerSpec: invalid template: {reason} (in {field}; {ESCAPE_HINT})"
         ))),
-    }
+    })?;
+    Ok(expanded)
 }
 
 fn check_image(image: &str) -> ControlResult<()> {

@@ -2,4 +2,5 @@
 
 pub(super) mod cluster;
 mod container;
+pub(super) mod limits;
 pub(super) mod service;

@@ -12,6 +12,7 @@ use crate::api::types::*;
 use crate::api::{constraint, generic, validate};
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::known_enum;
+use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 
 /// Minimum CPU limit or reservation, in billionths of a CPU.
@@ -44,6 +45,7 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_mode(spec)?;
     check_updates(spec)?;
     check_endpoint(spec.endpoint.as_ref())?;
+    validate::duration_label(Some(&annotations), DELAY_MAX_LABEL)?;
     check_size(spec)
 }
 

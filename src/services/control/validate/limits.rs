@@ -1,0 +1,101 @@
+//! Limits on the number and total size of the tasks that one service can create.
+
+use prost::Message as _;
+
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Cluster, ClusterSpec, ServiceSpec};
+use crate::services::bootstrap::DEFAULT_CLUSTER;
+use crate::services::control::error::{ControlError, ControlResult};
+use crate::storage::{By, Tx};
+
+/// Cluster label with the maximum replica count or job concurrency of a service.
+pub const MAX_REPLICAS_LABEL: &str = "swarmmanager.max-replicas";
+const DEFAULT_MAX_REPLICAS: u64 = 100_000;
+
+/// Job completions allowed per allowed replica. A job retains all its completed tasks.
+const COMPLETIONS_PER_REPLICA: u64 = 10;
+
+/// Task bytes allowed per allowed replica. Every task holds a copy of the spec.
+const BYTES_PER_REPLICA: u64 = 16 << 10;
+
+/// The tasks that a spec creates.
+#[derive(Default)]
+struct Demand {
+    concurrent: u64,
+    total: u64,
+    bytes: u64,
+}
+
+impl Demand {
+    fn of(spec: &ServiceSpec) -> Demand {
+        let (concurrent, total) = match &spec.mode {
+            Some(Mode::Replicated(mode)) => (mode.replicas, mode.replicas),
+            Some(Mode::ReplicatedJob(job)) => (
+                job.max_concurrent.min(job.total_completions),
+                job.total_completions,
+            ),
+            _ => (0, 0),
+        };
+        Demand {
+            concurrent,
+            total,
+            bytes: total.saturating_mul(spec.encoded_len() as u64),
+        }
+    }
+}
+
+/// Returns the cluster's replica limit, or an error if its label is not a number.
+pub(super) fn max_replicas(spec: &ClusterSpec) -> ControlResult<u64> {
+    let Some(text) = spec
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.labels.get(MAX_REPLICAS_LABEL))
+    else {
+        return Ok(DEFAULT_MAX_REPLICAS);
+    };
+    text.parse().map_err(|_| {
+        ControlError::invalid(format!(
+            "label {MAX_REPLICAS_LABEL}: {text:?} is not a number"
+        ))
+    })
+}
+
+/// Rejects a spec that exceeds a limit. A service that is already above one can be updated as long
+/// as it does not grow.
+pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
+    let replicas_max = tx
+        .find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?
+        .first()
+        .and_then(|cluster| max_replicas(cluster.spec.as_ref()?).ok())
+        .unwrap_or(DEFAULT_MAX_REPLICAS);
+    // A lower replica limit does not lower the others.
+    let scaled = |factor| {
+        replicas_max
+            .max(DEFAULT_MAX_REPLICAS)
+            .saturating_mul(factor)
+    };
+    let (new, old) = (Demand::of(spec), old.map(Demand::of).unwrap_or_default());
+    for (unit, requested, current, limit) in [
+        ("replicas", new.concurrent, old.concurrent, replicas_max),
+        (
+            "completions",
+            new.total,
+            old.total,
+            scaled(COMPLETIONS_PER_REPLICA),
+        ),
+        (
+            "bytes of task specs",
+            new.bytes,
+            old.bytes,
+            scaled(BYTES_PER_REPLICA),
+        ),
+    ] {
+        if requested > limit.max(current) {
+            return Err(ControlError::invalid(format!(
+                "{requested} {unit} exceed the limit of {limit} per service; raise it with \
+                 `swarmctl cluster update --max-replicas`"
+            )));
+        }
+    }
+    Ok(())
+}
