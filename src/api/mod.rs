@@ -8,6 +8,7 @@
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: the expression languages used in
 //!   specs.
+//! * [`failures`]: the causes of task exits.
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
 //! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against
@@ -18,6 +19,7 @@
 
 pub mod constraint;
 pub mod defaults;
+pub mod failures;
 pub mod generic;
 pub mod ids;
 pub mod image_ref;

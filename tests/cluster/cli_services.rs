@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::members::{group, id_of};
+use crate::harness::members::{IDLE, group, id_of};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
 
@@ -262,4 +262,51 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         );
         assert_eq!(names, "pw\npw-v2\npw-v4");
     }
+}
+
+#[test]
+fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
+    let node = Swarmd::start(&[]);
+    ok(
+        &node,
+        "service create --name web --update-monitor 1ms host sleep 1000",
+    );
+    wait_for("the blocked task is named", SOON, || {
+        let (_, report) = run(&node, "node drain --start-first --timeout 0s self", 1);
+        report
+            .contains("web.1: no suitable node")
+            .then_some(())
+            .ok_or(report)
+    });
+    assert!(ok(&node, "service ls").contains("1/1"));
+
+    let worker = Swarmd::start(&[
+        "--join-addr",
+        &node.remote(),
+        "--join-token",
+        &node.token("worker"),
+    ]);
+    ok(&node, "node drain --start-first self");
+    let tasks = node.ctl_json(&["service", "ps", "web"]);
+    assert_eq!(tasks[0]["node_id"], id_of(&worker), "{tasks}");
+    assert_eq!(tasks[0]["state"], "RUNNING", "{tasks}");
+    assert!(ok(&node, "node ls").contains("Drain"));
+}
+
+#[test]
+fn demotion_overrides_a_promotion_in_progress() {
+    let node = Swarmd::start(IDLE);
+    let mut worker = Swarmd::start(&[
+        "--join-addr",
+        &node.remote(),
+        "--join-token",
+        &node.token("worker"),
+    ]);
+    let id = id_of(&worker);
+    worker.freeze();
+    ok(&node, &format!("node promote {id}"));
+    ok(&node, &format!("node demote {id}"));
+    worker.thaw();
+    ok(&node, &format!("node demote --wait {id}"));
+    assert!(worker.is_running());
 }

@@ -13,6 +13,7 @@ mod modes;
 mod overlay;
 mod pair;
 mod roles;
+mod rollouts;
 mod rotation;
 mod updates;
 mod worker;

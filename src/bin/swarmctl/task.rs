@@ -8,6 +8,7 @@ use clap::Subcommand;
 use crate::Context;
 use crate::resolve::{self, Names};
 use crate::view::{self, InspectArgs, ListArgs, Listed, capitalize};
+use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
@@ -205,7 +206,10 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         stale_since: stale_since.map(time::rfc3339_nano).unwrap_or_default(),
         node: names.node(&task.node_id),
         message: status.message.clone(),
-        error: status.err.clone(),
+        error: match Failures::of(task) {
+            Some(failures) if status.err.is_empty() => failures.to_string(),
+            _ => status.err.clone(),
+        },
         age: age(status.timestamp.as_ref(), &time::now()),
         node_id: task.node_id.clone(),
         image: container_of(task.spec.as_ref())

@@ -126,7 +126,13 @@ impl Explainer {
     }
 
     pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planned = self.explain(move |context| rebalance::plan(context, &request));
+        let planned = self.explain(move |context| {
+            if request.drain_node_id.is_empty() {
+                rebalance::plan(context, &request)
+            } else {
+                rebalance::plan_drain(context, &request)
+            }
+        });
         let (mut response, ready) = planned.await?;
         let started = rebalance::begin(&self.store, ready).await?;
         response.in_progress += started.len() as u64;

@@ -1,24 +1,28 @@
-//! Planning and starting the moves that spread tasks evenly over nodes.
+//! Planning and starting the moves that spread tasks evenly or empty a node.
 //!
 //! Each call plans from the store and starts as many moves as the parallelism allows. There is no
 //! state between calls, so a client can continue with any leader. Services with an unfinished
 //! update are skipped.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{ExplainContext, not_leading, text};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::short_task_name;
-use crate::api::time;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
-use crate::services::control::{ControlError, ControlResult};
+use crate::api::{failures, time};
+use crate::services::control::{ControlError, ControlResult, fetch};
 use crate::services::leader::reconcile::each_in_batches;
+use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::rebalance;
-use crate::services::orchestrator::task::{self, RUNNING, TaskFactory};
+use crate::services::orchestrator::slots::predecessor;
+use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
 use crate::services::orchestrator::updater::is_busy;
 use crate::services::scheduler::rebalance::{Movable, Move};
+use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
 
 /// Maximum number of moves per plan.
@@ -26,6 +30,9 @@ const MOVES_MAX: usize = 1_000;
 
 /// Maximum number of skipped services to report.
 const NOTES_MAX: usize = 20;
+
+/// Minimum time between attempts to move a task off a node.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 
 /// The moves to start now.
 pub(super) struct ReadyMoves {
@@ -132,6 +139,95 @@ pub(super) fn plan(
     Ok((response, ReadyMoves { steps, factory }))
 }
 
+/// Plans start-first moves for all running replicated tasks of a paused node.
+pub(super) fn plan_drain(
+    context: &ExplainContext<'_>,
+    request: &RebalanceRequest,
+) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
+    let node = fetch::<Node>(context.view, "node", &request.drain_node_id)?;
+    if !task::is_paused(&node) && !task::is_drained(&node) {
+        return Err(ControlError::FailedPrecondition(format!(
+            "cannot move tasks off node {}: it is active; pause it first",
+            text::name(&node)
+        )));
+    }
+    let mut response = RebalanceResponse::default();
+    let mut steps = Vec::new();
+    let tasks = context.view.find::<Task>(By::NodeId(node.id.clone()))?;
+    let is_serving =
+        |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed(task) == RUNNING;
+    for task in tasks.iter().filter(is_serving) {
+        let service = context.view.get::<Service>(&task.service_id)?;
+        let Some(service) = service.filter(|service| task::is_replicated(service)) else {
+            continue;
+        };
+        let slot = SlotKey::of(task, &service).tasks(|by| context.view.find::<Task>(by))?;
+        if !is_busy(&service)
+            && slot
+                .iter()
+                .any(|other| other.id != task.id && task::is_runnable(other))
+        {
+            response.in_progress += 1;
+            continue;
+        }
+        if response.moves.len() >= MOVES_MAX {
+            continue;
+        }
+        let name = short_task_name(task);
+        match drain_blocker(context, &service, task, &slot)? {
+            Some(reason) => response.notes.push(format!("{name}: {reason}")),
+            None if request.dry_run => {}
+            None => steps.push(Step {
+                task_id: task.id.clone(),
+                stop_first: false,
+            }),
+        }
+        response.moves.push(PlannedMove {
+            task_id: task.id.clone(),
+            name,
+            from_node: text::name(&node),
+            to_node: String::new(),
+        });
+    }
+    response.notes.truncate(NOTES_MAX);
+    steps.truncate(
+        u64::from(request.parallelism_max.max(1)).saturating_sub(response.in_progress) as usize,
+    );
+    let factory = context.factory()?;
+    Ok((response, ReadyMoves { steps, factory }))
+}
+
+/// Returns the reason why a task cannot move now. A failed move is retried after the restart delay.
+fn drain_blocker(
+    context: &ExplainContext<'_>,
+    service: &Service,
+    task: &Task,
+    slot: &[Arc<Task>],
+) -> ControlResult<Option<String>> {
+    if let Some(reason) = skip_reason(service) {
+        return Ok(Some(reason.to_owned()));
+    }
+    let failed = slot.iter().find(|other| {
+        predecessor(other) == Some(&task.id)
+            && has_exited(other)
+            && task::time_in_state(other, context.now)
+                < task::restart_delay(task).max(RETRY_DELAY_MIN)
+    });
+    if let Some(failed) = failed {
+        return Ok(Some(format!(
+            "its replacement failed: {}",
+            failures::cause(failed)
+        )));
+    }
+    let task = as_placed_now(task, service);
+    let survey = context
+        .scheduler
+        .survey(&service.id, &Requirements::of(&task), None)
+        .ok_or_else(not_leading)?;
+    let reasons = text::reasons(&survey.refusals, &task.spec.unwrap_or_default());
+    Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
+}
+
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
@@ -155,7 +251,7 @@ fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<A
         let service = context.view.get::<Service>(id)?;
         service.ok_or_else(|| ControlError::not_found("service", id))
     };
-    ids.iter().map(find).collect()
+    BTreeSet::from_iter(ids).into_iter().map(find).collect()
 }
 
 /// Returns the reason why a service cannot be rebalanced.

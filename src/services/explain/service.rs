@@ -1,16 +1,22 @@
 //! Explanation of a service, with tasks grouped by what they are waiting for.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::ExplainContext;
 use super::task::{self as one, Stage};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
+use crate::api::failures::{self, Failures};
+use crate::api::naming::short_task_name;
+use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
 use crate::services::control::ControlResult;
-use crate::services::orchestrator::task::{self, COMPLETE};
+use crate::services::orchestrator::eligibility::NodeRequirements;
+use crate::services::orchestrator::history::has_exited;
+use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
+use crate::services::orchestrator::updater::{is_paused, skipped_nodes};
 use crate::storage::By;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
@@ -22,13 +28,15 @@ type GroupKey = (Stage, i32, String, Option<u64>, String);
 /// The result of scanning a service's tasks.
 #[derive(Default)]
 struct TaskScan {
-    desired: u64,
-    running: u64,
-    slots: BTreeSet<u64>,
+    /// Slots with a task that is running or has yet to run.
+    active: HashSet<SlotKey>,
+    running: HashSet<SlotKey>,
+    /// Slots in which a job has completed.
+    completed: HashSet<SlotKey>,
     /// Size and first task of each group of waiting tasks.
     waiting: HashMap<GroupKey, (u64, Arc<Task>)>,
-    /// The task that ended last.
-    ended: Option<Arc<Task>>,
+    /// The last task of each slot that is neither active nor completed.
+    ended: HashMap<SlotKey, Arc<Task>>,
 }
 
 pub(super) fn explain(
@@ -36,15 +44,15 @@ pub(super) fn explain(
     service: &Service,
 ) -> ControlResult<ExplainServiceResponse> {
     let scan = scan(context, service)?;
-    let missing = task::replicas(service).saturating_sub(scan.slots.len() as u64);
+    let missing = unfilled(context, service, &scan)?;
     let update = service.update_status.clone().unwrap_or_default();
     let spec = service.spec.as_ref();
     let annotations = spec.and_then(|spec| spec.annotations.as_ref());
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: annotations.map_or(String::new(), |annotations| annotations.name.clone()),
-        desired: scan.desired + missing,
-        running: scan.running,
+        desired: scan.active.len() as u64 + missing,
+        running: scan.running.len() as u64,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
             state => state.as_str_name().to_owned(),
@@ -54,7 +62,7 @@ pub(super) fn explain(
         ..ExplainServiceResponse::default()
     };
     if missing > 0 {
-        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
+        explanation.unfilled_reason = unfilled_reason(&scan);
     }
     let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting.into_values().collect();
     groups.sort_by(|(a, task_a), (b, task_b)| {
@@ -67,30 +75,71 @@ pub(super) fn explain(
             example: Some(one::explain(context, &example)?),
         });
     }
-    explanation.summary = summary(&explanation, update.state);
+    explanation.summary = summary(service, &explanation, scan.completed.len());
+    let view = context.view;
+    if let Some(skipped) = skipped_nodes(
+        service,
+        |by| view.find::<Task>(by),
+        |id| view.get::<Node>(id),
+    )? {
+        explanation
+            .summary
+            .push_str(&format!("; the update {skipped}"));
+    }
     Ok(explanation)
 }
 
+/// Returns the number of slots that should have a task but have none.
+fn unfilled(
+    context: &ExplainContext<'_>,
+    service: &Service,
+    scan: &TaskScan,
+) -> ControlResult<u64> {
+    Ok(match task::mode(service) {
+        Some(Mode::ReplicatedJob(_)) => scan.ended.len() as u64,
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
+            let requirements = NodeRequirements::of(service);
+            let filled: HashSet<&String> = scan
+                .active
+                .union(&scan.completed)
+                .map(|slot| &slot.node_id)
+                .collect();
+            context
+                .view
+                .find::<Node>(By::All)?
+                .iter()
+                .filter(|node| requirements.can_create_on(node) && !filled.contains(&node.id))
+                .count() as u64
+        }
+        _ => task::replicas(service).saturating_sub(scan.active.len() as u64),
+    })
+}
+
 fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskScan> {
+    let mut scan = TaskScan::default();
     let mut tasks = Vec::new();
-    let mut ended: Option<Arc<Task>> = None;
     let by = By::ServiceId(service.id.clone());
     context.view.each::<Task>(by, |task| {
-        // Of the stopped tasks, only the most recent one is relevant.
-        if task.desired_state <= COMPLETE {
+        if task.desired_state >= REMOVE || task::is_stale_iteration(task, service) {
+            return;
+        }
+        let slot = SlotKey::of(task, service);
+        if task::is_done(task) {
+            scan.completed.insert(slot);
+        } else if task::is_runnable(task) {
+            scan.active.insert(slot);
             tasks.push(Arc::clone(task));
         } else if task::is_terminal(task)
-            && ended
-                .as_ref()
-                .is_none_or(|last| task::age(last) < task::age(task))
+            && scan
+                .ended
+                .get(&slot)
+                .is_none_or(|last| task::sequence(last) < task::sequence(task))
         {
-            ended = Some(Arc::clone(task));
+            scan.ended.insert(slot, Arc::clone(task));
         }
     })?;
-    let mut scan = TaskScan {
-        ended,
-        ..TaskScan::default()
-    };
+    scan.ended
+        .retain(|slot, _| !scan.active.contains(slot) && !scan.completed.contains(slot));
     let mut nodes: HashMap<&str, Option<Arc<Node>>> = HashMap::new();
     for task in &tasks {
         let node = match nodes.get(task.node_id.as_str()) {
@@ -102,22 +151,16 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
                 node
             }
         };
-        scan.slots.insert(task.slot);
-        scan.note(task, node.as_deref());
+        scan.note(service, task, node.as_deref());
     }
     Ok(scan)
 }
 
 impl TaskScan {
-    fn note(&mut self, task: &Arc<Task>, node: Option<&Node>) {
+    fn note(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>) {
         let stage = Stage::of(task, node);
-        if stage == Stage::Ended {
-            // A completed job task, or one that is about to be replaced.
-            return;
-        }
-        self.desired += 1;
         if stage == Stage::Running {
-            self.running += 1;
+            self.running.insert(SlotKey::of(task, service));
             return;
         }
         let silent = match stage {
@@ -127,7 +170,7 @@ impl TaskScan {
         let key = (
             stage,
             task::observed(task),
-            one::error_of(task),
+            Failures::of(task).map_or_else(|| failures::cause(task), |failures| failures.error),
             task.spec_version.map(|version| version.index),
             silent,
         );
@@ -140,28 +183,34 @@ impl TaskScan {
     }
 }
 
-fn unfilled_reason(ended: Option<&Task>) -> String {
-    let Some(ended) = ended else {
+fn unfilled_reason(scan: &TaskScan) -> String {
+    let Some(last) = scan.ended.values().max_by_key(|task| task::age(task)) else {
         return "their tasks are being created".to_owned();
     };
-    let error = match one::error_of(ended) {
-        none if none.is_empty() => String::new(),
-        error => format!(": {error}"),
+    let cause = if has_exited(last) {
+        Failures::including(last).to_string()
+    } else {
+        "was stopped".to_owned()
     };
     format!(
-        "their tasks have ended, and the restart policy does not replace them; the last one was {}{error}",
-        ended.id
+        "their tasks have ended, and the restart policy does not replace them; {} {cause}",
+        short_task_name(last)
     )
 }
 
-fn summary(explanation: &ExplainServiceResponse, update: i32) -> String {
+fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: usize) -> String {
     let mut summary = match (explanation.running, explanation.desired) {
+        (_, 0) if task::is_global(service) && completed == 0 => {
+            "no active node satisfies its constraints and can run its image".to_owned()
+        }
+        (running, _) if task::is_job(service) => {
+            format!("{completed} tasks have completed and {running} are running")
+        }
         (_, 0) => "no tasks are desired".to_owned(),
         (running, desired) if running == desired => format!("all {desired} tasks are running"),
         (running, desired) => format!("{running} of {desired} tasks are running"),
     };
-    let stopped = [UpdateState::Paused, UpdateState::RollbackPaused].map(|state| state as i32);
-    if stopped.contains(&update) {
+    if is_paused(service) {
         summary.push_str("; its update is paused until the service is updated or rolled back");
     }
     if let Some(first) = explanation.waiting.first()

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{ExplainContext, not_leading, text};
@@ -19,6 +20,9 @@ use crate::storage::By;
 
 /// Maximum number of replicas to simulate, equal to one scheduler pass.
 const TASKS_MAX: u64 = 10_000;
+
+/// Maximum total size of the simulated tasks, each of which holds a copy of the spec.
+const TASK_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of nodes to list.
 const NODES_MAX: usize = 100;
@@ -36,7 +40,8 @@ pub(super) fn run(
     let notes = notes(context, &service)?;
     let trial = context.scheduler.trial(&service);
     let mut trial = trial.ok_or_else(not_leading)?;
-    let (desired, places) = places(&service, &trial);
+    let (desired, mut places) = places(&service, &trial);
+    places.truncate(TASK_BYTES_MAX / service.encoded_len());
     let tasks = tasks(context, &service, &places)?;
     let placed = trial.place(&tasks, Instant::now());
 

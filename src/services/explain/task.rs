@@ -5,20 +5,19 @@ use std::time::Duration;
 
 use super::{ExplainContext, not_leading, text};
 use crate::api::admin::TaskExplanation;
+use crate::api::failures::{self, Failures};
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{Node, Service, Task, TaskSpec, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
-
+use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::orchestrator::task::{
     self, ASSIGNED, COMPLETE, NEW, PENDING, READY, RUNNING, SlotKey,
 };
-use crate::services::scheduler::requirements::rejection::Reason;
-
 use crate::services::scheduler::requirements::Requirements;
+use crate::services::scheduler::requirements::rejection::Reason;
 
 /// Time in one state after which the node's log is suggested.
 const SLOW_STEP: Duration = Duration::from_secs(60);
@@ -96,7 +95,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
         node_id: task.node_id.clone(),
         node_name: node.map_or(String::new(), text::name),
-        error: error_of(task),
+        error: failures::cause(task),
         ..TaskExplanation::default()
     };
     match stage {
@@ -109,8 +108,11 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Stopping => explain_stop(task, node, &mut explanation),
         Stage::Ended => explain_end(context, task, &mut explanation)?,
     }
-    if matches!(stage, Stage::StartDelay | Stage::Node) {
-        explain_failures(context, task, &mut explanation)?;
+    if let Some(failures) = Failures::of(task) {
+        explanation.summary.push_str(&format!("; {failures}"));
+        explanation
+            .help
+            .push(format!("swarmctl service logs {}", task.service_id));
     }
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Ended.reason()
@@ -120,31 +122,6 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
             .push_str(&format!("; stopped because {detail}"));
     }
     Ok(explanation)
-}
-
-/// Adds the consecutive failures of the task's predecessors, as far as the history retains them.
-fn explain_failures(
-    context: &ExplainContext<'_>,
-    task: &Task,
-    explanation: &mut TaskExplanation,
-) -> ControlResult<()> {
-    let mut peers = slot_peers(context, task)?;
-    peers.sort_by_key(|peer| task::sequence(peer));
-    let failures = peers
-        .iter()
-        .rev()
-        .take_while(|peer| task::has_failed(peer) && peer.spec_version == task.spec_version)
-        .count();
-    if let Some(last) = peers.last().filter(|_| failures > 0) {
-        let error = error_of(last);
-        explanation.summary.push_str(&format!(
-            "; recent failures in this slot: {failures}, the last with: {error}"
-        ));
-        explanation
-            .help
-            .push(format!("swarmctl service logs {}", task.service_id));
-    }
-    Ok(())
 }
 
 fn explain_allocation(
@@ -230,15 +207,24 @@ fn explain_delay(
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    let predecessor = slot_peers(context, task)?.into_iter().find(|other| {
-        other.desired_state > COMPLETE && (ASSIGNED..=RUNNING).contains(&task::observed(other))
-    });
+    let mut predecessor = None;
+    for other in slot_peers(context, task)? {
+        let node = context.view.get::<Node>(&other.node_id)?;
+        if !task::is_runnable(&other) && task::may_be_running(&other, node.as_deref()) {
+            predecessor = node.map(|node| (other, node));
+        }
+    }
     let delay = task::own_delay(task);
     let created = task.meta.as_ref().and_then(|meta| meta.created_at);
     let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
     let left = delay.saturating_sub(waited.unwrap_or_default());
-    if let Some(old) = predecessor {
-        explanation.summary = format!("waiting for its predecessor {} to stop", old.id);
+    if let Some((old, node)) = predecessor {
+        let unreachable = if is_ready(&node) { "" } else { "unreachable " };
+        explanation.summary = format!(
+            "waiting for its predecessor {} to stop on {unreachable}node {}",
+            old.id,
+            text::name(&node)
+        );
     } else if !left.is_zero() {
         explanation.summary = format!(
             "waiting for the restart delay of {}: {} s left",
@@ -304,6 +290,10 @@ fn explain_end(
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
+    if has_exited(task) && task::needs_repair(task, false) {
+        explanation.summary = format!("waiting to be restarted; {}", Failures::including(task));
+        return Ok(());
+    }
     let mut summary = "terminated".to_owned();
     if !explanation.error.is_empty() {
         summary.push_str(&format!(": {}", explanation.error));
@@ -335,22 +325,6 @@ fn slot_peers(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Ar
     let mut peers = slot.tasks(|by| context.view.find::<Task>(by))?;
     peers.retain(|other| other.id != task.id);
     Ok(peers)
-}
-
-/// Returns the task's error, with the container's exit code.
-pub(super) fn error_of(task: &Task) -> String {
-    let Some(status) = &task.status else {
-        return String::new();
-    };
-    match &status.runtime_status {
-        Some(RuntimeStatus::Container(container))
-            if container.exit_code != 0 && !status.err.contains("exit") =>
-        {
-            let text = format!("{} (exit code {})", status.err, container.exit_code);
-            text.trim_start().to_owned()
-        }
-        _ => status.err.clone(),
-    }
 }
 
 fn state_name(state: i32) -> String {

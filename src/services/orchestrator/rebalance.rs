@@ -37,11 +37,12 @@ pub fn begin(
         service_id: service.id.clone(),
         slot: old.slot,
     })?;
-    if in_slot
-        .iter()
-        .any(|task| task.id != old.id && task::is_runnable(task))
-    {
-        return Ok(false);
+    for other in in_slot.iter().filter(|other| other.id != old.id) {
+        if task::is_runnable(other)
+            || task::may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref())
+        {
+            return Ok(false);
+        }
     }
     let mut new = factory.make(&service, old.slot, "");
     let labels = [

@@ -8,6 +8,7 @@ use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::is_dirty;
+use crate::api::failures::Failures;
 use crate::api::time;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task};
@@ -18,6 +19,9 @@ pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
 /// Base of the backoff for a policy without a delay.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
+
+/// Lifetime after which a failure no longer continues a crash loop.
+const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The inputs of a restart that are not in the store.
 pub struct RestartContext<'a> {
@@ -66,6 +70,13 @@ pub fn restart(
         let delay = humantime::format_duration(delay).to_string();
         labels.insert(DELAY_LABEL.to_owned(), delay);
     }
+    if has_exited(task) && !is_dirty(service, task, node.as_deref()) {
+        let mut failures = Failures::including(task);
+        if lifetime(task) >= STABLE_LIFETIME {
+            failures.count = 1;
+        }
+        failures.record(&mut replacement);
+    }
     let replacement = tx.create(replacement)?;
 
     let delay = if unaccepted || node.as_deref().is_some_and(task::is_drained) {
@@ -113,13 +124,22 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let Some(last) = task::backoff(task) else {
         return Some(usual);
     };
-    let created = task.meta.as_ref()?.created_at?;
-    let lived = time::to_std(&time::between(&created, &task::status_time(task)?));
-    if lived.unwrap_or_default().saturating_sub(last) >= longest {
+    if lifetime(task) >= longest {
         return Some(usual);
     }
     let twice = last.max(BACKOFF_BASE).saturating_mul(2);
     Some(twice.min(longest).max(usual))
+}
+
+/// Returns the time from the end of a task's restart delay to its last status.
+fn lifetime(task: &Task) -> Duration {
+    let created = task
+        .meta
+        .and_then(|meta| meta.created_at)
+        .unwrap_or_default();
+    let ended = task::status_time(task).unwrap_or_default();
+    time::to_std_or_zero(Some(&time::between(&created, &ended)))
+        .saturating_sub(task::own_delay(task))
 }
 
 /// Returns true if the slot has a candidate or an up-to-date task, so that a replacement would be

@@ -95,7 +95,7 @@ pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Ite
 pub(super) const MOVED_TASK_LABEL: &str = "swarmmanager.moved-task";
 
 /// Returns the ID of the task that this one replaces in a move.
-pub(super) fn predecessor(task: &Task) -> Option<&String> {
+pub(crate) fn predecessor(task: &Task) -> Option<&String> {
     task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
 }
 

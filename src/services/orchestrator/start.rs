@@ -6,8 +6,8 @@
 //! while another task of its slot may be running on a node that is up. There is no timeout, since
 //! the agent kills a task after its grace period and an unresponsive node is marked down.
 //!
-//! A node that misses heartbeats counts as up, except for tasks that it has not accepted: these are
-//! replaced at once, and overlap with their replacement if the node did receive them.
+//! A node that misses heartbeats counts as up, even for tasks that it has not accepted: it may have
+//! started them without being able to report it.
 //!
 //! [`DelayedStarts`] decides when to try. It is bounded by the number of prepared tasks.
 
@@ -104,7 +104,7 @@ fn blocked_until(
             continue;
         }
         grace = grace.max(remaining_eviction_grace(other, now));
-        if may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref()) {
+        if task::may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref()) {
             running.push(Arc::clone(other));
         }
     }
@@ -114,16 +114,6 @@ fn blocked_until(
         return Ok(Some(Until::Changed(running)));
     }
     Ok((!may_overlap && !grace.is_zero()).then_some(Until::Elapsed(grace)))
-}
-
-/// Returns true if the task is running, or may be without the manager knowing yet.
-pub fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
-    if task::is_runnable(task) {
-        return task.desired_state > READY && !task::is_terminal(task);
-    }
-    !task::is_inactive(task)
-        && !task::is_unaccepted(task, node)
-        && node.is_some_and(|node| !task::is_down(node))
 }
 
 /// Returns how much longer an evicted container may take to stop. The eviction has already set a

@@ -88,6 +88,14 @@ pub fn is_inactive(task: &Task) -> bool {
     is_terminal(task) || observed(task) < ASSIGNED
 }
 
+/// Returns true if the task is running, or may be without the manager knowing yet.
+pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
+    if is_runnable(task) {
+        return task.desired_state > READY && !is_terminal(task);
+    }
+    !is_inactive(task) && node.is_some_and(|node| !is_down(node))
+}
+
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
 pub fn is_placed(task: &Task) -> bool {
     !task.node_id.is_empty() && observed(task) >= ASSIGNED
@@ -197,6 +205,12 @@ pub fn is_drained(node: &Node) -> bool {
     node.spec
         .as_ref()
         .is_some_and(|spec| spec.availability == Availability::Drain as i32)
+}
+
+pub(crate) fn is_paused(node: &Node) -> bool {
+    node.spec
+        .as_ref()
+        .is_some_and(|spec| spec.availability() == Availability::Pause)
 }
 
 /// Returns true if a node's state or scheduling attributes changed.

@@ -429,7 +429,7 @@ fn late_starting_task_replaces_old_task() {
     assert_eq!(running_with(&world, None), 0, "{}", world.trace);
 }
 
-/// The new task is rejected for a missing image, and the update ends before it is retried.
+/// The new task is rejected for a missing image, and the update waits for its restart.
 #[test]
 fn task_with_late_image_replaces_old_task() {
     let mut world = start_world(&["n1"], replicated(1));
@@ -446,7 +446,7 @@ fn task_with_late_image_replaces_old_task() {
     world.advance(10 * SECOND);
     let service = world.get::<Service>("web").expect("service");
     let state = service.update_status.map(|status| status.state());
-    assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
+    assert_eq!(state, Some(UpdateState::Updating), "{}", world.trace);
     world.agents = crate::services::testutil::Agents::Obedient;
     world.advance(60 * SECOND);
     assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.trace);

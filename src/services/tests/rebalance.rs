@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::script::ALL_SERVICES;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
-use crate::api::types::{ReplicatedService, Service, UpdateConfig};
+use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::stop::reason_of;
 use crate::services::orchestrator::task::{self, RUNNING};
@@ -44,9 +45,9 @@ fn per_node(world: &World) -> [usize; 3] {
 fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> RebalanceResponse {
     let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
     let request = RebalanceRequest {
-        service_ids: Vec::new(),
         parallelism_max,
         dry_run,
+        ..RebalanceRequest::default()
     };
     let response = world.runtime.block_on(explainer.rebalance(request));
     response.unwrap_or_else(|error| panic!("{error}"))
@@ -164,4 +165,52 @@ fn failed_move_keeps_old_task() {
     world.advance(Duration::from_secs(30));
     assert_eq!(per_node(&world), [6, 6, 0]);
     assert_eq!(request_rebalance(&world, 1, true).moves.len(), 4);
+}
+
+fn pause(world: &mut World, id: &str) {
+    let mut node: Node = world.get(id).unwrap();
+    node.spec
+        .get_or_insert_default()
+        .set_availability(Availability::Pause);
+    world.put(node);
+    world.settle();
+}
+
+fn request_drain(world: &World) -> RebalanceResponse {
+    let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
+    let request = RebalanceRequest {
+        drain_node_id: "n1".to_owned(),
+        parallelism_max: 2,
+        ..RebalanceRequest::default()
+    };
+    world
+        .runtime
+        .block_on(explainer.rebalance(request))
+        .unwrap()
+}
+
+#[test]
+fn start_first_drain_keeps_all_replicas_across_leader_changes() {
+    for turn in 0..12 {
+        let mut world = start_world(Some(update_config()));
+        pause(&mut world, "n1");
+        request_drain(&world);
+        world.run_with_leader_changes(&[turn], |world, _| {
+            assert!(request_drain(world).in_progress <= 2);
+            assert!(per_node(world).iter().sum::<usize>() >= REPLICAS);
+        });
+        assert_eq!(per_node(&world), [0, 6, 6], "{}", world.trace);
+        assert_eq!(request_drain(&world), RebalanceResponse::default());
+    }
+}
+
+#[test]
+fn start_first_drain_keeps_and_names_tasks_that_cannot_move() {
+    let mut world = start_world(None);
+    for id in ["n1", "n2", "n3"] {
+        pause(&mut world, id);
+    }
+    let response = request_drain(&world);
+    assert_eq!((response.started, response.moves.len()), (0, 6));
+    assert_eq!(response.notes[0], "web.1: no suitable node: 3 paused");
 }

@@ -16,7 +16,8 @@
 //! | `rollback ID` | requests a rollback |
 //! | `task NAME OBSERVED/DESIRED [age=DURATION] [node=ID] [version=N]` | writes a task |
 //! | `remove-node`, `remove-service`, `remove-task` | deletes an object |
-//! | `report TASK STATE` | reports a task status |
+//! | `report TASK STATE [ERROR]` | reports a task status |
+//! | `status ID` | prints the update status and the explanation of a service |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use goldenscript::{Command, Runner};
 
+use crate::api::admin::ExplainServiceRequest;
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
     TaskStatus, Version,
@@ -33,6 +35,7 @@ use crate::api::types::{
 use crate::api::{generic, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{revise, roll_back};
+use crate::services::explain::Explainer;
 use crate::services::orchestrator::task::{IdSource, TaskFactory};
 use crate::services::testutil::objects::{
     describe_node, describe_service, node, service, span, state,
@@ -111,9 +114,10 @@ impl Runner for World {
             }
             "report" => {
                 let id_of_task = self.task_id(&id()?).ok_or("no such task")?;
-                self.report(&id_of_task, state(&id()?)?, "");
+                self.report(&id_of_task, state(&id()?)?, &id().unwrap_or_default());
             }
             "advance" => self.advance(span(&id()?)?),
+            "status" => return self.status(id()?),
             "show" => {
                 self.settle();
                 return Ok(self.trace() + &self.show());
@@ -224,6 +228,30 @@ impl World {
         });
         self.put(task);
         Ok(())
+    }
+
+    fn status(&self, service_id: String) -> Outcome<String> {
+        let explainer = Explainer::new(self.store.store(), self.scheduler.clone());
+        let response = self
+            .runtime
+            .block_on(explainer.service(ExplainServiceRequest { service_id }))?;
+        let mut text = format!("{}\n", response.summary);
+        if !response.update_state.is_empty() {
+            writeln!(
+                text,
+                "{}: {}",
+                response.update_state, response.update_message
+            )?;
+        }
+        for example in response.waiting.iter().flat_map(|group| &group.example) {
+            for help in &example.help {
+                writeln!(text, "help: {help}")?;
+            }
+        }
+        Ok(self
+            .names
+            .iter()
+            .fold(text, |text, (id, name)| text.replace(id, name)))
     }
 
     fn show(&mut self) -> String {

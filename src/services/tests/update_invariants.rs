@@ -1,5 +1,6 @@
 //! Property test of the updater's invariants under random operator actions, slow and failing
-//! tasks, node changes and leader changes. A failure prints its seed and the event log.
+//! tasks, node changes and leader changes. Events also occur in the middle of passes. A failure
+//! prints the event log and its seed, which `SWARM_TEST_SEED` replays.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use crate::api::types::{
 };
 use crate::services::control::service::update::roll_back;
 use crate::services::orchestrator::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN, SlotKey};
-use crate::services::orchestrator::updater::is_dirty;
+use crate::services::orchestrator::updater::{is_dirty, is_paused};
 use crate::services::testutil::{Agents, World, objects, scaled};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const MONITOR: Duration = Duration::from_secs(10);
-const STEPS: usize = 80;
+const STEPS: usize = 120;
 
 struct Simulation {
     seed: u64,
@@ -38,6 +39,9 @@ struct Simulation {
     /// Slots in which a task of the given `force_update` has run for the monitor period.
     proven: HashSet<(SlotKey, u64)>,
     was_complete: bool,
+    /// Nodes that have changed since the services were last idle. A completion that is already
+    /// decided cannot take them into account.
+    changed_nodes: HashSet<String>,
 }
 
 impl Simulation {
@@ -47,8 +51,11 @@ impl Simulation {
         let config = UpdateConfig {
             parallelism: rng.random_range(0..3),
             monitor: Some(time::from_std(MONITOR)),
-            failure_action: [FailureAction::Pause, FailureAction::Rollback][rng.random_range(0..2)]
-                as i32,
+            failure_action: [
+                FailureAction::Pause,
+                FailureAction::Rollback,
+                FailureAction::Continue,
+            ][rng.random_range(0..3)] as i32,
             order: [UpdateOrder::StopFirst, UpdateOrder::StartFirst][usize::from(start_first)]
                 as i32,
             ..update_config()
@@ -60,7 +67,8 @@ impl Simulation {
         if rng.random_bool(0.3) {
             spec.mode = Some(Mode::Global(GlobalService {}));
         }
-        let mut world = World::with_nodes(&NODES, 3);
+        let mut world = World::with_nodes(&NODES, rng.random_range(0..4));
+        world.interleave = true;
         world.agents = Agents::Silent;
         world.put(service);
         Simulation {
@@ -71,6 +79,7 @@ impl Simulation {
             started: HashSet::new(),
             proven: HashSet::new(),
             was_complete: false,
+            changed_nodes: HashSet::new(),
         }
     }
 
@@ -98,6 +107,7 @@ impl Simulation {
             .get_or_insert_default()
             .set_availability(availability);
         self.world.put(node);
+        self.changed_nodes.insert(id.to_owned());
     }
 
     /// Returns true if an agent on a live node has the task.
@@ -111,7 +121,7 @@ impl Simulation {
 
     fn step(&mut self) {
         let node = NODES[self.rng.random_range(0..NODES.len())];
-        match self.rng.random_range(0..30) {
+        match self.rng.random_range(0..34) {
             0 | 1 => self.update(),
             2 => {
                 let mut service = self.service();
@@ -137,7 +147,16 @@ impl Simulation {
                 self.world.stop();
                 self.world.start(&ALL_SERVICES);
             }
+            13 => self.set_node(node, State::Disconnected, Availability::Active),
+            14 => self.set_node(node, State::Ready, Availability::Pause),
             _ => self.report_some(),
+        }
+        if self.rng.random_bool(0.5) {
+            for _ in 0..self.rng.random_range(1..10) {
+                self.world.turn();
+                self.check();
+            }
+            return;
         }
         let millis = [1, 100, 3_000, 7_000, 90_000][self.rng.random_range(0..5)];
         self.run_for(Duration::from_millis(millis));
@@ -167,6 +186,7 @@ impl Simulation {
             if busy {
                 continue;
             }
+            self.changed_nodes.clear();
             if self.world.passed == until {
                 return;
             }
@@ -221,7 +241,12 @@ impl Simulation {
                 {
                     self.proven.insert(generation.clone());
                 }
-                if just_completed {
+                self.require(
+                    task::observed(task) != ASSIGNED
+                        || task.status.as_ref().unwrap().err.is_empty(),
+                    "stale scheduling error",
+                );
+                if just_completed && !self.may_be_skipped(&key) {
                     self.require(
                         !is_dirty(&service, task, None),
                         "completed with an outdated task",
@@ -235,14 +260,42 @@ impl Simulation {
         }
     }
 
-    /// Checks liveness: once nodes and tasks are healthy, an update reaches every slot.
+    fn may_be_skipped(&self, slot: &SlotKey) -> bool {
+        self.changed_nodes.contains(&slot.node_id)
+            || self
+                .world
+                .get::<Node>(&slot.node_id)
+                .is_some_and(|node| task::is_paused(&node))
+    }
+
+    /// Checks liveness: once nodes and tasks are healthy, all work ends without operator action,
+    /// and a further update reaches every slot.
     fn finish(&mut self) {
         for id in NODES {
-            self.set_node(id, State::Ready, Availability::Active);
+            let node: Node = self.world.get(id).unwrap();
+            // A needless write could mask a lost wakeup.
+            if task::is_invalid_node(Some(&node)) || task::is_late(&node) || task::is_paused(&node)
+            {
+                self.set_node(id, State::Ready, Availability::Active);
+            }
         }
         self.world.agents = Agents::Obedient;
+        self.run_for(Duration::from_secs(120));
+        let is_waiting =
+            |task: &Arc<Task>| task::is_runnable(task) && task::observed(task) != RUNNING;
+        self.require(
+            !self.world.tasks().iter().any(is_waiting),
+            "a task never started",
+        );
+        if !is_paused(&self.service()) {
+            self.require_converged();
+        }
         self.update();
         self.run_for(Duration::from_secs(120));
+        self.require_converged();
+    }
+
+    fn require_converged(&self) {
         let service = self.service();
         let mut tasks = self.world.tasks();
         tasks.retain(|task| self.is_active(task));
@@ -266,9 +319,11 @@ impl Simulation {
 
 #[test]
 fn invariants_hold_under_random_events() {
-    for seed in 0..scaled(600) as u64 {
+    let first = std::env::var("SWARM_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
+    for seed in first..first + scaled(1_000) as u64 {
         let mut simulation = Simulation::new(seed);
-        for _ in 0..STEPS {
+        // Later events can mask a lost wakeup, so short runs matter too.
+        for _ in 0..simulation.rng.random_range(1..STEPS) {
             simulation.step();
         }
         simulation.finish();

@@ -63,12 +63,25 @@ pub fn next_id() -> String {
 pub trait Machine {
     fn drain_events(&mut self, now: Now);
     fn due(&self) -> Option<Instant>;
-    fn work(&mut self, store: &Store, runtime: &Runtime, now: Now);
+    /// Plans, performs or settles a pass. Returns true if the pass is unfinished.
+    fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool;
+
+    /// Runs a pass to its end.
+    fn work(&mut self, store: &Store, runtime: &Runtime, now: Now) {
+        while self.step(store, runtime, now) {}
+    }
+}
+
+/// The progress of an unfinished pass.
+enum Phase<R: Reconciler> {
+    Planned(R::Work),
+    Performed(R::Outcome),
 }
 
 pub struct Running<R: Reconciler> {
-    pub machine: R,
-    pub events: Subscription,
+    machine: R,
+    events: Subscription,
+    pass: Option<(Instant, Phase<R>)>,
 }
 
 impl<R: Reconciler> Running<R> {
@@ -76,7 +89,11 @@ impl<R: Reconciler> Running<R> {
         let interests = machine.interests();
         let (loaded, events) = store.view_and_watch(&interests, |view| machine.load(view, now));
         loaded.expect("loading");
-        Box::new(Running { machine, events })
+        Box::new(Running {
+            machine,
+            events,
+            pass: None,
+        })
     }
 }
 
@@ -88,14 +105,29 @@ impl<R: Reconciler> Machine for Running<R> {
     }
 
     fn due(&self) -> Option<Instant> {
-        self.machine.next_due()
+        self.pass
+            .as_ref()
+            .map(|(since, _)| *since)
+            .or_else(|| self.machine.next_due())
     }
 
-    fn work(&mut self, store: &Store, runtime: &Runtime, now: Now) {
-        if let Some(work) = self.machine.plan(now) {
-            let outcome = runtime.block_on(R::perform(store.clone(), work));
-            self.machine.settle(outcome.expect("work"), now);
-        }
+    fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool {
+        let next = match self.pass.take() {
+            None => self.machine.plan(now).map(Phase::Planned),
+            Some((_, Phase::Planned(work))) => Some(Phase::Performed(
+                runtime
+                    .block_on(R::perform(store.clone(), work))
+                    .expect("work"),
+            )),
+            Some((_, Phase::Performed(outcome))) => {
+                // As in production, the events of a pass arrive before its outcome.
+                self.drain_events(now);
+                self.machine.settle(outcome, now);
+                None
+            }
+        };
+        self.pass = next.map(|phase| (now.instant, phase));
+        self.pass.is_some()
     }
 }
 
@@ -146,6 +178,8 @@ pub struct World {
     pub machines: Vec<Box<dyn Machine>>,
     pub scheduler: SchedulerView,
     pub agents: Agents,
+    /// Spreads each pass over several turns, so that other writes can interleave with it.
+    pub interleave: bool,
     pub started: Instant,
     pub passed: Duration,
     pub log: Subscription,
@@ -167,6 +201,7 @@ impl World {
             machines: Vec::new(),
             scheduler: SchedulerView::default(),
             agents: Agents::Obedient,
+            interleave: false,
             started: Instant::now(),
             passed: Duration::ZERO,
             log,
@@ -253,7 +288,11 @@ impl World {
             machine.drain_events(now);
             if machine.due().is_some_and(|due| due <= now.instant) {
                 idle = false;
-                machine.work(&self.store, &self.runtime, now);
+                if self.interleave {
+                    machine.step(&self.store, &self.runtime, now);
+                } else {
+                    machine.work(&self.store, &self.runtime, now);
+                }
             }
         }
         self.listen();

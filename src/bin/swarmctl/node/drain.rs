@@ -8,14 +8,22 @@ use tokio::time::Instant;
 
 use crate::service::wait::{Progress, observed};
 use crate::{Context, node, resolve};
+use swarm_manager::api::admin::RebalanceRequest;
+use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
+use swarm_manager::services::orchestrator::task::{
+    is_done, is_down, is_drained, is_inactive, is_runnable,
+};
 
 const POLL: Duration = Duration::from_millis(500);
 
 /// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
+
+/// Maximum number of extra tasks during a start-first drain.
+const MOVES_MAX: u32 = 100;
 
 #[derive(clap::Args)]
 pub struct DrainArgs {
@@ -23,27 +31,34 @@ pub struct DrainArgs {
     /// Wait until the node is empty and its tasks run elsewhere
     #[arg(short, long)]
     wait: bool,
-    /// Give up waiting after this time; the node stays drained
+    /// Stop each replica only once its replacement runs, whatever the service's update order. The
+    /// node is paused until all have moved. Implies --wait
+    #[arg(long)]
+    start_first: bool,
+    /// Give up waiting after this time; the node stays drained or paused
     #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
-    if !args.wait {
+    if !args.wait && !args.start_first {
         return node::availability(context, &args.node, Availability::Drain).await;
     }
     let node = resolve::node(context, &args.node).await?;
     let before = on_node(context, &node.id).await?;
     let services: BTreeSet<String> = before.iter().map(|task| task.service_id.clone()).collect();
-    let spec = node.spec.clone().unwrap_or_default();
-    // Waiting also works for a node that is already drained.
-    if spec.availability() != Availability::Drain {
-        node::availability(context, &node.id, Availability::Drain).await?;
-    }
     let deadline = Instant::now() + args.timeout;
+    if args.start_first && !is_drained(&node) {
+        move_replicas(context, &node.id, deadline).await?;
+    }
+    node::availability(context, &node.id, Availability::Drain).await?;
     let mut progress = Progress::new("moved");
     loop {
-        let left = on_node(context, &node.id).await?;
+        let mut left = on_node(context, &node.id).await?;
+        // A down node cannot report that its tasks have stopped.
+        if is_down(&resolve::node(context, &node.id).await?) {
+            left.retain(is_runnable);
+        }
         let replacements = replacements(context, &services, &node.id).await?;
         let blockers = blockers(&left, &replacements);
         // A task that is being replaced counts once, whether the old one stops or the new one starts.
@@ -69,14 +84,68 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the node's tasks that have not terminated.
+/// Pauses the node and moves its replicas start-first. If this is interrupted, the moves in
+/// progress finish and the other tasks keep running.
+async fn move_replicas(
+    context: &mut Context,
+    node_id: &str,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    node::update_spec(context, node_id, false, |spec| {
+        spec.set_availability(Availability::Pause)
+    })
+    .await?;
+    let request = RebalanceRequest {
+        drain_node_id: node_id.to_owned(),
+        parallelism_max: MOVES_MAX,
+        ..Default::default()
+    };
+    let mut progress = Progress::new("running elsewhere");
+    let mut all = 0;
+    loop {
+        let response = match context.orchestration.rebalance(request.clone()).await {
+            Err(status)
+                if status.code() == tonic::Code::Unavailable && Instant::now() < deadline =>
+            {
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            result => result?.into_inner(),
+        };
+        let left = response.moves.len() as u64 + response.in_progress;
+        all = left.max(all);
+        progress.show(
+            all - left,
+            all,
+            response.notes.first().map_or("", String::as_str),
+        );
+        if left == 0 {
+            progress.done();
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let notes: String = response
+                .notes
+                .iter()
+                .map(|note| format!("; {note}"))
+                .collect();
+            bail!(
+                "{left} tasks have not moved, so the node is only paused{notes}; try again, or \
+                 drain without --start-first"
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Returns the node's service tasks that have not terminated.
 async fn on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
     let filters = list_tasks_request::Filters {
         node_ids: vec![node_id.to_string()],
         ..Default::default()
     };
     let mut tasks = resolve::tasks(context, filters).await?;
-    tasks.retain(|task| observed(task) <= TaskState::Running);
+    tasks.retain(|task| !task.service_id.is_empty() && !is_inactive(task));
     Ok(tasks)
 }
 
@@ -95,8 +164,9 @@ async fn replacements(
     };
     let mut tasks = resolve::tasks(context, filters).await?;
     tasks.retain(|task| {
-        task.desired_state <= TaskState::Complete as i32
-            && observed(task) < TaskState::Running
+        is_runnable(task)
+            && !is_done(task)
+            && observed(task) != TaskState::Running
             && task.node_id != node_id
     });
     Ok(tasks)
@@ -110,7 +180,10 @@ fn blockers(left: &[Task], replacements: &[Task]) -> Vec<String> {
         let err = task.status.as_ref().map_or("", |status| &status.err);
         let reason = match (stays, err) {
             (true, _) => "still on the node".to_string(),
-            (false, "") => format!("{} elsewhere", observed(task).as_str_name()),
+            (false, "") => match Failures::of(task) {
+                Some(failures) => failures.to_string(),
+                None => format!("{} elsewhere", observed(task).as_str_name()),
+            },
             (false, err) => err.to_string(),
         };
         let names = reasons.entry(reason).or_default();

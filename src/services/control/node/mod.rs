@@ -19,8 +19,8 @@ use super::{
 };
 use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::*;
-use crate::identity::keys::ca_key;
 use crate::api::{pair, time, validate};
+use crate::identity::keys::ca_key;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};

@@ -10,7 +10,7 @@ use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
 use crate::services::orchestrator::task;
-use crate::services::orchestrator::updater::is_dirty;
+use crate::services::orchestrator::updater::{is_dirty, is_in_progress};
 use crate::storage::{By, ReadTx, Store, StoreError};
 
 /// A node and its tasks.
@@ -55,9 +55,11 @@ pub async fn nodes(
             let held = occupants(service, tasks, pass);
             if held.is_empty() {
                 missing.push((Arc::clone(service), node_id.clone()));
-            } else if held
-                .iter()
-                .all(|task| is_dirty(service, task, Some(&*node)))
+            } else if is_in_progress(service)
+                || held.len() > 1
+                || held
+                    .iter()
+                    .any(|task| is_dirty(service, task, Some(&*node)))
             {
                 // An update may have skipped the node while it was paused.
                 pass.pending.services.insert(service.id.clone());

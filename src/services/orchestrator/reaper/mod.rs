@@ -39,6 +39,9 @@ const BATCH_ENTRIES_MAX: usize = 1000;
 /// Cluster label with the retention of failed tasks in removed slots, such as `10m`.
 pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
 
+/// Maximum number of restarts retained per slot for `max_attempts`. A new leader forgets the rest.
+const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
+
 /// Default for [`FAILED_TASK_RETENTION_LABEL`].
 const DEFAULT_FAILED_TASK_RETENTION: Duration = Duration::from_secs(5 * 60);
 
@@ -324,9 +327,7 @@ fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let limit = match task::restart_attempts_max(spec) {
         0 => history_limit,
-        attempts_max => i64::try_from(attempts_max)
-            .unwrap_or(i64::MAX)
-            .saturating_add(1),
+        attempts_max => attempts_max.min(RETAINED_ATTEMPTS_MAX) as i64 + 1,
     };
     usize::try_from(limit).ok()
 }

@@ -32,8 +32,9 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::task::{self, RUNNING, TaskFactory};
+use crate::api::naming::node_name;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Service, Task};
+use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{Now, each_in_batches, read};
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
@@ -42,10 +43,13 @@ use status::StatusChange;
 use survey::Survey;
 
 pub use dirty::is_dirty;
-pub use policy::{Policy, is_busy, is_rolling_back};
+pub use policy::{Policy, is_busy, is_in_progress, is_paused, is_rolling_back};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
+
+/// Maximum number of skipped nodes to name.
+const SKIPPED_NODES_MAX: usize = 10;
 
 /// Returns true if the service has an update that is about to start, in progress or paused, and
 /// may therefore return to its previous spec.
@@ -217,7 +221,7 @@ impl Updates {
                 run.announce_again();
             }
             run.monitor_existing(&survey.current, now);
-            run.add_slots(survey.dirty);
+            run.add_slots(survey.dirty, survey.unplaced);
             return;
         }
         let taken_over = taking_over && policy::is_in_progress(&survey.service);
@@ -335,7 +339,8 @@ impl UpdateResults {
 fn perform(tx: &mut Tx, item: &Item, factory: &TaskFactory) -> Result<Outcome, StoreError> {
     let target = &item.target;
     let service = tx.get::<Service>(&target.service.id)?;
-    let Some(service) = service.filter(|service| service.spec == target.service.spec) else {
+    let Some(service) = service.filter(|service| policy::same_target(service, &target.service))
+    else {
         return Ok(Outcome::Superseded);
     };
     match &item.step {
@@ -348,37 +353,77 @@ fn perform(tx: &mut Tx, item: &Item, factory: &TaskFactory) -> Result<Outcome, S
             Ok(Outcome::Slot(progress))
         }
         Step::Status(change) => {
-            let before = service;
-            let mut service = Service::clone(&before);
-            if change.apply(&mut service, factory.now) {
-                let failed_task = match change.failed_task() {
-                    Some(task_id) => tx.get::<Task>(task_id)?,
-                    None => None,
-                };
-                if change.failed_task().is_some() {
-                    log_failure(&service, failed_task.as_deref());
-                }
-                if *change != StatusChange::Begin {
-                    records::note(tx, &before, &service, failed_task.as_deref(), factory.now)?;
-                }
-                tx.update(service)?;
-            }
+            write_status(tx, &service, change, factory)?;
             Ok(Outcome::Written)
         }
     }
 }
 
-/// Logs the failure that ended an update, since the task may be reaped before it is inspected.
-fn log_failure(service: &Service, task: Option<&Task>) {
-    let update = service.update_status.clone().unwrap_or_default();
-    let status = task.and_then(|task| task.status.clone());
-    let status = status.unwrap_or_default();
-    warn!(
-        service = service.id,
-        node = task.map_or("", |task| &task.node_id),
-        state = status.state().as_str_name(),
-        reason = status.err,
-        "{}",
-        update.message
-    );
+/// Applies a status change. A final status names its cause or what was skipped, and is added to
+/// the update history.
+fn write_status(
+    tx: &mut Tx,
+    before: &Service,
+    change: &StatusChange,
+    factory: &TaskFactory,
+) -> Result<(), StoreError> {
+    let mut service = before.clone();
+    if !change.apply(&mut service, factory.now) {
+        return Ok(());
+    }
+    if *change == StatusChange::Begin {
+        return tx.update(service).map(drop);
+    }
+
+    let failed = match change.failed_task() {
+        Some(task_id) => tx.get::<Task>(task_id)?,
+        None => None,
+    };
+    let detail = match &failed {
+        Some(task) => {
+            let cause = records::failure_cause(task);
+            warn!(
+                service = service.id,
+                task = task.id,
+                node = task.node_id,
+                cause,
+                "update failed"
+            );
+            Some(cause).filter(|cause| !cause.is_empty())
+        }
+        None => skipped_nodes(before, |by| tx.find::<Task>(by), |id| tx.get::<Node>(id))?,
+    };
+    if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
+        status.message = format!("{}; {detail}", status.message);
+    }
+    records::note(tx, before, &service, failed.as_deref(), factory.now)?;
+    tx.update(service).map(drop)
+}
+
+/// Describes the paused nodes that keep an outdated task of a global service, if there are any.
+pub(crate) fn skipped_nodes(
+    service: &Service,
+    find_tasks: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
+    get_node: impl Fn(&str) -> Result<Option<Arc<Node>>, StoreError>,
+) -> Result<Option<String>, StoreError> {
+    if !task::is_global(service) || task::is_job(service) {
+        return Ok(None);
+    }
+    let mut names = Vec::new();
+    for task in find_tasks(By::ServiceId(service.id.clone()))? {
+        if task::is_runnable(&task)
+            && let Some(node) = get_node(&task.node_id)?
+            && task::is_paused(&node)
+            && is_dirty(service, &task, Some(&node))
+        {
+            names.push(node_name(&node));
+        }
+    }
+    names.sort();
+    names.dedup();
+    if names.len() > SKIPPED_NODES_MAX {
+        let omitted = names.split_off(SKIPPED_NODES_MAX).len();
+        names.push(format!("{omitted} more"));
+    }
+    Ok((!names.is_empty()).then(|| format!("skipped paused nodes: {}", names.join(", "))))
 }

@@ -1,10 +1,10 @@
 //! The monitor period of an update.
 //!
 //! A slot succeeds when a new task has run in it for the whole period, and fails when a new task
-//! exits earlier. Only the first result of a slot counts. A task that the manager stops, for
-//! example to drain its node, has no result; its replacement is monitored instead.
+//! exits earlier. A failed slot can still succeed while it has attempts left. A task that the
+//! manager stops, for example to drain its node, has no result; its replacement is monitored.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,10 +18,20 @@ pub struct Monitor {
     tasks: HashMap<String, (SlotKey, Option<Instant>)>,
     by_deadline: BTreeSet<(Instant, String)>,
     decided: HashSet<SlotKey>,
-    failures: usize,
+    /// The IDs of the exited tasks of each slot that has not succeeded.
+    failed: BTreeMap<SlotKey, Vec<String>>,
+    attempts_max: usize,
 }
 
 impl Monitor {
+    /// Creates a monitor in which a slot's failure is final after `attempts_max` exits.
+    pub fn new(attempts_max: usize) -> Monitor {
+        Monitor {
+            attempts_max,
+            ..Monitor::default()
+        }
+    }
+
     /// Starts monitoring a task, unless its slot already has a result.
     pub fn add(&mut self, task_id: &str, slot: SlotKey) {
         if !self.decided.contains(&slot) {
@@ -40,11 +50,37 @@ impl Monitor {
 
     /// Records that a task has exited. Returns true if this fails its slot.
     pub fn exited(&mut self, task_id: &str) -> bool {
-        let fails = self
+        let Some(slot) = self
             .remove(task_id)
-            .is_some_and(|slot| self.decided.insert(slot));
-        self.failures += usize::from(fails);
-        fails
+            .filter(|slot| !self.decided.contains(slot))
+        else {
+            return false;
+        };
+        let exits = self.failed.entry(slot.clone()).or_default();
+        exits.push(task_id.to_owned());
+        if exits.len() >= self.attempts_max {
+            self.decided.insert(slot);
+        }
+        true
+    }
+
+    pub fn has_failed(&self, slot: &SlotKey) -> bool {
+        self.failed.contains_key(slot)
+    }
+
+    /// Returns true if the slot has failed but has attempts left.
+    pub fn is_retrying(&self, slot: &SlotKey) -> bool {
+        self.has_failed(slot) && !self.decided.contains(slot)
+    }
+
+    /// Returns the last task of the first failed slot.
+    pub fn failed_task(&self) -> Option<&String> {
+        self.failed.values().next()?.last()
+    }
+
+    /// Returns the number of tasks that are not running yet.
+    pub fn starting(&self) -> usize {
+        self.tasks.len() - self.by_deadline.len()
     }
 
     /// Stops monitoring a task and returns its slot.
@@ -64,15 +100,18 @@ impl Monitor {
             .filter(|(end, _)| *end <= now)
             .cloned()
         {
-            let slot = self.remove(&task_id);
-            self.decided.extend(slot);
+            if let Some(slot) = self.remove(&task_id)
+                && self.decided.insert(slot.clone())
+            {
+                self.failed.remove(&slot);
+            }
         }
     }
 
     /// Returns the time by which every task has a result, or `None` if one is not running yet.
     pub fn finishes_at(&self, now: Instant) -> Option<Instant> {
         let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
-        (self.by_deadline.len() == self.tasks.len()).then_some(last)
+        (self.starting() == 0).then_some(last)
     }
 
     pub fn task_ids(&self) -> impl Iterator<Item = &String> {
@@ -86,6 +125,6 @@ impl Monitor {
 
     /// Returns the number of failed slots.
     pub fn failures(&self) -> usize {
-        self.failures
+        self.failed.len()
     }
 }

@@ -28,11 +28,12 @@ impl Policy {
     /// if the policy sets no limit.
     pub fn of(service: &Service, slots: usize) -> Policy {
         let spec = service.spec.as_ref();
-        let given = if is_rolling_back(service) {
-            spec.and_then(|spec| spec.rollback)
-        } else {
-            spec.and_then(|spec| spec.update)
-        };
+        let given =
+            if is_rolling_back(service) || state(service) == Some(UpdateState::RollbackPaused) {
+                spec.and_then(|spec| spec.rollback)
+            } else {
+                spec.and_then(|spec| spec.update)
+            };
         Policy::from_config(&given.unwrap_or_else(defaults::update_config), slots)
     }
 
@@ -78,6 +79,17 @@ pub fn is_paused(service: &Service) -> bool {
         state(service),
         Some(UpdateState::Paused | UpdateState::RollbackPaused)
     )
+}
+
+/// Returns true if no further task may be replaced. With the `continue` action, a pause only
+/// reports the failures.
+pub fn is_halted(service: &Service) -> bool {
+    is_paused(service) && Policy::of(service, 1).on_failure != FailureAction::Continue
+}
+
+/// Returns true if two versions of a service call for the same update.
+pub fn same_target(a: &Service, b: &Service) -> bool {
+    a.spec == b.spec && is_rolling_back(a) == is_rolling_back(b)
 }
 
 /// Returns true if an update or rollback is in progress.

@@ -7,24 +7,23 @@ use prost_types::Timestamp;
 
 use super::policy;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
+use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, ServiceSpec, Task};
+use crate::services::orchestrator::history::has_exited;
 use crate::services::records::{self, Record};
 use crate::storage::{StoreError, Tx};
 
 impl Record for StoredUpdates {
     const KIND: &'static str = "swarmmanager.updates";
     const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.StoredUpdates";
-    const DESCRIPTION: &'static str = "what became of the last updates of services";
+    const DESCRIPTION: &'static str = "outcomes of recent service updates";
 }
 
 /// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
-
-/// Maximum length of a recorded task error.
-const ERROR_CHARS_MAX: usize = 1_000;
 
 /// Appends the outcome of an update. `before` and `after` are the service around its final status
 /// change.
@@ -48,13 +47,7 @@ pub fn note(
         record.task = short_task_name(task);
         let node = tx.get::<Node>(&task.node_id)?;
         record.node = node.map_or_else(|| task.node_id.clone(), |node| node_name(&node));
-        let status = task.status.clone().unwrap_or_default();
-        let error = if status.err.is_empty() {
-            status.message
-        } else {
-            status.err
-        };
-        record.error = error.chars().take(ERROR_CHARS_MAX).collect();
+        record.error = failure_cause(task);
     }
     updates.push(record);
     let surplus = updates.len().saturating_sub(UPDATES_MAX);
@@ -69,6 +62,14 @@ pub fn note(
     records::ensure_kind::<StoredUpdates>(tx)?;
     tx.create(records::resource(&after.id, &updates))
         .map(|_| ())
+}
+
+/// Returns why a task failed or, if it has not exited, why its predecessor did.
+pub(super) fn failure_cause(task: &Task) -> String {
+    match Failures::before(task) {
+        Some(failures) if !has_exited(task) => failures.error,
+        _ => failures::cause(task),
+    }
 }
 
 /// Deletes the history of a removed service.

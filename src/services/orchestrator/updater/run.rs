@@ -27,6 +27,9 @@ use crate::storage::Action;
 /// Interval at which an update without progress logs a warning.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Tasks that a slot may try before the `continue` action reports it as failed.
+const CONTINUE_ATTEMPTS: usize = 3;
+
 /// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
@@ -83,10 +86,10 @@ pub struct Run {
 
 impl Run {
     /// Starts a run, or returns `None` if there is nothing to do. A run that is `taken_over` from
-    /// another leader assumes that all slots were outdated, and counts the retained failures.
+    /// another leader assumes that all slots were outdated, and counts the recorded failures.
     pub fn begin(survey: Survey, taken_over: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
-        if policy::is_paused(&survey.service) || (survey.is_clean() && !in_progress) {
+        if policy::is_halted(&survey.service) || (survey.is_clean() && !in_progress) {
             return None;
         }
         let service = survey.service;
@@ -95,7 +98,6 @@ impl Run {
         info!(service = service.id, slots = to_do, "updating");
         let mut run = Run {
             total: if taken_over { survey.slots } else { to_do },
-
             unannounced: service.update_status.is_none(),
             reports: service.update_status.is_none() || in_progress,
             waiting: survey.dirty.into(),
@@ -107,7 +109,10 @@ impl Run {
             ended: HashMap::new(),
             followed: VecDeque::new(),
             delays: VecDeque::new(),
-            monitor: Monitor::default(),
+            monitor: Monitor::new(match policy.on_failure {
+                FailureAction::Continue => CONTINUE_ATTEMPTS,
+                FailureAction::Pause | FailureAction::Rollback => 1,
+            }),
             outcome: None,
             finished: false,
             progressed_at: now.instant,
@@ -141,10 +146,11 @@ impl Run {
                 .policy
                 .monitor
                 .saturating_sub(task::time_in_state(task, now.wall));
-            if runs && remaining.is_zero() {
+            let slot = SlotKey::of(task, &self.service);
+            if runs && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
                 continue;
             }
-            self.monitor.add(&task.id, SlotKey::of(task, &self.service));
+            self.monitor.add(&task.id, slot);
             if runs {
                 self.monitor.running(&task.id, remaining, now.instant);
             }
@@ -156,17 +162,19 @@ impl Run {
         if !self.monitor.exited(task_id) || self.outcome.is_some() {
             return;
         }
-        let ratio = self.monitor.failures() as f32 / self.total.max(self.monitor.slots()) as f32;
-        if self.policy.on_failure != FailureAction::Continue
-            && ratio > self.policy.failures_max_ratio
-        {
+        if self.policy.on_failure != FailureAction::Continue && self.exceeds_failure_ratio() {
             self.fail(task_id);
         }
     }
 
+    fn exceeds_failure_ratio(&self) -> bool {
+        let slots = self.total.max(self.monitor.slots());
+        self.monitor.failures() as f32 / slots as f32 > self.policy.failures_max_ratio
+    }
+
     /// Returns true if the run's target is the service's current spec.
     pub fn is_for(&self, service: &Service) -> bool {
-        self.service.spec == service.spec
+        policy::same_target(&self.service, service)
     }
 
     /// Rewrites the status after an update with an identical spec has cleared it.
@@ -175,18 +183,17 @@ impl Run {
         self.reports = true;
     }
 
-    /// Adds slots that became outdated later, for example on nodes that were paused. A run that
-    /// writes a final status skips this, since that write triggers another survey.
-    pub fn add_slots(&mut self, mut found: Vec<SlotKey>) {
-        if self.reports {
-            return;
-        }
+    /// Adds slots that became outdated later, for example on nodes that were paused.
+    pub fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
         let known = self.awaited.values().chain(self.unscheduled.values());
         let known = known.chain(self.ended.values()).chain(&self.followed);
         let known = known.chain(&self.recheck).chain(&self.unplaced);
         let known: HashSet<&SlotKey> = known.chain(&self.waiting).collect();
-        found.retain(|slot| !known.contains(slot));
-        self.waiting.extend(found);
+        let is_new = |slot: &SlotKey| !known.contains(slot) && !self.monitor.has_failed(slot);
+        dirty.retain(is_new);
+        unplaced.retain(is_new);
+        self.waiting.extend(dirty);
+        self.unplaced.extend(unplaced);
     }
 
     pub fn is_finished(&self) -> bool {
@@ -214,7 +221,7 @@ impl Run {
         }
         let pause = self.delays.front().copied();
         let stall = self
-            .waits()
+            .may_stall()
             .then(|| self.warned_at + STALL_WARNING_INTERVAL);
         let end = self
             .monitor
@@ -223,7 +230,7 @@ impl Run {
         pause.into_iter().chain(end).chain(stall).min()
     }
 
-    /// Takes at most `jobs_max` due steps.
+    /// Takes at most `steps_max` due steps.
     pub fn take(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {
@@ -346,35 +353,38 @@ impl Run {
         }
         if replaced && let Some(slot) = self.ended.remove(task_id) {
             self.followed.push_back(slot);
-            return;
-        }
-        let Some(slot) = self.awaited.remove(task_id) else {
-            let Some(slot) = self.unscheduled.remove(task_id) else {
-                return;
-            };
+        } else if let Some(slot) = self.awaited.remove(task_id) {
+            if ended {
+                self.follow_restart(task_id, slot, replaced);
+                self.finish_slot(now);
+            } else if runs && !self.policy.start_first {
+                self.finish_slot(now);
+            } else {
+                // Stop the old task, or follow the task that replaced this one.
+                self.recheck.push_back(slot);
+            }
+        } else if let Some(slot) = self.unscheduled.remove(task_id) {
             self.note_progress(now);
             if ended {
                 self.follow_restart(task_id, slot, replaced);
             } else {
                 self.observe_unscheduled(slot, runs, now);
             }
-            return;
-        };
-        if ended {
-            self.follow_restart(task_id, slot, replaced);
-            self.finish_slot(now);
-        } else if runs && !self.policy.start_first {
-            self.finish_slot(now);
-        } else {
-            // Stop the old task, or follow the task that replaced this one.
-            self.recheck.push_back(slot);
+        } else if ended {
+            self.follow_restart(task_id, SlotKey::of(task, &self.service), replaced);
         }
     }
 
-    /// Tracks a slot whose candidate terminated, so that a restarted candidate still replaces the
-    /// serving task. A run that writes a final status leaves this to the next survey.
+    /// Tracks a slot whose candidate terminated, so that its restart is awaited and still replaces
+    /// the serving task. Once the slot has no attempts left, this is left to the run that follows
+    /// the final status.
     fn follow_restart(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
-        if !self.policy.start_first || self.reports {
+        let follows = if self.reports {
+            self.monitor.is_retrying(&slot)
+        } else {
+            self.policy.start_first
+        };
+        if !follows {
             return;
         }
         if replaced {
@@ -431,9 +441,14 @@ impl Run {
         self.stalled = None;
     }
 
-    /// Returns true if any new task is not running yet.
+    /// Returns true if a slot is waiting for its new task to run.
     fn waits(&self) -> bool {
         !(self.awaited.is_empty() && self.unscheduled.is_empty() && self.ended.is_empty())
+    }
+
+    /// Returns true if completion depends on a task that has yet to start.
+    fn may_stall(&self) -> bool {
+        self.waits() || self.monitor.starting() > 0
     }
 
     fn workers_free(&self) -> usize {
@@ -458,7 +473,7 @@ impl Run {
             self.delays.pop_front();
         }
         self.monitor.tick(now);
-        if self.waits() && now >= self.warned_at + STALL_WARNING_INTERVAL {
+        if self.may_stall() && now >= self.warned_at + STALL_WARNING_INTERVAL {
             self.warn_stalled(now);
         }
         if self.outcome.is_some() || !self.all_slots_done() {
@@ -471,6 +486,12 @@ impl Run {
             self.finished = true;
             return;
         }
+        if self.exceeds_failure_ratio()
+            && let Some(task_id) = self.monitor.failed_task().cloned()
+        {
+            self.fail(&task_id);
+            return;
+        }
         let failures = self.monitor.failures();
         self.outcome = Some(StatusChange::Complete { failures });
     }
@@ -479,13 +500,11 @@ impl Run {
         self.warned_at = now;
         self.stalled
             .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
-        let task = self.awaited.keys().next().or(self.unscheduled.keys().min());
         warn!(
             service = self.service.id,
-            task = task.map_or("", |id| id),
             waiting_s = now.duration_since(self.progressed_at).as_secs(),
-            tasks = self.awaited.len() + self.unscheduled.len(),
-            "update is waiting for new tasks to start"
+            tasks = self.monitor.starting().max(self.awaited.len()),
+            "update is waiting for new tasks to start; see `swarmctl service explain`"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Transitions of a service's `update_status`. The messages match SwarmKit.
+//! Transitions of a service's `update_status`. The messages begin with SwarmKit's.
 //!
 //! A missing status means that the service was updated again, so no outcome is written.
 
@@ -56,6 +56,9 @@ impl StatusChange {
                 ..UpdateStatus::default()
             });
             return begins;
+        }
+        if policy::is_paused(service) {
+            return false;
         }
         let rolling_back = policy::is_rolling_back(service);
         let Some(status) = &mut service.update_status else {

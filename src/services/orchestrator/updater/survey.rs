@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::dirty::is_dirty;
 use super::policy;
 use super::slot::{Vacancy, vacancy};
+use crate::api::failures::Failures;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::slots::without_successor;
@@ -25,7 +26,8 @@ pub struct Survey {
     pub settling: Vec<(String, SlotKey)>,
     /// Up-to-date tasks that have no node yet.
     pub unscheduled: Vec<(String, SlotKey)>,
-    /// Retained new tasks that have failed since the update began.
+    /// New tasks that have exited since the update began. The store does not record how long they
+    /// ran, so this includes exits after the monitor period.
     pub failed: Vec<(String, SlotKey)>,
     /// Runnable tasks that match the spec.
     pub current: Vec<Arc<Task>>,
@@ -36,6 +38,8 @@ pub struct Survey {
 /// The order in which slots are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
+    /// The slot already has a candidate, which must count towards parallelism.
+    Started,
     /// No task is running, so no capacity is lost.
     Idle,
     Running,
@@ -58,7 +62,7 @@ pub fn survey(
         current: Vec::new(),
         slots: slots.len(),
     };
-    if policy::is_paused(&service) {
+    if policy::is_halted(&service) {
         return Ok(found);
     }
     let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
@@ -71,6 +75,11 @@ pub fn survey(
         let key = SlotKey::of(first, &service);
         // During a move, only the old task counts.
         let tasks = without_successor(tasks);
+        if policy::is_in_progress(&service) {
+            for task in &tasks {
+                found.note_failure(view, task, &key)?;
+            }
+        }
         let is_current =
             |task: &&Arc<Task>| task::is_runnable(task) && !is_dirty(&service, task, None);
         found
@@ -116,34 +125,54 @@ impl Survey {
     /// Records a slot whose task is up to date but not running.
     fn note_vacant(&mut self, view: &ReadTx, task: &Task, key: SlotKey) -> Result<(), StoreError> {
         if task::is_terminal(task) {
-            self.note_ended(task);
             return Ok(());
         }
         match vacancy(view, &key)? {
             Vacancy::Cleared => self.settling.push((task.id.clone(), key)),
-            Vacancy::Ended(last) => self.note_ended(&last),
+
             Vacancy::Other if !task::is_placed(task) => {
                 self.unscheduled.push((task.id.clone(), key))
             }
-            Vacancy::Other => {}
+            Vacancy::Other | Vacancy::Ended(_) => {}
         }
         Ok(())
     }
 
-    /// Records a failure if the task was created during this update.
-    fn note_ended(&mut self, task: &Task) {
-        let status = self.service.update_status.as_ref();
-        let since = status.and_then(|status| status.started_at);
-        let since = since.map(|since| (since.seconds, since.nanos));
-        let is_new = since.is_some() && task::creation(task) >= since;
-        if is_new && has_exited(task) && !is_dirty(&self.service, task, None) {
-            self.failed
-                .push((task.id.clone(), SlotKey::of(task, &self.service)));
+    /// Records a failure if a task of this update has exited, or restarts one that has.
+    fn note_failure(
+        &mut self,
+        view: &ReadTx,
+        task: &Arc<Task>,
+        key: &SlotKey,
+    ) -> Result<(), StoreError> {
+        let mut failed = Arc::clone(task);
+        if !has_exited(task) {
+            if Failures::before(task).is_none() {
+                return Ok(());
+            }
+            // If the failed task has been reaped, its replacement represents it.
+            if let Vacancy::Ended(last) = vacancy(view, key)? {
+                failed = last;
+            }
         }
+        let started = self
+            .service
+            .update_status
+            .as_ref()
+            .and_then(|status| status.started_at);
+        let is_new =
+            started.is_some_and(|at| task::creation(&failed) >= Some((at.seconds, at.nanos)));
+        if is_new && !is_dirty(&self.service, &failed, None) {
+            self.failed.push((failed.id.clone(), key.clone()));
+        }
+        Ok(())
     }
 }
 
 fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
+    if tasks.len() > 1 {
+        return Ok(Priority::Started);
+    }
     if tasks.iter().any(|task| task::observed(task) == RUNNING) {
         return Ok(Priority::Running);
     }

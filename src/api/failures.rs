@@ -1,0 +1,106 @@
+//! The causes of task exits, and the failure count of a crash loop.
+//!
+//! A restart stores the count and the last error in the labels of the replacement, so both survive
+//! leader changes and any task history limit.
+
+use std::fmt;
+
+use super::types::task_spec::Runtime;
+use super::types::task_status::RuntimeStatus;
+use super::types::{Task, TaskState};
+
+const COUNT_LABEL: &str = "swarmmanager.failures";
+const ERROR_LABEL: &str = "swarmmanager.last-error";
+
+/// Maximum length of an error that is copied into another object.
+const ERROR_CHARS_MAX: usize = 1_000;
+
+/// The consecutive failures that preceded a task in its slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failures {
+    /// Number of failures, at least 1.
+    pub count: u64,
+    /// The cause of the last one.
+    pub error: String,
+}
+
+impl Failures {
+    /// Returns the failures before a task that is waiting to run, or `None` once it has started.
+    pub fn of(task: &Task) -> Option<Failures> {
+        let state = task.status.as_ref()?.state;
+        Failures::before(task).filter(|_| state < TaskState::Running as i32)
+    }
+
+    /// Returns the failures before a task in any state.
+    pub(crate) fn before(task: &Task) -> Option<Failures> {
+        let labels = &task.annotations.as_ref()?.labels;
+        Some(Failures {
+            count: labels.get(COUNT_LABEL)?.parse().ok()?,
+            error: labels.get(ERROR_LABEL)?.clone(),
+        })
+    }
+
+    /// Returns the failures up to and including a task that has exited.
+    pub(crate) fn including(task: &Task) -> Failures {
+        Failures {
+            count: Failures::before(task).map_or(1, |earlier| earlier.count.saturating_add(1)),
+            error: cause(task),
+        }
+    }
+
+    /// Stores the failures in the labels of a replacement.
+    pub(crate) fn record(self, replacement: &mut Task) {
+        let labels = &mut replacement.annotations.get_or_insert_default().labels;
+        labels.insert(COUNT_LABEL.to_owned(), self.count.to_string());
+        labels.insert(ERROR_LABEL.to_owned(), self.error);
+    }
+}
+
+impl fmt::Display for Failures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            1 => write!(f, "failed once: {}", self.error),
+            count => write!(f, "failed {count} times, last: {}", self.error),
+        }
+    }
+}
+
+/// Returns a task's error with its exit code, or an empty string if it has none. Only a job is
+/// expected to exit with code 0.
+pub fn cause(task: &Task) -> String {
+    let Some(status) = &task.status else {
+        return String::new();
+    };
+    let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();
+    if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
+        // An Engine stops an unhealthy container, but reports only success if that exits with 0.
+        let hint = if has_health_check(task) {
+            ", possibly after failing its health check"
+        } else {
+            ""
+        };
+        return format!("exited with code 0{hint}");
+    }
+    match &status.runtime_status {
+        Some(RuntimeStatus::Container(container))
+            if container.exit_code != 0 && !error.contains("exit") =>
+        {
+            format!("{error} (exit code {})", container.exit_code)
+                .trim_start()
+                .to_owned()
+        }
+        _ => error,
+    }
+}
+
+fn has_health_check(task: &Task) -> bool {
+    let Some(Runtime::Container(container)) =
+        task.spec.as_ref().and_then(|spec| spec.runtime.as_ref())
+    else {
+        return false;
+    };
+    container
+        .healthcheck
+        .as_ref()
+        .is_some_and(|check| check.test != ["NONE"])
+}

@@ -1,0 +1,136 @@
+//! Slow, failing and blocked rollouts on a real Docker Engine. Grace and monitor periods are an
+//! hour long, so that only the test's own actions end them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::Lan;
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, engine_available, scale, stdout, wait_for};
+
+const SLEEP: &str = "exec sleep 100000";
+
+struct Cluster {
+    engine: Engine,
+    manager: Swarmd,
+    /// A file that containers see as `/host/ok`.
+    flag: PathBuf,
+}
+
+impl Cluster {
+    fn try_ctl(&self, line: &str) -> Result<String, String> {
+        let words = shlex::split(line).unwrap();
+        stdout(
+            self.manager
+                .ctl_output(&words.iter().map(String::as_str).collect::<Vec<_>>()),
+        )
+    }
+
+    #[track_caller]
+    fn ctl(&self, line: &str) {
+        self.try_ctl(line).unwrap();
+    }
+
+    /// Repeats a command until it prints `expected`.
+    fn expect(&self, line: &str, expected: &str) {
+        wait_for(expected, SOON, || {
+            let output = self.try_ctl(line)?;
+            output.contains(expected).then_some(()).ok_or(output)
+        });
+    }
+
+    fn create(&self, name: &str, flags: &str, script: &str) {
+        self.ctl(&format!(
+            "service create -d --name {name} --update-monitor 1h --rollback-monitor 1h \
+             --mount type=bind,src={},dst=/host {flags} {IMAGE} sh -c '{script}'",
+            self.manager.dir.path().display()
+        ));
+        self.expect(
+            &format!("service explain {name}"),
+            "all 1 tasks are running",
+        );
+    }
+}
+
+#[test]
+fn rollouts_are_safe_and_report_their_state() {
+    if !engine_available("rollouts_are_safe_and_report_their_state") {
+        return;
+    }
+    let lan = Lan::new();
+    let manager = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
+    let cluster = Cluster {
+        engine: Engine::start_on(&lan.host()),
+        flag: manager.dir.path().join("ok"),
+        manager,
+    };
+    cluster.engine.join(&cluster.manager);
+    stop_first_waits_for_a_slow_container(&cluster);
+    failed_rollback_pauses_and_shows_the_crash_loop(&cluster);
+    start_first_names_the_predecessor_that_holds_its_port(&cluster);
+    unhealthy_container_that_exits_cleanly_is_explained(&cluster);
+}
+
+fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
+    // As process 1, `sleep` ignores SIGTERM.
+    cluster.create("db", "--stop-grace-period 1h", SLEEP);
+    let old = cluster.engine.wait_running(1, SOON);
+    cluster.ctl("service update -d --stop-grace-period 0s db");
+    cluster.expect("service explain db", "waiting for its predecessor");
+    // At full scale, this outlasts the minute after which SwarmKit starts the replacement.
+    let end = Instant::now() + Duration::from_secs(if scale() < 1.0 { 1 } else { 70 });
+    while Instant::now() < end {
+        assert_eq!(cluster.engine.running(), old);
+    }
+    cluster.engine.docker(&["kill", &old[0]]);
+    cluster.expect("service explain db", "all 1 tasks are running");
+    cluster.ctl("service rm db");
+}
+
+fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
+    fs::write(&cluster.flag, "x").unwrap();
+    cluster.ctl(&format!("secret create old {}", cluster.flag.display()));
+    let flags = "--secret old --stop-grace-period 0s --restart-delay 1s";
+    cluster.create(
+        "api",
+        flags,
+        "while test -e /host/ok; do sleep 0.1; done; exit 3",
+    );
+    cluster.ctl("service update -d --secret-rm old --update-failure-action rollback api");
+    cluster.expect("service explain api", "update in progress");
+    let error = cluster.try_ctl("secret rm old").unwrap_err();
+    assert!(error.contains("in use"), "{error}");
+
+    fs::remove_file(&cluster.flag).unwrap();
+    cluster.expect("service updates api", "rollback paused");
+    for line in ["service ps api", "service explain api"] {
+        cluster.expect(line, "times, last: task: non-zero exit (3)");
+    }
+    cluster.ctl("service rm api");
+}
+
+fn start_first_names_the_predecessor_that_holds_its_port(cluster: &Cluster) {
+    let flags = "--stop-grace-period 0s -p mode=host,target=80,published=8080";
+    cluster.create("port", flags, SLEEP);
+    cluster.ctl("service update -d --force --update-order start-first port");
+    cluster.expect("service explain port", "use --update-order stop-first");
+    cluster.ctl("service update --update-order stop-first --update-monitor 1ms port");
+    cluster.ctl("service rm port");
+}
+
+fn unhealthy_container_that_exits_cleanly_is_explained(cluster: &Cluster) {
+    fs::write(&cluster.flag, "x").unwrap();
+    let flags =
+        "--health-cmd 'ls /host/ok /ready' --health-interval 200ms --health-start-period 1h";
+    cluster.create(
+        "sick",
+        flags,
+        r#"trap "exit 0" TERM; touch /ready; sleep 100000 & wait"#,
+    );
+    fs::remove_file(&cluster.flag).unwrap();
+    // Either the Engine reports "unhealthy container", or the manager mentions the health check.
+    cluster.expect("service explain sick", "health");
+    cluster.ctl("service rm sick");
+}
