@@ -267,6 +267,12 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
     nodes[0].thaw();
     for node in &mut nodes[..2] {
         node.wait_line("split brain detected");
+        wait_for("doctor reports the split brain", SOON, || {
+            let text = format!("{:?}", node.ctl_output(&["doctor"]));
+            text.contains("CRITICAL split_brain")
+                .then_some(())
+                .ok_or(text)
+        });
     }
 
     let log = nodes[2].state_dir().join("raft/log");

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Mutex;
-use tonic::Status;
+
+use crate::runtime::blocking;
 
 /// The lifetime of a value, as a multiple of the time that it took to compute.
 const REUSE_FACTOR: u32 = 9;
@@ -19,15 +20,15 @@ impl<T: Clone + Send + 'static> Cache<T> {
     }
 
     /// Returns the value, running `compute` on the blocking pool if it has expired.
-    pub async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    pub async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> T {
         let mut entry = self.0.clone().lock_owned().await;
         if let Some((value, expiry)) = &*entry
             && Instant::now() < *expiry
         {
-            return Ok(value.clone());
+            return value.clone();
         }
         // The task owns the lock, so cancelled requests cannot start concurrent computations.
-        let task = tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let start = Instant::now();
             let value = compute();
             *entry = Some((
@@ -35,8 +36,7 @@ impl<T: Clone + Send + 'static> Cache<T> {
                 Instant::now() + start.elapsed() * REUSE_FACTOR,
             ));
             value
-        });
-        task.await
-            .map_err(|error| Status::internal(format!("cannot collect status: {error}")))
+        })
+        .await
     }
 }

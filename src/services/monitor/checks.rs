@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::facts::{Facts, Manager, Quorum};
-use super::workload::{ADDRESSES, FAILURE_WINDOW_SECS, Rollout, ServiceFacts};
+use super::workload::{ADDRESSES, Rollout, ServiceFacts};
 use crate::api::admin::{Finding, Validity};
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
@@ -33,8 +33,6 @@ const PENDING_SECS_MAX: i64 = 30;
 /// Allows for pulling an image and stopping the previous task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
 const CRASH_LOOP_FAILURES: u64 = 3;
-/// The running time that ends a crash loop.
-const STABLE_SECS: i64 = 5 * MINUTE;
 /// Further findings of a check are merged into one.
 const FINDINGS_PER_CHECK_MAX: usize = 20;
 
@@ -347,39 +345,37 @@ impl Checks<'_> {
     }
 
     fn failures(&mut self, service: &ServiceFacts) {
-        let Some(failures) = &service.failures else {
-            return;
-        };
         let name = &service.name;
-        let is_restarting = failures
-            .successor_uptime
-            .is_some_and(|uptime| uptime < STABLE_SECS);
-        let (check, message, flag) = if is_restarting && failures.recent >= CRASH_LOOP_FAILURES {
-            let (task, count, window) = (
-                &failures.task,
-                failures.recent,
-                duration(FAILURE_WINDOW_SECS),
-            );
-            (
-                "crash_loop",
-                format!("task {task} has failed at least {count} times in {window}"),
-                "",
+        let fix = |flag| {
+            format!(
+                "find the cause with `swarmctl service logs {name}`, then \
+                 `swarmctl service update{flag} {name}`"
             )
-        } else if service.unfilled > 0 && service.age > PENDING_SECS_MAX {
-            let tasks = tasks(service.unfilled);
-            (
-                "restarts_exhausted",
-                format!("{tasks} of service {name} will not be restarted"),
-                " --force",
-            )
-        } else {
-            return;
         };
-        let fix = format!(
-            "find the cause with `swarmctl service logs {name}`, then \
-             `swarmctl service update{flag} {name}`"
-        );
-        self.add(check, WARNING, name, message, fix).task_error = failures.error.clone();
+        if let Some((task, failures)) = &service.restarting
+            && failures.count >= CRASH_LOOP_FAILURES
+        {
+            let message = format!("task {task} has failed {} times in a row", failures.count);
+            self.add("crash_loop", WARNING, name, message, fix(""))
+                .task_error = failures.error.clone();
+        }
+        if let Some(error) = &service.last_error
+            && service.unfilled > 0
+            && service.age > PENDING_SECS_MAX
+        {
+            let message = format!(
+                "{} of service {name} will not be restarted",
+                tasks(service.unfilled)
+            );
+            self.add(
+                "restarts_exhausted",
+                WARNING,
+                name,
+                message,
+                fix(" --force"),
+            )
+            .task_error = error.clone();
+        }
     }
 
     fn pending(&mut self, service: &ServiceFacts) {

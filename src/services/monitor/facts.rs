@@ -94,12 +94,26 @@ impl Facts {
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
     }
 
-    /// Returns whether the leader's last consistency check failed.
+    /// Returns whether the leader's last consistency check failed. Replacing a member, which is the
+    /// remedy, voids the result.
     pub fn states_differ(&self) -> bool {
         let report = self
             .leader()
             .and_then(|leader| leader.status.consistency.as_ref());
-        report.is_some_and(|report| report.verdict != "same")
+        let is_member = |id| {
+            self.group()
+                .members
+                .iter()
+                .any(|member| member.raft_id == id)
+        };
+        report
+            .filter(|report| {
+                report
+                    .members
+                    .iter()
+                    .all(|member| is_member(member.raft_id))
+            })
+            .is_some_and(|report| report.verdict != "same")
     }
 
     /// Returns a node's name, or its ID if it is unknown.

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::gauges::Gauges;
 use super::{Collector, page};
 use crate::identity::tls::connect::keep_alive;
+use crate::runtime::blocking;
 use crate::storage::files::disk_usage;
 use crate::storage::metrics::registered;
 
@@ -129,9 +130,8 @@ async fn measure_disk_usage(collector: &Collector) {
     };
     loop {
         let dir = sources.admin.state_dir.clone();
-        if let Ok(bytes) = tokio::task::spawn_blocking(move || disk_usage(&dir)).await {
-            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        }
+        let bytes = blocking(move || disk_usage(&dir)).await;
+        gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         tokio::time::sleep(DISK_USAGE_INTERVAL).await;
     }
 }
@@ -155,7 +155,7 @@ const STOPPED: &str = "the manager has stopped";
 
 async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
-    let gauges = Gauges::new(&collector.local_facts().await?)?;
+    let gauges = Gauges::new(&collector.local_facts().await)?;
     if let Some(sources) = collector.sources() {
         gauges.add_dispatcher(&sources.dispatcher)?;
     }
@@ -188,8 +188,8 @@ fn page_router() -> Router<Weak<Collector>> {
 
 async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
-    let (facts, grid) = tokio::try_join!(collector.cluster_facts(), collector.grid())?;
-    let json = tokio::task::spawn_blocking(move || page::status(&facts, &grid).to_string()).await?;
+    let (facts, grid) = tokio::join!(collector.cluster_facts(), collector.grid());
+    let json = blocking(move || page::status(&facts, &grid).to_string()).await;
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
 }
 

@@ -96,24 +96,24 @@ impl Collector {
         }
     }
 
-    async fn manager_facts(&self) -> Result<ManagerFacts, Status> {
+    async fn manager_facts(&self) -> ManagerFacts {
         match &self.state {
             State::Running(sources) => {
                 let sources = sources.clone();
                 self.manager.get(move || sources.describe()).await
             }
-            State::Locked(status) => Ok(ManagerFacts {
+            State::Locked(status) => ManagerFacts {
                 status: Some(StatusResponse::clone(status)),
                 unix_seconds: time::now().seconds,
                 ..Default::default()
-            }),
+            },
         }
     }
 
     /// Collects the facts that need no other manager.
-    async fn local_facts(&self) -> Result<Facts, Status> {
+    async fn local_facts(&self) -> Facts {
         let mut facts = Facts {
-            local: self.manager_facts().await?.into(),
+            local: self.manager_facts().await.into(),
             ..Default::default()
         };
         if let Some(sources) = self.sources() {
@@ -124,17 +124,17 @@ impl Collector {
                     .view(|view| Workload::read(view, time::now().seconds))
                     .map(Arc::new)
             };
-            match self.workload.get(read).await? {
+            match self.workload.get(read).await {
                 Ok(workload) => facts.workload = workload,
                 Err(error) => facts.store_error = Some(error.to_string()),
             }
         }
-        Ok(facts)
+        facts
     }
 
     /// Collects the local facts and those of all reachable managers.
-    async fn cluster_facts(&self) -> Result<Facts, Status> {
-        let mut facts = self.local_facts().await?;
+    async fn cluster_facts(&self) -> Facts {
+        let mut facts = self.local_facts().await;
         if let Some(sources) = self.sources() {
             let status = &facts.local.status;
             let peers = status
@@ -151,13 +151,13 @@ impl Collector {
                 .map(Into::into)
                 .collect();
         }
-        Ok(facts)
+        facts
     }
 
     /// Returns the tasks of each node. The grid is empty if the store is unreadable.
-    async fn grid(&self) -> Result<Arc<page::Grid>, Status> {
+    async fn grid(&self) -> Arc<page::Grid> {
         let Some(sources) = self.sources() else {
-            return Ok(Arc::default());
+            return Arc::default();
         };
         self.grid
             .get(move || {
@@ -240,14 +240,14 @@ impl Monitoring for Collector {
         &self,
         _: Request<DescribeRequest>,
     ) -> Result<Response<ManagerFacts>, Status> {
-        self.manager_facts().await.map(Response::new)
+        Ok(Response::new(self.manager_facts().await))
     }
 
     async fn diagnose(
         &self,
         _: Request<DiagnoseRequest>,
     ) -> Result<Response<DiagnoseResponse>, Status> {
-        let facts = self.cluster_facts().await?;
+        let facts = self.cluster_facts().await;
         let unchecked = facts
             .group()
             .members

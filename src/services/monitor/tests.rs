@@ -10,6 +10,7 @@ use super::gauges::Gauges;
 use super::workload::{NodeFacts, Rollout, ServiceFacts, WaitingTask, Workload};
 use super::{checks, page};
 use crate::api::admin::{BackupSchedule, ConsistencyReport, MemberStatus, NetworkUsage, Validity};
+use crate::api::failures::Failures;
 use crate::api::time;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
@@ -275,13 +276,19 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     let test = store_with_service().await;
     let (store, now) = (test.store(), time::now().seconds + DAY);
     let at = |time| findings(|facts| *facts = facts_at(&store, time));
-    for age in [3600, 20, 10] {
-        add_task(&store, TaskState::Failed, now - age).await;
-    }
+    add_task(&store, TaskState::Failed, now).await;
     assert_eq!(at(now), "warning restarts_exhausted");
-    add_task(&store, TaskState::Running, now).await;
-    assert_eq!(at(now), "");
-    add_task(&store, TaskState::Failed, now - 5).await;
+    let mut stored = add_task(&store, TaskState::Running, now).await;
+    for count in [2, 3] {
+        assert_eq!(at(now), "");
+        let mut task = Task::clone(&stored);
+        Failures {
+            count,
+            error: task.status().err.clone(),
+        }
+        .record(&mut task);
+        stored = store.update(|tx| tx.update(task)).await.unwrap();
+    }
     assert_eq!([now, now + 300].map(at), ["warning crash_loop", ""]);
 
     // Only the control socket reveals the error.

@@ -1,13 +1,13 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
-//! Only pending and failed tasks, and the tasks of services that are being updated, are decoded.
+//! Only pending and restarted tasks, and the tasks of services that are being updated, are decoded.
 //! All ages are in seconds.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashSet};
 
 use ipnet::Ipv4Net;
 
+use crate::api::failures::{self, Failures};
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -15,13 +15,15 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Node, Service, Task, TaskState};
 use crate::api::{naming, pair};
 use crate::services::bootstrap::default_cluster;
-use crate::services::orchestrator::task::{self, COMPLETE, NEW, RUNNING};
+use crate::services::orchestrator::task::{self, COMPLETE, FAILED, NEW, REJECTED, RUNNING};
 use crate::services::orchestrator::updater::is_dirty;
-use crate::storage::tables::digest::TaskCounts;
+use crate::storage::tables::digest::{TaskCounts, TaskDigest};
 use crate::storage::{By, ReadTx, StoreError};
 
-/// The period in which the failures of a slot are counted.
-pub(super) const FAILURE_WINDOW_SECS: i64 = 15 * 60;
+/// The running time that ends a crash loop.
+const STABLE_SECS: i64 = 5 * 60;
+/// The restart delay from which a service is taken to run periodically, and to exit on purpose.
+const PERIODIC_DELAY_SECS: i64 = 60;
 
 /// The maximum length of names and errors that nodes report, in characters.
 const TEXT_CHARS_MAX: usize = 300;
@@ -80,7 +82,10 @@ pub(super) struct ServiceFacts {
     pub age: i64,
     /// By reason.
     pub pending: BTreeMap<&'static str, Pending>,
-    pub failures: Option<Failures>,
+    /// The name of the restarting task with the most consecutive failures, and those failures.
+    pub restarting: Option<(String, Failures)>,
+    /// The error of the task that failed last, if it had the current spec.
+    pub last_error: Option<String>,
     pub rollout: Option<Rollout>,
 }
 
@@ -90,19 +95,6 @@ pub(super) struct Pending {
     pub count: u64,
     pub age: i64,
     pub error: String,
-}
-
-/// The failures of a service's current spec, in the slot with the most recent ones.
-#[derive(Default)]
-pub(super) struct Failures {
-    /// The name of the slot's tasks, such as `web.3`.
-    pub task: String,
-    /// Failures within [`FAILURE_WINDOW_SECS`], as far as the task history retains them.
-    pub recent: u64,
-    /// The node's error for the last failure. It may quote the task's environment.
-    pub error: String,
-    /// The running time of the slot's current task, or `None` if it has none.
-    pub successor_uptime: Option<i64>,
 }
 
 /// An unfinished update or rollback.
@@ -131,15 +123,13 @@ impl Workload {
         view.each::<Node>(By::All, |node| {
             workload.nodes.insert(node.id.clone(), node_facts(node));
         })?;
-        let services = view.find::<Service>(By::All)?;
-        for service in &services {
+        for service in &view.find::<Service>(By::All)? {
             workload
                 .services
                 .insert(service.id.clone(), service_facts(view, service, now)?);
         }
         workload.discount_down_nodes(view)?;
         workload.read_pending(view, now)?;
-        workload.read_failures(view, &services, now)?;
         workload.read_cluster(view)?;
         Ok(workload)
     }
@@ -163,7 +153,8 @@ impl Workload {
     }
 
     fn read_pending(&mut self, view: &ReadTx, now: i64) -> Result<(), StoreError> {
-        view.each::<Task>(in_states([TaskState::New, TaskState::Pending]), |task| {
+        let states = [TaskState::New, TaskState::Pending].map(By::TaskState);
+        view.each::<Task>(By::Or(states.into()), |task| {
             if task.desired_state <= COMPLETE
                 && let Some(service) = self.services.get_mut(&task.service_id)
             {
@@ -175,49 +166,6 @@ impl Workload {
                 }
             }
         })
-    }
-
-    fn read_failures(
-        &mut self,
-        view: &ReadTx,
-        services: &[Arc<Service>],
-        now: i64,
-    ) -> Result<(), StoreError> {
-        let services: HashMap<_, _> = services
-            .iter()
-            .map(|service| (&service.id, service))
-            .collect();
-        let mut slots: HashMap<String, u64> = HashMap::new();
-        let mut worst: HashMap<&String, (u64, Arc<Task>)> = HashMap::new();
-        view.each::<Task>(
-            in_states([TaskState::Failed, TaskState::Rejected]),
-            |task| {
-                let Some(service) = services.get(&task.service_id) else {
-                    return;
-                };
-                if task::was_evicted(task) || is_dirty(service, task, None) {
-                    return;
-                }
-                let mut recent = 0;
-                if state_age(task, now) <= FAILURE_WINDOW_SECS {
-                    let count = slots.entry(naming::short_task_name(task)).or_default();
-                    *count += 1;
-                    recent = *count;
-                }
-                let entry = worst
-                    .entry(&service.id)
-                    .or_insert_with(|| (recent, task.clone()));
-                if (recent, task::age(task)) > (entry.0, task::age(&entry.1)) {
-                    *entry = (recent, task.clone());
-                }
-            },
-        )?;
-        for (id, (recent, task)) in worst {
-            if let Some(service) = self.services.get_mut(id) {
-                service.failures = Some(slot_failures(view, &task, recent, now)?);
-            }
-        }
-        Ok(())
     }
 
     fn read_cluster(&mut self, view: &ReadTx) -> Result<(), StoreError> {
@@ -268,7 +216,7 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
     } else {
         live
     };
-    Ok(ServiceFacts {
+    let mut facts = ServiceFacts {
         name: service.spec().annotations().name.clone(),
         desired,
         running: counts.observed(TaskState::Running),
@@ -279,7 +227,14 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
             .map_or(0, |time| now.saturating_sub(time.seconds)),
         rollout: rollout(view, service, now)?,
         ..Default::default()
-    })
+    };
+    if counts.sum(|desired, state| {
+        has_exited(service, state) || (desired <= COMPLETE && state < RUNNING)
+    }) > 0
+    {
+        read_failures(view, service, now, &mut facts)?;
+    }
+    Ok(facts)
 }
 
 fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>, StoreError> {
@@ -323,37 +278,65 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
     Ok(Some(rollout))
 }
 
-/// Describes the slot of the task `failed`. The slot of a global task is its node.
-fn slot_failures(
+/// Returns whether a task in `state` ended although it should not have.
+fn has_exited(service: &Service, state: i32) -> bool {
+    matches!(state, FAILED | REJECTED) || (state == COMPLETE && !task::is_job(service))
+}
+
+/// Sets `restarting` and `last_error`. Skips running tasks whose slot has no exit in its history.
+fn read_failures(
     view: &ReadTx,
-    failed: &Task,
-    recent: u64,
+    service: &Service,
     now: i64,
-) -> Result<Failures, StoreError> {
-    let mut tasks = view.find::<Task>(match failed.slot {
-        0 => By::NodeId(failed.node_id.clone()),
-        slot => By::Slot {
-            service_id: failed.service_id.clone(),
-            slot,
-        },
-    })?;
-    tasks.retain(|task| task.service_id == failed.service_id);
-    let last = tasks
-        .iter()
-        .filter(|task| task::has_failed(task))
-        .max_by_key(|task| task::age(task));
-    let successor = tasks
-        .iter()
-        .find(|task| task.desired_state <= COMPLETE && !task::is_done(task));
-    Ok(Failures {
-        task: naming::short_task_name(failed),
-        recent,
-        error: last.map(|task| truncate(error(task))).unwrap_or_default(),
-        successor_uptime: successor.map(|task| match task::observed(task) {
-            RUNNING => state_age(task, now),
-            _ => 0,
-        }),
-    })
+    facts: &mut ServiceFacts,
+) -> Result<(), StoreError> {
+    let current = |id: &str| -> Result<_, StoreError> {
+        Ok(view
+            .get::<Task>(id)?
+            .filter(|task| !is_dirty(service, task, None)))
+    };
+    let digests = view.task_digests(By::ServiceId(service.id.clone()))?;
+    let exited = || {
+        digests
+            .iter()
+            .filter(|(_, task)| has_exited(service, task.state))
+    };
+    let failed = exited().filter(|(_, task)| task.state != COMPLETE);
+    if let Some((id, _)) = failed.max_by_key(|(_, task)| task.version) {
+        facts.last_error = current(id)?.map(|task| failures::cause(&task));
+    }
+    let delay = service
+        .spec()
+        .task
+        .as_ref()
+        .and_then(|task| task.restart.as_ref()?.delay);
+    let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS);
+    let last_exit = exited().max_by_key(|(_, task)| task.version);
+    if is_periodic && last_exit.is_none_or(|(_, task)| task.state == COMPLETE) {
+        return Ok(());
+    }
+    let slots: HashSet<_> = exited().map(|(_, task)| slot(task)).collect();
+    for (id, digest) in &digests {
+        let is_live = digest.desired_state <= COMPLETE && digest.state != COMPLETE;
+        if is_live
+            && (digest.state != RUNNING || slots.contains(&slot(digest)))
+            && let Some(task) = current(id)?
+            && (digest.state != RUNNING || state_age(&task, now) < STABLE_SECS)
+            && let Some(failures) = Failures::before(&task)
+            && facts
+                .restarting
+                .as_ref()
+                .is_none_or(|(_, most)| most.count < failures.count)
+        {
+            facts.restarting = Some((naming::short_task_name(&task), failures));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a task's slot number, and its node if it is global.
+fn slot(task: &TaskDigest) -> (u64, &str) {
+    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
 }
 
 fn pending_reason(task: &Task) -> &'static str {
@@ -367,10 +350,6 @@ fn pending_reason(task: &Task) -> &'static str {
         None if task::observed(task) == NEW => ALLOCATION,
         None => "no_node",
     }
-}
-
-fn in_states(states: [TaskState; 2]) -> By {
-    By::Or(states.map(By::TaskState).into())
 }
 
 fn error(task: &Task) -> &str {
