@@ -7,6 +7,7 @@ mod attachments;
 mod compare;
 mod docker_cli;
 mod failover;
+mod import;
 mod lifecycle;
 mod logs;
 mod modes;

@@ -99,7 +99,7 @@ impl Engine {
         self.spawn();
     }
 
-    fn stop(&mut self) {
+    pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let pid = rustix::process::Pid::from_child(&child);
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
@@ -126,6 +126,10 @@ impl Engine {
         let token = manager.token("worker");
         self.docker(&["swarm", "join", "--token", &token, &manager.remote()]);
         self.docker(&["info", "--format", "{{.Swarm.NodeID}}"])
+    }
+
+    pub fn swarm_dir(&self) -> PathBuf {
+        self.dir.path().join("data/swarm")
     }
 
     /// Control socket of the Engine's own manager, when it is one.

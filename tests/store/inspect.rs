@@ -60,7 +60,8 @@ fn inspect_reports_state_without_modifying_it() {
         .collect();
     for expected in [
         "Status OK (applied index 6, 1 unapplied log entries)",
-        "Raft member abc of node node1, 127.0.0.1:2377, since 2023-11-14T22:13:20Z",
+        "Raft member abc of node node1, 127.0.0.1:2377",
+        "Member since 2023-11-14T22:13:20Z",
         "Cluster cluster1",
         "Term 1, vote for abc",
         "Applied 6 (term 1)",

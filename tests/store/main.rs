@@ -2,6 +2,7 @@
 
 mod backup;
 mod crash;
+mod docker;
 mod full;
 mod inspect;
 mod member;

@@ -1,15 +1,11 @@
 //! Read-only access to the data keys in a stopped node's key file.
 
-use std::path::Path;
-
 use anyhow::{Context as _, bail};
 use zeroize::Zeroizing;
 
-use swarm_manager::cli::unlock::{self, UnlockArgs};
-use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
-use swarm_manager::storage::EngineOptions;
+use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::identity::{DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
 
 /// Unlock key options.
@@ -27,11 +23,6 @@ pub struct NodeKeys {
 }
 
 impl Unlock {
-    /// Opens a stopped node's directory read-only.
-    pub fn open(&self, dir: &Path) -> anyhow::Result<Inspection> {
-        open(dir, &self.read()?)
-    }
-
     /// Reads the unlock keys. Call only once, since they may come from standard input.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         self.given.read()
@@ -48,20 +39,8 @@ impl Unlock {
     }
 }
 
-/// Opens a directory using the unlock keys in `file`.
-pub fn open_with_file(dir: &Path, file: &Path) -> anyhow::Result<Inspection> {
-    open(dir, &unlock::read(file)?)
-}
-
-/// Opens a directory using whichever unlock key matches.
-pub fn open(dir: &Path, keys: &[UnlockKey]) -> anyhow::Result<Inspection> {
-    let dir = StateDir::open_shared(dir)?;
-    let ring = node_keys(&dir, keys)?.ring;
-    Ok(Inspection::open(dir, &ring, &EngineOptions::default())?)
-}
-
 /// Loads the data keys from the PEM headers of the node key.
-fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
+pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
     let content = std::fs::read(&path)
         .map(Zeroizing::new)
@@ -80,6 +59,23 @@ fn keys_in(
     valid: &str,
     keys: &[UnlockKey],
 ) -> anyhow::Result<NodeKeys> {
+    let (kek, deks) = find_kek(content, name, valid, keys)?;
+    if deks.current.is_none() {
+        bail!("{name} holds no data key: this node is not a manager");
+    }
+    Ok(NodeKeys {
+        ring: deks.ring()?,
+        locked: kek.key().is_some(),
+    })
+}
+
+/// Returns the key that unlocks a node key file, and the data keys in the file.
+pub fn find_kek(
+    content: &[u8],
+    name: &str,
+    valid: &str,
+    keys: &[UnlockKey],
+) -> anyhow::Result<(Kek, DekHeaders)> {
     let Some(text) = ParsedKeyFile::parse(content) else {
         bail!("{name} is not a node key; if this is a sealed backup, restore it first");
     };
@@ -90,12 +86,8 @@ fn keys_in(
         };
         format!("cannot open the data keys in {name}; {hint}; use the key that was valid {valid}")
     })?;
-    let deks = text.deks(&kek)?;
-    if deks.current.is_none() {
-        bail!("{name} holds no data key: this node is not a manager");
-    }
-    Ok(NodeKeys {
-        ring: deks.ring()?,
-        locked: kek.key().is_some(),
-    })
+    let deks = text
+        .deks(&kek)
+        .with_context(|| format!("invalid node key {name}"))?;
+    Ok((kek, deks))
 }

@@ -1,21 +1,24 @@
 //! `swarm-db`: offline inspection, backup and recovery of a stopped node's state directory.
 //!
-//! This binary only parses arguments and prints; the logic is in `storage::inspect` and
-//! `storage::backup`. Only `renew-certs` and `rearm` modify an existing state directory.
+//! The logic is in `storage::inspect` and `storage::backup`, and in [`docker`] for the directories
+//! of Docker Engines. Only `renew-certs` and `rearm` modify an existing state directory.
 
 mod commands;
+mod directory;
+mod docker;
 mod keys;
 mod node_files;
 mod print;
 mod redact;
+mod staging;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    backup, check, diff, export, inspect, log, objects, rearm, recover, renew_certs, restore,
-    stats, verify,
+    backup, check, diff, export, import, inspect, log, objects, rearm, recover, renew_certs,
+    restore, stats, verify,
 };
 use swarm_manager::cli::output::{causes, print_completion};
 
@@ -31,6 +34,7 @@ Examples:
   swarm-db backup /var/lib/swarmd /var/backups/swarmd
   swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
   swarm-db recover --plan /mnt/a/swarmd /mnt/b/swarmd
+  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover --dry-run
   swarm-db renew-certs /var/lib/swarmd
   swarm-db stats /var/lib/swarmd
   swarm-db diff /var/lib/swarmd /mnt/restored
@@ -47,7 +51,10 @@ Exit status:
 An unsealed backup or a checkpoint under raft/checkpoints (even of a running node) can be used
 in place of a state directory, but has no raft log.
 
-Read-only commands need a few KiB in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
+A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR, which needs 100 MiB
+plus three times the size of the data.
+
+Otherwise, reading needs a few KiB in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
 
 #[derive(Parser)]
 #[command(name = "swarm-db", version, about = "Inspect, back up and restore a stopped node's state", after_help = EXAMPLES)]
@@ -74,6 +81,8 @@ enum Command {
     Backup(backup::Arguments),
     /// Restore a backup to a new state directory
     Restore(restore::Arguments),
+    /// Create a state directory from a Docker Engine's swarm directory
+    ImportDocker(import::Arguments),
     /// Compare surviving managers after quorum loss and choose one to recover from
     Recover(recover::Arguments),
     /// Let a recovery flag of swarmd that has already acted act once more
@@ -105,6 +114,7 @@ fn main() -> ExitCode {
         Command::Log(arguments) => log::run(&arguments),
         Command::Backup(arguments) => backup::run(&arguments),
         Command::Restore(arguments) => restore::run(&arguments),
+        Command::ImportDocker(arguments) => import::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Rearm(arguments) => rearm::run(&arguments),
         Command::RenewCerts(arguments) => renew_certs::run(&arguments),
@@ -131,6 +141,10 @@ fn main() -> ExitCode {
 fn exit_code(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     outcome.unwrap_or_else(|error| {
         eprintln!("Error: {}", causes(&error));
-        ExitCode::FAILURE
+        if error.is::<docker::Corruption>() {
+            ExitCode::from(2)
+        } else {
+            ExitCode::FAILURE
+        }
     })
 }

@@ -30,6 +30,7 @@ pub struct Arguments {
 
 /// Writes the backup and prints its path.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+    crate::directory::reject_docker(&arguments.dir)?;
     // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let dir = StateDir::open_shared(&arguments.dir)?;

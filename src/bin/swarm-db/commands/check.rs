@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
+use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::storage::Table;
@@ -23,7 +24,7 @@ pub struct Arguments {
 
 /// Prints the report. Returns true if the indexes are consistent.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let inspection = arguments.unlock.open(&arguments.dir)?;
+    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let report = inspection.check()?;
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => Ok(out.write_all(text(&report).as_bytes())?),

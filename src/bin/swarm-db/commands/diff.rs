@@ -8,10 +8,12 @@ use std::process::ExitCode;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::keys::{self, Unlock};
+use crate::directory::Directory;
+use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
 use crate::redact::object_json;
 use swarm_manager::cli::output::table;
+use swarm_manager::cli::unlock;
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
 
@@ -79,10 +81,10 @@ struct Field {
 
 pub fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let keys = arguments.unlock.read()?;
-    let first = keys::open(&arguments.first, &keys)?;
+    let first = Directory::open(&arguments.first, &keys)?;
     let second = match &arguments.second_unlock_key_file {
-        Some(file) => keys::open_with_file(&arguments.second, file)?,
-        None => keys::open(&arguments.second, &keys)?,
+        Some(file) => Directory::open(&arguments.second, &unlock::read(file)?)?,
+        None => Directory::open(&arguments.second, &keys)?,
     };
     // If the pipe closes early, assume a difference: identical directories print very little.
     let mut code = DIFFERENT;

@@ -13,6 +13,7 @@ use anyhow::{Context as _, bail};
 use prost::Message as _;
 use serde::Serialize;
 
+use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::raft::convert::entry_to_wire;
@@ -98,7 +99,7 @@ struct LogSummary {
 /// Writes a snapshot to a file.
 pub fn export(arguments: &Export) -> anyhow::Result<bool> {
     validate_output_path(&arguments.dir, &arguments.file)?;
-    let inspection = arguments.unlock.open(&arguments.dir)?;
+    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     eprintln!("{WARNING}");
     let path = &arguments.file;
     let context = || format!("cannot write {}", path.display());
@@ -113,7 +114,7 @@ pub fn export(arguments: &Export) -> anyhow::Result<bool> {
 /// Writes a snapshot and the log to a directory. Returns false if entries were omitted.
 pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<bool> {
     validate_output_path(&arguments.dir, &arguments.out)?;
-    let inspection = arguments.unlock.open(&arguments.dir)?;
+    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     eprintln!("{WARNING}");
     let out = &arguments.out;
     let context = || format!("cannot write {}", out.display());

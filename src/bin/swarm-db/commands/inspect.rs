@@ -2,9 +2,11 @@
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::objects::{COLUMNS, cells};
+use crate::directory::Directory;
+use crate::docker::Summary;
 use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
 use swarm_manager::cli::output::{causes, table};
@@ -27,9 +29,11 @@ pub struct Arguments {
 /// Prints the report. Returns true if a manager can start from the directory.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let keys = arguments.unlock.read()?;
-    let inspection = crate::keys::open(&arguments.dir, &keys)?;
+    let inspection = Directory::open(&arguments.dir, &keys)?;
     let mut report = inspection.report();
-    if report.verdict.usable
+    if let Some(docker) = &inspection.docker {
+        describe_source(&mut report, &arguments.dir, &docker.summary);
+    } else if report.verdict.usable
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
         report.verdict.usable = false;
@@ -49,9 +53,26 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     Ok(report.verdict.usable)
 }
 
+/// Replaces or clears the fields that describe the temporary conversion of a Docker directory.
+fn describe_source(report: &mut Report, dir: &Path, summary: &Summary) {
+    report.state_dir = dir.display().to_string();
+    if let Part::Read(log) = &mut report.log {
+        (log.files, log.bytes) = (summary.log_files, summary.log_bytes);
+        log.key_id.clear();
+        if let Some(member) = &mut log.member {
+            member.created.clear();
+        }
+    }
+    if let Part::Read(db) = &mut report.database {
+        db.path.clear();
+        (db.layout, db.bytes) = (0, summary.object_bytes);
+        db.created_by = "Docker Engine".into();
+    }
+}
+
 fn print_text(
     out: &mut impl Write,
-    inspection: &Inspection,
+    inspection: &Directory,
     report: &Report,
     limit: usize,
 ) -> anyhow::Result<()> {
@@ -69,6 +90,17 @@ fn print_text(
     match &report.database {
         Part::Read(db) => facts.extend(db_summary(db)),
         Part::Unreadable(reason) => facts.push(("Database", format!("unreadable: {reason}"))),
+    }
+    if let Some(docker) = &inspection.docker {
+        facts.retain(|(name, _)| !matches!(*name, "Epoch" | "Database" | "Member since"));
+        facts.insert(1, ("Format", "Docker Engine".into()));
+        facts.extend(
+            docker
+                .summary
+                .unknown_fields
+                .iter()
+                .map(|field| ("Unknown field", field.clone())),
+        );
     }
     for (name, value) in facts {
         writeln!(out, "{name:<16} {value}")?;
@@ -192,13 +224,13 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
         facts.push((
             "Raft member",
             format!(
-                "{} of node {}, {}, since {}",
+                "{} of node {}, {}",
                 raft_id(member.raft_id),
                 member.node_id,
                 member.address,
-                member.created
             ),
         ));
+        facts.push(("Member since", member.created.clone()));
         facts.push(("Cluster", member.cluster_id.clone()));
     }
     let vote = match log.vote {

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
@@ -62,7 +63,7 @@ struct EntryOutput<'a> {
 
 /// Prints the entries. Returns true if all were readable.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let inspection = arguments.unlock.open(&arguments.dir)?;
+    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let range = inspection
         .entry_range()
         .context("cannot read the raft log")?;

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod check;
 pub mod diff;
 pub mod export;
+pub mod import;
 pub mod inspect;
 pub mod log;
 pub mod objects;

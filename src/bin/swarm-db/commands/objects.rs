@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 
+use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
@@ -80,8 +81,8 @@ fn parse_table(name: &str) -> Result<Table, String> {
 }
 
 impl Common {
-    fn open(&self) -> anyhow::Result<Inspection> {
-        let inspection = self.unlock.open(&self.dir)?;
+    fn open(&self) -> anyhow::Result<Directory> {
+        let inspection = Directory::open(&self.dir, &self.unlock.read()?)?;
         inspection.database().context("cannot read the database")?;
         Ok(inspection)
     }

@@ -1,9 +1,11 @@
 //! `swarm-db recover`: chooses the manager to recover from after quorum loss.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::keys::{self, Unlock};
+use crate::directory::Directory;
+use crate::docker::is_swarm_directory;
+use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
 use swarm_manager::raft::RecoveryPlan;
@@ -41,9 +43,29 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let keys = arguments.unlock.read()?;
-    let survivors = arguments.plan.iter().map(|dir| keys::open(dir, &keys));
-    let survivors = survivors.collect::<anyhow::Result<Vec<_>>>()?;
-    let plan = RecoveryPlan::of(&survivors)?;
+    let (mut scratch, mut survivors) = (Vec::new(), Vec::new());
+    for path in &arguments.plan {
+        let dir = Directory::open(path, &keys)?;
+        scratch.push(dir.docker);
+        survivors.push(dir.inspection);
+    }
+    // Name each Docker directory instead of its temporary conversion.
+    let rename = |mut text: String| {
+        for (path, survivor) in arguments.plan.iter().zip(&survivors) {
+            if is_swarm_directory(path) {
+                text = text.replace(
+                    &*survivor.dir().path().to_string_lossy(),
+                    &path.to_string_lossy(),
+                );
+            }
+        }
+        text
+    };
+    let mut plan =
+        RecoveryPlan::of(&survivors).map_err(|error| anyhow::anyhow!(rename(error.to_string())))?;
+    for survivor in &mut plan.survivors {
+        survivor.state_dir = rename(survivor.state_dir.clone());
+    }
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => print_text(out, &plan),
         format => Ok(print::value(out, format, &plan)?),
@@ -77,13 +99,16 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {
         )?;
         return Ok(());
     }
-    let best = &plan.survivors[plan.start_from];
+    let dir = &plan.survivors[plan.start_from].state_dir;
+    let command = if is_swarm_directory(Path::new(dir)) {
+        format!("swarm-db import-docker {dir} /var/lib/swarmd --takeover")
+    } else {
+        format!("swarmd --state-dir {dir} --force-new-cluster (and its usual flags)")
+    };
     writeln!(
         out,
         "{present} of {voters} managers are available and quorum is {needed}. If the others are \
-         permanently lost, start from \
-         {dir}:\n  swarmd --state-dir {dir} --force-new-cluster (and its usual flags)",
-        dir = best.state_dir
+         permanently lost, start from {dir}:\n  {command}"
     )?;
     for other in plan.survivors.iter().filter(|other| other.loses > 0) {
         writeln!(

@@ -25,6 +25,7 @@ pub struct Arguments {
 
 /// Renews the certificate and prints its validity period.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+    crate::directory::reject_docker(&arguments.dir)?;
     let (keys, clock) = (arguments.unlock.read()?, Clock::system());
     let passphrases = CaPassphrases::from_env()?;
     let renewal = recertify(&arguments.dir, &keys, &passphrases, &clock)?;

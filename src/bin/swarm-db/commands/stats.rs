@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
@@ -23,7 +24,8 @@ pub struct Arguments {
 
 /// Prints the statistics. Returns true if all rows were readable.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let inspection = arguments.unlock.open(&arguments.dir)?;
+    crate::directory::reject_docker(&arguments.dir)?;
+    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     if let Err(error) = inspection.database() {
         eprintln!("cannot read the database: {error}");
     }

@@ -8,11 +8,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::check;
+use crate::directory::Directory;
+use crate::docker::{Corruption, Summary};
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::{causes, table};
 use swarm_manager::storage::OpenError;
-use swarm_manager::storage::inspect::verify::{Fault, Part, Progress, Verification};
+use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Progress, Verification};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +24,7 @@ Examples:
 Reads every file in full and shows progress on a terminal.
 Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
 
-/// The remedy printed when corruption is report.
+/// The remedy printed when corruption is found.
 const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if there are other \
      managers; otherwise restore a backup, or start with `--accept-log-loss` if only the log is \
      corrupt";
@@ -50,21 +52,48 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-/// Prints the report. Returns true if no corruption was report.
+/// Prints the report. Returns true if no corruption was found.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let keys = arguments.unlock.read()?;
-    let inspection = match crate::keys::open(&arguments.dir, &keys) {
+    let inspection = match Directory::open(&arguments.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", causes(&error));
             return Ok(false);
         }
-        Err(error) => return Err(error),
+        Err(error) if arguments.format.format == Format::Table => return Err(error),
+        Err(error) => {
+            let Corruption {
+                file,
+                offset,
+                reason,
+            } = error.downcast()?;
+            let mut verification = Verification::default();
+            verification.faults.push(Fault {
+                part: Part::LogFiles,
+                file: file.display().to_string(),
+                offset,
+                reason,
+            });
+            verification.fault_count = 1;
+            let output = Output {
+                clean: false,
+                verification: &verification,
+                index: None,
+            };
+            print::to_stdout(|out| Ok(print::value(out, arguments.format.format, &output)?))?;
+            return Ok(false);
+        }
     };
     let bar = Bar::new();
-    let mut verification = inspection.verify(&mut |progress| bar.show(progress))?;
+    let mut verification = match &inspection.docker {
+        Some(docker) => docker_verification(&docker.summary),
+        None => inspection.verify(&mut |progress| bar.show(progress))?,
+    };
     bar.0.finish_and_clear();
-    if let Err(error) = crate::node_files::check(&inspection, &keys) {
+    if inspection.docker.is_none()
+        && let Err(error) = crate::node_files::check(&inspection, &keys)
+    {
         verification.fault_count += 1;
         verification.faults.push(Fault {
             part: Part::NodeFiles,
@@ -98,6 +127,25 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         }
     })?;
     Ok(clean)
+}
+
+/// Returns the report for a Docker directory, which opening has verified in full.
+fn docker_verification(summary: &Summary) -> Verification {
+    let mut verification = Verification::default();
+    verification.parts.extend([
+        PartSummary {
+            part: Part::LogEntries,
+            verified: summary.last_index - summary.snapshot_index,
+            bytes: summary.log_bytes,
+        },
+        PartSummary {
+            part: Part::Rows,
+            verified: summary.objects.values().sum(),
+            bytes: summary.object_bytes,
+        },
+    ]);
+    verification.notes.clone_from(&summary.warnings);
+    verification
 }
 
 /// A progress bar, shown only on a terminal.

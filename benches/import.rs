@@ -1,0 +1,128 @@
+//! `swarm-db import-docker` on 100,000 running tasks, first in a snapshot and then in the log.
+//!
+//! Goal: at most 30 s and 500 MB. `SWARM_BENCH_TASKS` changes the number of tasks.
+
+#[path = "../src/bin/swarm-db/docker/testutil.rs"]
+mod testutil;
+
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use prost::Message as _;
+
+use swarm_manager::api::ids::new_id;
+use swarm_manager::api::types::store_action::Target;
+use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot, Task, TaskState};
+use testutil::{Cipher, Writer, request, unpack};
+
+const SWARM_DB: &str = env!("CARGO_BIN_EXE_swarm-db");
+/// The most changes that an Engine puts in one entry.
+const BATCH: usize = 200;
+const SEGMENT_BYTES: usize = 64_000_000;
+
+/// Multiplies a task that an Engine wrote, with two networks, a published port and a secret.
+fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
+    let dir = unpack("engine-20.10");
+    Command::new(SWARM_DB)
+        .args(["export", "swarm", "state.pb"])
+        .current_dir(&dir)
+        .output()?;
+    let snapshot = Snapshot::decode(&*std::fs::read(dir.path().join("state.pb"))?)?;
+    let mut template = snapshot.store.unwrap_or_default().tasks.remove(0);
+    template
+        .status
+        .get_or_insert_default()
+        .set_state(TaskState::Running);
+    let task = |number: usize| Task {
+        id: new_id(),
+        service_id: format!("{:025}", number / 100),
+        node_id: format!("{:025}", number % 1000),
+        slot: number as u64 % 100 + 1,
+        ..template.clone()
+    };
+    Ok((0..count).map(task).collect())
+}
+
+fn in_snapshot(mut tasks: Vec<Task>) -> Writer {
+    tasks.sort_by(|a, b| a.id.cmp(&b.id));
+    let mut writer = Writer::new(Cipher::Secretbox);
+    let store = Some(StoreSnapshot {
+        tasks,
+        ..Default::default()
+    });
+    writer.raw_snapshot(
+        10_000,
+        2,
+        Snapshot {
+            store,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+    );
+    writer
+}
+
+fn in_log(tasks: &[Task]) -> Writer {
+    let mut writer = Writer::new(Cipher::Secretbox);
+    writer.snapshot(1, 2, &[]);
+    for (batch, index) in tasks.chunks(BATCH).zip(2..) {
+        let batch = batch.iter().cloned().map(Target::Task);
+        writer.entry(
+            index,
+            2,
+            &request(StoreActionKind::StoreActionCreate, batch),
+        );
+        writer.commit(index, 2);
+        if writer.segment.len() > SEGMENT_BYTES {
+            writer.cut(index + 1);
+        }
+    }
+    writer
+}
+
+/// Returns the peak resident size of a running process.
+fn peak_kib(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status
+        .split_once("VmHWM:")?
+        .1
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
+}
+
+fn measure(name: &str, writer: &Writer) -> anyhow::Result<()> {
+    writer.flush();
+    let (start, mut peak) = (Instant::now(), 0);
+    let mut child = Command::new(SWARM_DB)
+        .args([
+            "import-docker",
+            "swarm",
+            "new",
+            "--takeover",
+            "--format=json",
+        ])
+        .current_dir(&writer.dir)
+        .stdout(Stdio::piped())
+        .spawn()?;
+    while child.try_wait()?.is_none() {
+        peak = peak_kib(child.id()).unwrap_or(peak);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let summary: serde_json::Value = serde_json::from_slice(&child.wait_with_output()?.stdout)?;
+    println!(
+        "{} tasks ({} bytes) in the {name}: {:.1?}, {} MB",
+        summary["objects"]["task"],
+        summary["object_bytes"],
+        start.elapsed(),
+        peak * 1024 / 1_000_000
+    );
+    Ok(())
+}
+
+fn main() -> anyhow::Result<()> {
+    let count = std::env::var("SWARM_BENCH_TASKS").map_or(Ok(100_000), |text| text.parse())?;
+    measure("snapshot", &in_snapshot(tasks(count)?))?;
+    measure("log", &in_log(&tasks(count)?))
+}

@@ -1,0 +1,309 @@
+//! `swarm-db import-docker`: creates a state directory from a Docker Engine's swarm directory.
+
+use std::fs;
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use serde::Deserialize;
+
+use crate::docker::{self, Mode, OnCorruption, Scratch, Source, Summary};
+use crate::keys::Unlock;
+use crate::print::{self, Format, FormatArgument};
+use crate::staging::Staging;
+use swarm_manager::agent::remotes;
+use swarm_manager::api::time;
+use swarm_manager::cli::output::table;
+use swarm_manager::identity::pki::cert::Certificate;
+use swarm_manager::identity::{KeyFile, RootCa, tls};
+use swarm_manager::raft::quorum;
+use swarm_manager::storage::state_dir::{FILE_MODE, write_atomic};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const EXAMPLES: &str = "\
+Examples:
+  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover --dry-run
+  swarm-db import-docker /var/lib/docker/swarm.old /var/lib/swarmd --in-place
+
+swarmd takes the Engine's node ID and address, so the Engine must never use SOURCE again. SOURCE is
+not changed. To migrate a healthy swarm without restarting containers, use `swarmctl migrate`.
+Exit status: 0 on success, 2 if SOURCE is corrupt, 1 on any other error.";
+
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES, group = clap::ArgGroup::new("mode").required(true))]
+pub struct Arguments {
+    /// Swarm directory of a stopped Engine manager
+    source: PathBuf,
+    /// State directory to create; must be empty or absent
+    state_dir: PathBuf,
+    /// Become the only manager, even if the swarm has lost its quorum
+    #[arg(long, group = "mode")]
+    takeover: bool,
+    /// Replace this manager in a raft group that keeps running
+    #[arg(long, group = "mode")]
+    in_place: bool,
+    /// Convert and verify in $TMPDIR, without creating STATE_DIR
+    #[arg(long)]
+    dry_run: bool,
+    /// With --takeover: use this address instead of the Engine's
+    #[arg(long, value_name = "IP:PORT", conflicts_with = "in_place")]
+    advertise_addr: Option<SocketAddr>,
+    /// With --takeover: import the intact part of a corrupt log. Later writes are lost
+    #[arg(long, conflicts_with = "in_place")]
+    accept_log_loss: bool,
+    #[command(flatten)]
+    format: FormatArgument,
+    #[command(flatten)]
+    unlock: Unlock,
+}
+
+/// The contents of `docker-state.json`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct EngineState {
+    listen_addr: String,
+    data_path_addr: String,
+    join_in_progress: bool,
+}
+
+impl EngineState {
+    fn load(source: &Path) -> anyhow::Result<EngineState> {
+        let path = source.join("docker-state.json");
+        let state = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(EngineState::default()),
+            content => content.and_then(|content| Ok(serde_json::from_slice(&content)?)),
+        };
+        let state =
+            state.with_context(|| format!("cannot read {} (it is optional)", path.display()))?;
+        ensure!(
+            !state.join_in_progress,
+            "{} records an unfinished join; use the directory of another manager",
+            path.display()
+        );
+        Ok(state)
+    }
+
+    /// Returns the contents of `node.json`. A new address replaces all of the Engine's.
+    fn node_settings(&self, advertise: &str, new: Option<SocketAddr>) -> serde_json::Value {
+        let Some(addr) = new else {
+            return serde_json::json!({
+                "listen_addr": self.listen_addr.parse::<SocketAddr>().ok(),
+                "advertise_addr": advertise,
+                "data_path_addr": Some(&self.data_path_addr).filter(|addr| !addr.is_empty()),
+            });
+        };
+        let any = if addr.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        serde_json::json!({"listen_addr": SocketAddr::new(any, addr.port()), "advertise_addr": addr})
+    }
+}
+
+/// Imports the directory and prints the next steps.
+pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let summary = import(arguments)?;
+    print::to_stdout(|out| match arguments.format.format {
+        Format::Table => Ok(print_text(out, arguments, &summary)?),
+        format => Ok(print::value(out, format, &summary)?),
+    })?;
+    Ok(true)
+}
+
+fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
+    check_arguments(arguments)?;
+    let engine = EngineState::load(&arguments.source)?;
+    let on_corruption = if arguments.accept_log_loss {
+        OnCorruption::Truncate
+    } else {
+        OnCorruption::Fail
+    };
+    let mut source = Source::open(&arguments.source, &arguments.unlock.read()?, on_corruption)?;
+    ensure!(
+        !source.identity.cluster_id.starts_with("FIPS."),
+        "cannot import {}: the cluster requires FIPS mode, which swarmd does not support",
+        arguments.source.display()
+    );
+    let root_path = tls::root_path(&arguments.source.join("certificates"));
+    let context = || format!("cannot use {} (every node has a copy)", root_path.display());
+    let roots = fs::read(&root_path).with_context(context)?;
+    ensure!(
+        Certificate::parse_bundle(&roots).is_ok_and(|roots| !roots.is_empty()),
+        context()
+    );
+
+    let mode = if arguments.takeover {
+        Mode::Takeover(arguments.advertise_addr)
+    } else {
+        Mode::InPlace
+    };
+    let mut summary = if arguments.dry_run {
+        let mut summary = Scratch::create(&mut source, mode)?.1.summary;
+        if let Err(error) = check_managers(&summary, mode) {
+            summary
+                .warnings
+                .push(format!("an import would fail now: {error}"));
+        }
+        summary
+    } else {
+        let staging = Staging::begin(&arguments.state_dir)?;
+        let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
+        // The node key and the unlock key stay the same; the data key is new.
+        let key_file = KeyFile::new(&certificates, source.kek.clone());
+        key_file.write(&source.pair.certificate_pem, &source.pair.key, None)?;
+        write_atomic(&tls::root_path(&certificates), &roots, FILE_MODE)?;
+        let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
+        check_managers(&summary, mode)?;
+
+        let settings = engine.node_settings(&source.identity.address, arguments.advertise_addr);
+        write_atomic(
+            &dir.join("node.json"),
+            &serde_json::to_vec_pretty(&settings)?,
+            FILE_MODE,
+        )?;
+        let managers = arguments.source.join("state.json");
+        if arguments.in_place && managers.exists() && remotes::load(&managers).is_ok() {
+            write_atomic(&dir.join("state.json"), &fs::read(managers)?, FILE_MODE)?;
+        }
+        staging
+            .commit()
+            .with_context(|| format!("cannot write {}", arguments.state_dir.display()))?;
+        summary
+    };
+    if let Err(error) = check_certificate(&roots, &source.pair.certificate_pem) {
+        summary.warnings.push(format!(
+            "{error}; run `swarm-db renew-certs` on the new directory"
+        ));
+    }
+    if summary.objects.contains_key("volume") {
+        summary
+            .warnings
+            .push("swarmd keeps CSI volumes, but cannot attach them to tasks".into());
+    }
+    Ok(summary)
+}
+
+fn check_certificate(roots: &[u8], certificate: &[u8]) -> anyhow::Result<()> {
+    RootCa::from_roots(roots, time::system())?.verify(certificate, time::system(), false)?;
+    Ok(())
+}
+
+fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
+    let (source, target) = (&arguments.source, &arguments.state_dir);
+    fs::read_dir(source).with_context(|| format!("cannot open {}", source.display()))?;
+    ensure!(
+        docker::is_swarm_directory(source),
+        "{} is not the swarm directory of a Docker Engine, such as /var/lib/docker/swarm",
+        source.display()
+    );
+    let existing = std::path::absolute(target)?
+        .ancestors()
+        .find_map(|dir| dir.canonicalize().ok());
+    ensure!(
+        !existing
+            .unwrap_or_default()
+            .starts_with(source.canonicalize()?),
+        "{} is inside the source; choose another directory",
+        target.display()
+    );
+    ensure!(
+        arguments
+            .advertise_addr
+            .is_none_or(|addr| !addr.ip().is_unspecified() && addr.port() > 0),
+        "--advertise-addr needs a non-zero IP address and port"
+    );
+    Staging::check(target)
+}
+
+/// Rejects an import that would duplicate a running member or split a working cluster. The source
+/// may be a copy, so its file locks prove neither.
+fn check_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
+    let own = summary.managers.get(&summary.node_id).with_context(|| {
+        format!(
+            "node {} is not a raft member; use the directory of another manager",
+            summary.node_id
+        )
+    })?;
+    ensure!(
+        !is_listening(own),
+        "this manager still runs at {own}; stop it, then import its current directory"
+    );
+    if let Mode::Takeover(_) = mode {
+        let others = summary.managers.values().filter(|addr| *addr != own);
+        let running: Vec<&str> = others
+            .map(String::as_str)
+            .filter(|addr| is_listening(addr))
+            .collect();
+        ensure!(
+            running.len() < quorum(summary.managers.len()),
+            "cannot take over: the managers at {} still form a quorum; stop them, or use --in-place",
+            running.join(", ")
+        );
+    }
+    Ok(())
+}
+
+fn is_listening(addr: &str) -> bool {
+    addr.parse()
+        .is_ok_and(|addr| TcpStream::connect_timeout(&addr, PROBE_TIMEOUT).is_ok())
+}
+
+fn print_text(out: &mut impl Write, arguments: &Arguments, summary: &Summary) -> io::Result<()> {
+    let rows = summary
+        .objects
+        .iter()
+        .map(|(name, count)| vec![name.to_string(), count.to_string()]);
+    writeln!(out, "{}", table(&["TABLE", "OBJECTS"], rows))?;
+    for warning in &summary.warnings {
+        writeln!(out, "warning: {warning}")?;
+    }
+    for field in &summary.unknown_fields {
+        writeln!(
+            out,
+            "warning: {field} is unknown; swarmd drops it when it updates the object"
+        )?;
+    }
+    let Summary {
+        cluster_id,
+        node_id,
+        last_index,
+        commit_index,
+        ..
+    } = summary;
+    writeln!(
+        out,
+        "Verified manager {node_id} of cluster {cluster_id} up to index {last_index}."
+    )?;
+    if last_index > commit_index {
+        writeln!(
+            out,
+            "Entries after index {commit_index} may have been acknowledged, and are kept."
+        )?;
+    }
+    let (source, dir) = (arguments.source.display(), arguments.state_dir.display());
+    if arguments.dry_run {
+        return writeln!(out, "Dry run: nothing was written to {dir}.");
+    }
+    let flag = if arguments.in_place {
+        " --allow-engine-managers"
+    } else {
+        ""
+    };
+    writeln!(
+        out,
+        "The Engine must never use {source} again; move it away before the Engine starts.\n\
+         Start the manager with:\n  swarmd --state-dir {dir}{flag} (and its usual flags)"
+    )?;
+    if arguments.takeover && summary.managers.len() > 1 {
+        writeln!(out, "Then make the former managers workers:")?;
+        for other in summary.managers.keys().filter(|id| *id != node_id) {
+            writeln!(out, "  swarmctl node demote {other}")?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! The directory that a read-only command works on.
+
+use std::ops::Deref;
+use std::path::Path;
+
+use anyhow::ensure;
+
+use crate::docker::{Mode, OnCorruption, Scratch, Source, is_swarm_directory};
+use crate::keys::node_keys;
+use swarm_manager::identity::UnlockKey;
+use swarm_manager::storage::EngineOptions;
+use swarm_manager::storage::inspect::Inspection;
+use swarm_manager::storage::state_dir::StateDir;
+
+/// A state directory, or the temporary conversion of a Docker Engine's swarm directory.
+pub struct Directory {
+    pub inspection: Inspection,
+    pub docker: Option<Scratch>,
+}
+
+impl Directory {
+    /// Opens a directory read-only, using whichever unlock key matches.
+    pub fn open(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
+        if is_swarm_directory(path) {
+            let mut source = Source::open(path, keys, OnCorruption::Fail)?;
+            let (inspection, scratch) = Scratch::create(&mut source, Mode::InPlace)?;
+            for warning in &scratch.summary.warnings {
+                eprintln!("warning: {warning}");
+            }
+            return Ok(Directory {
+                inspection,
+                docker: Some(scratch),
+            });
+        }
+        let dir = StateDir::open_shared(path)?;
+        let ring = node_keys(&dir, keys)?.ring;
+        let inspection = Inspection::open(dir, &ring, &EngineOptions::default())?;
+        Ok(Directory {
+            inspection,
+            docker: None,
+        })
+    }
+}
+
+impl Deref for Directory {
+    type Target = Inspection;
+
+    fn deref(&self) -> &Inspection {
+        &self.inspection
+    }
+}
+
+/// Fails for a Docker Engine's directory, in commands that concern our own files.
+pub fn reject_docker(path: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !is_swarm_directory(path),
+        "{} belongs to a Docker Engine; convert it with `swarm-db import-docker` first",
+        path.display()
+    );
+    Ok(())
+}

@@ -1,0 +1,289 @@
+//! Conversion of an Engine's raft data: install the snapshot, append and apply the log, then reopen
+//! the result and compare every object with the source.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use raft::eraftpb::{EntryType, HardState};
+use serde::Serialize;
+use tempfile::TempDir;
+
+use super::digest::Digests;
+use super::files::Corruption;
+use super::snapshot::Snapshot;
+use super::source::Source;
+use super::wal::Location;
+use swarm_manager::api::unknown::UnknownFields;
+use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::identity::{Dek, DekHeaders};
+use swarm_manager::raft::{ForcePlan, replay};
+use swarm_manager::storage::crypto::seal::DekRing;
+use swarm_manager::storage::inspect::Inspection;
+use swarm_manager::storage::log::{FORCED_MARKER, RaftLog};
+use swarm_manager::storage::snapshot::Incoming;
+use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::{EngineOptions, Engines, Store, StoreOptions};
+
+/// Bytes of snapshot or log that are written at a time.
+const BATCH_BYTES: usize = 1 << 20;
+const OBJECT_CACHE_BYTES: usize = 16 << 20;
+
+/// The raft member that a conversion produces.
+#[derive(Clone, Copy)]
+pub enum Mode {
+    /// The same member, with its term, vote and uncommitted entries.
+    InPlace,
+    /// The only member of a new epoch, optionally at a new address. Entries of unknown outcome are
+    /// applied, because they may have been acknowledged.
+    Takeover(Option<SocketAddr>),
+}
+
+/// The result of a conversion. Indexes and sizes refer to the source.
+#[derive(Debug, Serialize)]
+pub struct Summary {
+    pub cluster_id: String,
+    pub node_id: String,
+    /// The address of each manager of the source, by node ID.
+    pub managers: BTreeMap<String, String>,
+    /// 0 without a snapshot.
+    pub snapshot_index: u64,
+    pub commit_index: u64,
+    pub last_index: u64,
+    pub log_files: usize,
+    pub log_bytes: u64,
+    /// The number of objects by table.
+    pub objects: BTreeMap<&'static str, u64>,
+    pub object_bytes: u64,
+    /// Fields of a newer Engine, which `swarmd` drops when it updates their object.
+    pub unknown_fields: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// A conversion in a temporary directory. Its key exists only in memory, so a killed process leaves
+/// nothing readable.
+pub struct Scratch {
+    pub summary: Summary,
+    _dir: TempDir,
+}
+
+impl Scratch {
+    /// Converts `source`. The inspection is valid until the scratch directory is dropped.
+    pub fn create(source: &mut Source, mode: Mode) -> anyhow::Result<(Inspection, Scratch)> {
+        let dir =
+            TempDir::with_prefix("swarm-db-").context("cannot create a directory in $TMPDIR")?;
+        let keys = DekHeaders {
+            current: Some(Dek::generate()?),
+            ..DekHeaders::default()
+        };
+        let (inspection, summary) = convert(source, dir.path(), &keys.ring()?, mode)?;
+        Ok((inspection, Scratch { summary, _dir: dir }))
+    }
+}
+
+/// Durably writes the raft data of `source` to the state directory `target`, and verifies it. Call
+/// it once per source, whose snapshot it releases.
+pub fn convert(
+    source: &mut Source,
+    target: &Path,
+    ring: &DekRing,
+    mode: Mode,
+) -> anyhow::Result<(Inspection, Summary)> {
+    let mut converter = Converter {
+        log_bytes: source
+            .scan
+            .entries
+            .iter()
+            .map(|entry| entry.frame.len() as u64)
+            .sum(),
+        copied_bytes: 0,
+        expected: Digests::default(),
+        progress: ByteProgress::start(),
+    };
+    let plan = converter
+        .write(source, target, ring, mode)
+        .map_err(|error| {
+            if error.is::<Corruption>() {
+                error
+            } else {
+                error.context(format!(
+                    "cannot convert the raft data into {}",
+                    target.display()
+                ))
+            }
+        })?;
+
+    let inspection = Inspection::open(
+        StateDir::open_shared(target)?,
+        ring,
+        &EngineOptions::default(),
+    )?;
+    let status = inspection.report().verdict;
+    ensure!(status.usable, Corruption::new(&source.path, status.text));
+    let (mut found, mut unknown) = (Digests::default(), UnknownFields::default());
+    let total_bytes = converter.expected.bytes();
+    let (mut object_bytes, mut result) = (0, Ok(()));
+    inspection.snapshot()?.write(|chunk| {
+        object_bytes += chunk.len() as u64;
+        converter
+            .progress
+            .show("verifying", object_bytes, total_bytes);
+        unknown.scan("Snapshot", &chunk);
+        result = found.add_snapshot(chunk.into());
+        result.is_ok()
+    })?;
+    converter.progress.finish();
+    result
+        .and_then(|()| converter.expected.check_equal(&found))
+        .map_err(|error| Corruption::new(&source.path, error))?;
+
+    let summary = Summary {
+        cluster_id: plan.identity.cluster_id,
+        node_id: plan.identity.node_id,
+        managers: plan
+            .members
+            .into_iter()
+            .map(|member| (member.node_id, member.addr))
+            .collect(),
+        snapshot_index: source.scan.start.index,
+        commit_index: source.scan.hard_state().commit,
+        last_index: source.scan.last().index,
+        log_files: source.wal.segment_count(),
+        log_bytes: converter.log_bytes,
+        objects: found.counts(),
+        object_bytes,
+        unknown_fields: unknown.report(),
+        warnings: source.warnings.clone(),
+    };
+    Ok((inspection, summary))
+}
+
+struct Converter {
+    log_bytes: u64,
+    copied_bytes: u64,
+    /// The objects that the target must hold.
+    expected: Digests,
+    progress: ByteProgress,
+}
+
+impl Converter {
+    /// Writes the target, and returns the membership at the end of the source's log.
+    fn write(
+        &mut self,
+        source: &mut Source,
+        target: &Path,
+        ring: &DekRing,
+        mode: Mode,
+    ) -> anyhow::Result<ForcePlan> {
+        let dir = Arc::new(StateDir::open(target)?);
+        let Engines { db, mut log, .. } = Engines::open(&dir, ring, &EngineOptions::default())?;
+        let store = Store::open_with(
+            db,
+            &StoreOptions {
+                object_cache_bytes: OBJECT_CACHE_BYTES,
+            },
+        )?;
+        log.claim(source.identity.clone(), &HardState::default(), &[])?;
+        if let Some(snapshot) = source.snapshot.take() {
+            self.install(snapshot, &Incoming::new(dir.clone(), store.clone()))?;
+            log.reset(source.scan.start)?;
+            store.finish_install()?;
+        }
+
+        let (scan, hard_state) = (&source.scan, source.scan.hard_state());
+        let (applied, unapplied) = scan.entries.split_at(match mode {
+            Mode::InPlace => usize::try_from(hard_state.commit - scan.start.index)?,
+            Mode::Takeover(_) => scan.entries.len(),
+        });
+        self.append(source, applied, &mut log, Some(&store))?;
+        self.append(source, unapplied, &mut log, None)?;
+        log.append(&[], Some(&hard_state))?;
+
+        let plan = ForcePlan::new(&log, &store.membership(), store.applied(), false)?;
+        // The log's header has the address at which the member first joined.
+        let identity = &mut source.identity;
+        if let Some(own) = plan
+            .members
+            .iter()
+            .find(|member| member.raft_id == identity.raft_id)
+        {
+            identity.address.clone_from(&own.addr);
+            log.set_identity(identity.clone())?;
+        }
+        if let Mode::Takeover(addr) = mode {
+            let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
+            plan.execute(&mut log, &addr, false)?;
+            log.set_marker(FORCED_MARKER, None)?;
+            replay(&log, &store)?;
+        }
+        store.sync()?;
+        store.close();
+        log.close()?;
+        Ok(plan)
+    }
+
+    fn install(&mut self, snapshot: Snapshot, incoming: &Incoming) -> anyhow::Result<()> {
+        let Snapshot {
+            path,
+            metadata,
+            data,
+        } = snapshot;
+        let mut spool = incoming.begin(&metadata)?;
+        for chunk in data.chunks(BATCH_BYTES) {
+            spool.push(chunk)?;
+        }
+        spool.finish()?;
+        let (done, total) = (Cell::new(0), data.len() as u64);
+        self.expected
+            .add_snapshot(data)
+            .map_err(|error| Corruption::new(&path, error))?;
+        incoming.accept(metadata.index(), metadata.term())?;
+        let installed = incoming.install(&|| {
+            self.progress.show(
+                "snapshot",
+                done.replace(done.get() + BATCH_BYTES as u64),
+                total,
+            );
+            true
+        })?;
+        ensure!(
+            installed.is_some(),
+            Corruption::new(&path, "invalid or unknown objects")
+        );
+        Ok(())
+    }
+
+    /// Appends entries to `log`, and applies them to `store` if one is given.
+    fn append(
+        &mut self,
+        source: &Source,
+        entries: &[Location],
+        log: &mut RaftLog,
+        store: Option<&Store>,
+    ) -> anyhow::Result<()> {
+        let mut entries = entries.iter().peekable();
+        while entries.peek().is_some() {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while let Some(location) = entries.next_if(|_| bytes < BATCH_BYTES) {
+                bytes += location.frame.len();
+                batch.push(source.wal.entry(location)?);
+            }
+            log.append(&batch, None)?;
+            if let Some(store) = store {
+                batch.retain(|entry| entry.entry_type == EntryType::EntryNormal);
+                for entry in batch {
+                    self.expected.apply(entry.data).map_err(|error| {
+                        Corruption::new(&source.path, format!("entry {}: {error}", entry.index))
+                    })?;
+                }
+                replay(log, store)?;
+            }
+            self.copied_bytes += bytes as u64;
+            self.progress.show("log", self.copied_bytes, self.log_bytes);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Validation of a swarm directory's keys, snapshot and log against each other.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use zeroize::Zeroizing;
+
+use super::files::{self, Corruption, RaftFiles};
+use super::snapshot::{self, Snapshot};
+use super::wal::{Scan, Wal};
+use crate::keys::find_kek;
+use swarm_manager::api::time;
+use swarm_manager::identity::pki::cert::Certificate;
+use swarm_manager::identity::{Kek, KeyFile, NodePair, UnlockKey};
+use swarm_manager::storage::log::{Identity, LogPosition};
+
+/// The handling of a corrupt log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OnCorruption {
+    Fail,
+    /// Use the entries before the first corrupt record.
+    Truncate,
+}
+
+/// The swarm directory of a stopped Engine manager.
+pub struct Source {
+    pub identity: Identity,
+    pub pair: NodePair,
+    pub kek: Kek,
+    pub(super) path: PathBuf,
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) wal: Wal,
+    pub(super) scan: Scan,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Source {
+    /// Opens the directory and verifies all checksums. Invalid raft data is a [`Corruption`].
+    pub fn open(
+        path: &Path,
+        keys: &[UnlockKey],
+        on_corruption: OnCorruption,
+    ) -> anyhow::Result<Source> {
+        let certificates = path.join("certificates");
+        let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
+        let content = Zeroizing::new(files::read(&key_path)?);
+        let name = key_path.display().to_string();
+        let (kek, deks) = find_kek(&content, &name, "when the Engine stopped", keys)?;
+        let pair = KeyFile::new(&certificates, kek.clone()).peek()?;
+        let chain = Certificate::parse_bundle(&pair.certificate_pem)?;
+        let subject = chain
+            .first()
+            .context("no node certificate")?
+            .node_subject()?;
+
+        let segments = RaftFiles::list(path, "wal", &deks)?;
+        ensure!(
+            !segments.files.is_empty(),
+            "there is no raft log in {}; use the directory of a manager",
+            segments.dir.display()
+        );
+        let log_dir = segments.dir.clone();
+        let wal = Wal::open(segments)?;
+        let mut skipped = Vec::new();
+        let snapshot = snapshot::load(&RaftFiles::list(path, "snap", &deks)?, &mut skipped)?;
+        let start = snapshot.as_ref().map(|snapshot| LogPosition {
+            index: snapshot.metadata.index(),
+            term: snapshot.metadata.term(),
+        });
+        let mut scan = wal.scan(start.unwrap_or_default())?;
+
+        // The log can replace a corrupt snapshot unless it was compacted or has an older key.
+        let replaces_snapshot = || {
+            scan.entries
+                .first()
+                .is_some_and(|entry| wal.entry(entry).is_ok())
+                && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate)
+        };
+        if !skipped.is_empty() && !replaces_snapshot() {
+            bail!(skipped.remove(0));
+        }
+        let skipped = skipped.iter().map(|Corruption { file, reason, .. }| {
+            format!("skipped the corrupt snapshot {}: {reason}", file.display())
+        });
+        let mut warnings: Vec<String> = skipped.chain(scan.note.take()).collect();
+        if let Some(corruption) = scan.corruption.take() {
+            ensure!(
+                on_corruption == OnCorruption::Truncate && scan.owner.is_some(),
+                corruption
+            );
+            let (last, file) = (scan.last().index, corruption.file.display());
+            warnings.push(format!(
+                "writes after index {last} are lost: {file}: {}",
+                corruption.reason
+            ));
+        }
+
+        let owner = scan.owner.take().unwrap_or_default();
+        if owner.raft_id == 0 || owner.node_id != subject.node_id {
+            let reason = format!(
+                "the log belongs to node {:?}, the certificate to node {:?}",
+                owner.node_id, subject.node_id
+            );
+            bail!(Corruption::new(&log_dir, reason));
+        }
+        ensure!(
+            scan.hard_state().commit > 0,
+            Corruption::new(&log_dir, "no committed entries")
+        );
+        let identity = Identity {
+            raft_id: owner.raft_id,
+            node_id: owner.node_id,
+            cluster_id: subject.organization,
+            address: owner.addr,
+            created_unix_s: u64::try_from(time::now().seconds).unwrap_or_default(),
+        };
+        Ok(Source {
+            identity,
+            pair,
+            kek,
+            path: path.to_owned(),
+            snapshot,
+            wal,
+            scan,
+            warnings,
+        })
+    }
+}

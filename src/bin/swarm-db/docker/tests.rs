@@ -1,0 +1,213 @@
+//! Property tests of the readers. `PROPTEST_CASES` sets the length of a run.
+
+use std::fs;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::Index;
+use prost::Message as _;
+use raft::eraftpb::Entry;
+
+use super::digest::Digests;
+use super::testutil::{Cipher, Writer, config, request};
+use super::{Corruption, Mode, OnCorruption, Scratch, Source};
+use swarm_manager::api::raftpb;
+use swarm_manager::api::types::store_action::Target;
+use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
+
+#[derive(Debug, Clone)]
+enum Mutation {
+    Flip(Index, u8),
+    Overwrite(Index, Vec<u8>),
+    ZeroSector(Index),
+    Truncate(Index),
+}
+
+impl Mutation {
+    fn any() -> impl Strategy<Value = Mutation> {
+        let at = any::<Index>;
+        prop_oneof![
+            (at(), 0..8u8).prop_map(|(at, bit)| Mutation::Flip(at, bit)),
+            (at(), vec(any::<u8>(), 1..16)).prop_map(|(at, new)| Mutation::Overwrite(at, new)),
+            at().prop_map(Mutation::ZeroSector),
+            at().prop_map(Mutation::Truncate),
+        ]
+    }
+
+    /// Mutates `bytes` from an offset below `limit`.
+    fn apply(&self, mut bytes: Vec<u8>, limit: usize) -> Vec<u8> {
+        let limit = limit.min(bytes.len());
+        let mut write = |at: usize, new: &[u8]| {
+            bytes[at..]
+                .iter_mut()
+                .zip(new)
+                .for_each(|(old, new)| *old = *new);
+        };
+        match self {
+            Mutation::Overwrite(at, new) => write(at.index(limit), new),
+            Mutation::ZeroSector(at) => write(at.index(limit) / 512 * 512, &[0; 512]),
+            Mutation::Flip(at, bit) => bytes[at.index(limit)] ^= 1 << bit,
+            Mutation::Truncate(at) => bytes.truncate(at.index(limit)),
+        }
+        bytes
+    }
+}
+
+fn open(writer: &Writer) -> anyhow::Result<Source> {
+    Source::open(&writer.source(), &[], OnCorruption::Fail)
+}
+
+fn entries(source: &Source) -> anyhow::Result<Vec<Entry>> {
+    source
+        .scan
+        .entries
+        .iter()
+        .map(|entry| source.wal.entry(entry))
+        .collect()
+}
+
+fn append_committed(writer: &mut Writer, indexes: std::ops::Range<u64>) {
+    for index in indexes {
+        writer.entry(index, 2, b"data");
+        writer.commit(index, 2);
+    }
+}
+
+fn fewer_cases() -> ProptestConfig {
+    ProptestConfig::with_cases(ProptestConfig::default().cases / 10)
+}
+
+#[test]
+fn mutation_of_synced_data_is_detected_or_harmless() {
+    let mut writer = Writer::new(Cipher::Plain);
+    let snapshot = writer.snapshot(5, 2, &["a"]);
+    append_committed(&mut writer, 6..20);
+    let first = writer.cut(20);
+    append_committed(&mut writer, 20..40);
+    // A fault in the last two writes cannot be told from a torn write.
+    let synced = writer.segment.len();
+    append_committed(&mut writer, 40..60);
+    let files = [snapshot, first, writer.flush().to_owned()];
+    let read = || {
+        let source = open(&writer)?;
+        let log = (entries(&source)?, source.scan.hard_state());
+        anyhow::Ok((log, source.snapshot.map(|snapshot| snapshot.data)))
+    };
+    let expected = read().unwrap();
+    proptest!(|(file in 0..files.len(), mutation in Mutation::any())| {
+        let intact = fs::read(&files[file])?;
+        fs::write(&files[file], mutation.apply(intact.clone(), synced))?;
+        let result = read();
+        fs::write(&files[file], intact)?;
+        match result {
+            Ok(found) => prop_assert_eq!(&found, &expected),
+            Err(error) => prop_assert!(error.is::<Corruption>(), "{:#}", error),
+        }
+    });
+}
+
+#[test]
+fn torn_write_keeps_all_earlier_entries() {
+    let mut writer = Writer::new(Cipher::Plain);
+    append_committed(&mut writer, 1..4);
+    let synced = writer.segment.len();
+    for index in 4..40 {
+        writer.entry(index, 3, &vec![1; 5 * index as usize]);
+    }
+    writer.commit(30, 3);
+    let path = writer.flush();
+    let (intact, expected) = (
+        fs::read(path).unwrap(),
+        entries(&open(&writer).unwrap()).unwrap(),
+    );
+    proptest!(|(lost in vec(0..intact.len() / 512, 1..6))| {
+        let mut torn = intact.clone();
+        for sector in lost {
+            torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
+        }
+        fs::write(path, torn)?;
+        let source = open(&writer).unwrap();
+        let found = entries(&source).unwrap();
+        prop_assert!(found.len() >= 3 && expected.starts_with(&found));
+        prop_assert!(source.scan.hard_state().term >= source.scan.last().term);
+    });
+}
+
+proptest! {
+    #![proptest_config(fewer_cases())]
+
+    #[test]
+    fn overwritten_entries_are_dropped(writes in vec((0..4usize, any::<bool>()), 0..20)) {
+        let mut writer = Writer::new(Cipher::Plain);
+        append_committed(&mut writer, 1..2);
+        let mut terms = vec![2];
+        for ((replaced, cut), term) in writes.into_iter().zip(3..) {
+            terms.truncate(terms.len().saturating_sub(replaced).max(1));
+            for _ in 0..2 {
+                terms.push(term);
+                writer.entry(terms.len() as u64, term, b"");
+            }
+            if cut {
+                writer.cut(terms.len() as u64 + 1);
+            }
+        }
+        writer.flush();
+        let found = entries(&open(&writer).unwrap()).unwrap();
+        prop_assert_eq!(found.iter().map(|entry| entry.term).collect::<Vec<_>>(), terms);
+    }
+
+    #[test]
+    fn invalid_data_with_valid_checksums_never_panics(
+        in_snapshot in prop::option::weighted(0.3, Mutation::any()),
+        in_request in prop::option::of(Mutation::any()),
+        record in prop::option::of((1..7i64, vec(prop_oneof![4 => 0..9u64, 1 => Just(!0)], 3))),
+        takeover in any::<bool>(),
+    ) {
+        let mutate = |mutation: Option<Mutation>, bytes| match mutation {
+            Some(mutation) => mutation.apply(bytes, 32),
+            None => bytes,
+        };
+        let mut writer = Writer::new(Cipher::Plain);
+        let store = Some(StoreSnapshot { configs: vec![config("a")], ..Default::default() });
+        let snapshot = Snapshot { store, ..Default::default() }.encode_to_vec();
+        writer.raw_snapshot(5, 2, mutate(in_snapshot, snapshot));
+        writer.entry(6, 2, &mutate(in_request, create("b", 0)));
+        writer.commit(6, 2);
+        if let Some((kind, fields)) = record {
+            // Fields 1 to 3 of entries and markers are numbers too.
+            let [term, vote, commit] = [0, 1, 2].map(|field| Some(fields[field]));
+            writer.record(kind, &raftpb::HardState { term, vote, commit });
+        }
+        writer.flush();
+        let mode = if takeover { Mode::Takeover(None) } else { Mode::InPlace };
+        let result = open(&writer).and_then(|mut source| Scratch::create(&mut source, mode));
+        if let Err(error) = result {
+            prop_assert!(error.is::<Corruption>(), "{:#}", error);
+        }
+    }
+}
+
+fn create(id: &str, byte: u8) -> Vec<u8> {
+    let mut config = config(id);
+    config.spec.get_or_insert_default().data = vec![byte];
+    request(StoreActionKind::StoreActionCreate, [Target::Config(config)])
+}
+
+#[test]
+fn verification_finds_missing_extra_and_changed_objects() {
+    let [empty, one, two] = [Vec::new(), create("a", 1), create("a", 2)].map(|request| {
+        let mut digests = Digests::default();
+        digests.apply(request.into()).unwrap();
+        digests
+    });
+    one.check_equal(&one).unwrap();
+    for (source, target) in [(&one, &empty), (&empty, &one), (&one, &two)] {
+        assert!(
+            source
+                .check_equal(target)
+                .unwrap_err()
+                .to_string()
+                .contains("config a")
+        );
+    }
+}

@@ -1,0 +1,372 @@
+//! A reader for etcd's write-ahead log.
+//!
+//! A segment, named `SEQUENCE-INDEX.wal`, is a series of 8-byte aligned frames: a length word, a
+//! `walpb.Record` and padding. One CRC-32C runs over the data of all records. An entry replaces any
+//! earlier entries from its index on, so the log is scanned once for the positions of the surviving
+//! entries, which are then read one at a time.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, bail, ensure};
+use prost::Message as _;
+use raft::eraftpb::{Entry, HardState};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
+
+use super::files::{Corruption, RaftFiles, check_counter, checked_size};
+use swarm_manager::api::types::RaftMember;
+use swarm_manager::api::{raftpb, walpb};
+use swarm_manager::raft::convert::entry_from_wire;
+use swarm_manager::storage::log::LogPosition;
+
+/// Record types.
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
+const CRC: i64 = 4;
+const SNAPSHOT_MARKER: i64 = 5;
+
+const WORD_BYTES: usize = 8;
+/// The unit in which an interrupted write reaches the disk.
+const SECTOR_BYTES: usize = 512;
+/// The size to which a new segment is preallocated with zeros.
+const SEGMENT_BYTES: usize = 64_000_000;
+
+/// An open log. Its read locks keep an Engine from starting on it.
+pub(super) struct Wal {
+    dir: RaftFiles,
+    segments: Vec<Segment>,
+}
+
+struct Segment {
+    sequence: u64,
+    first_index: u64,
+    path: PathBuf,
+    file: File,
+    bytes: usize,
+}
+
+/// The position of an entry's frame.
+pub(super) struct Location {
+    segment: usize,
+    pub frame: Range<usize>,
+    term: u64,
+}
+
+/// The intact contents of the log after a snapshot.
+#[derive(Default)]
+pub(super) struct Scan {
+    /// The snapshot's position.
+    pub start: LogPosition,
+    /// The member that wrote the log.
+    pub owner: Option<RaftMember>,
+    pub entries: Vec<Location>,
+    /// The fault at which the scan ended.
+    pub corruption: Option<Corruption>,
+    /// An anomaly at the end of the log that a crash explains.
+    pub note: Option<String>,
+    state: raftpb::HardState,
+    crc: Option<u32>,
+}
+
+impl Wal {
+    /// Opens the segments. Fails if an Engine is using them.
+    pub fn open(dir: RaftFiles) -> anyhow::Result<Wal> {
+        let mut segments = Vec::new();
+        for (sequence, first_index, path) in dir.files.iter().cloned() {
+            let bytes = checked_size(&path)?;
+            let file =
+                File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+            // Other errors mean that the file system has no locks, which an Engine needs.
+            let lock = fcntl_lock(&file, FlockOperation::NonBlockingLockShared);
+            ensure!(
+                !matches!(lock, Err(Errno::AGAIN | Errno::ACCESS)),
+                "{} is in use by a running Docker Engine; stop the Engine, or inspect a copy of \
+                 the directory",
+                path.display()
+            );
+            segments.push(Segment {
+                sequence,
+                first_index,
+                path,
+                file,
+                bytes,
+            });
+        }
+        Ok(Wal { dir, segments })
+    }
+
+    pub fn segment_count(&self) -> usize {
+        self.segments.len()
+    }
+
+    /// Verifies the records after the snapshot at `start`, up to the first corrupt one.
+    pub fn scan(&self, start: LogPosition) -> anyhow::Result<Scan> {
+        let mut scan = Scan {
+            start,
+            ..Scan::default()
+        };
+        if let Err(error) = self.scan_segments(&mut scan) {
+            scan.corruption = Some(error.downcast()?);
+        }
+        // A snapshot from the leader supersedes a conflicting tail of an earlier term.
+        if scan
+            .entries
+            .first()
+            .is_some_and(|entry| entry.term < start.term)
+        {
+            scan.entries.clear();
+        }
+        if scan.corruption.is_none() && scan.state.commit() > scan.last().index {
+            let (commit, last) = (scan.state.commit(), scan.last().index);
+            let reason = format!("index {commit} is committed, but the log ends at {last}");
+            scan.corruption = Some(Corruption::new(&self.dir.dir, reason));
+        }
+        Ok(scan)
+    }
+
+    fn scan_segments(&self, scan: &mut Scan) -> anyhow::Result<()> {
+        let next = scan.start.index + 1;
+        let first = self
+            .segments
+            .iter()
+            .rposition(|segment| segment.first_index <= next);
+        let first = first.ok_or_else(|| {
+            Corruption::new(
+                &self.dir.dir,
+                format!("no segment or snapshot holds entry {next}"),
+            )
+        })?;
+        for (number, segment) in self.segments.iter().enumerate().skip(first) {
+            ensure!(
+                segment.sequence - self.segments[first].sequence == (number - first) as u64,
+                Corruption::new(&segment.path, "the previous segment is missing")
+            );
+            let content = segment.read(0..segment.bytes)?;
+            let mut offset = 0;
+            while let Some((record, end)) = record_at(&content, offset)
+                && scan.advance_crc(&record)
+            {
+                scan.add(&record, number, offset..end)
+                    .map_err(|error| Corruption::at(&segment.path, offset, error))?;
+                offset = end;
+            }
+            let is_last = number + 1 == self.segments.len();
+            scan.note = segment
+                .check_end(&content, offset, is_last)
+                .map_err(|error| Corruption::at(&segment.path, offset, error))?;
+        }
+        Ok(())
+    }
+
+    /// Reads and decrypts an entry.
+    pub fn entry(&self, location: &Location) -> anyhow::Result<Entry> {
+        let segment = &self.segments[location.segment];
+        let frame = segment.read(location.frame.clone())?;
+        let decode = || -> anyhow::Result<Entry> {
+            let (record, _) = record_at(&frame, 0).context("the file has changed")?;
+            let mut entry = raftpb::Entry::decode(record.data())?;
+            entry.data = Some(self.dir.decrypt(entry.data.unwrap_or_default())?);
+            Ok(entry_from_wire(entry)?)
+        };
+        Ok(decode().map_err(|error| Corruption::at(&segment.path, location.frame.start, error))?)
+    }
+}
+
+impl Segment {
+    fn read(&self, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
+        let mut content = vec![0; range.len()];
+        self.file
+            .read_exact_at(&mut content, range.start as u64)
+            .with_context(|| format!("cannot read {}", self.path.display()))?;
+        Ok(content)
+    }
+
+    /// Checks that the valid records may end at `offset`. Returns a note if that implies a crash.
+    ///
+    /// etcd takes a short file or a zeroed sector for a torn write, and silently drops the rest of
+    /// the log. An incomplete copy looks the same, so the rules here are stricter.
+    fn check_end(
+        &self,
+        content: &[u8],
+        offset: usize,
+        is_last: bool,
+    ) -> anyhow::Result<Option<String>> {
+        let path = self.path.display();
+        ensure!(
+            offset > 0,
+            "invalid header, or the previous segment is truncated"
+        );
+        if !is_last {
+            ensure!(is_zero(&content[offset..]), "invalid or truncated record");
+            return Ok(None);
+        }
+        if let Some((_, end)) = frame_at(content, offset) {
+            if is_zero(&content[offset..]) {
+                return Ok(None);
+            }
+            ensure!(
+                has_unwritten_sector(content, offset..end),
+                "checksum mismatch"
+            );
+        } else {
+            // An Engine that repairs a segment shortens it and keeps the original.
+            let is_repaired = self.path.with_extension("wal.broken").exists();
+            let is_full = content.len() >= SEGMENT_BYTES;
+            ensure!(is_full || is_repaired, "the file is truncated");
+            if offset == content.len() {
+                return Ok(
+                    is_full.then(|| format!("{path} is full; a later segment may be missing"))
+                );
+            }
+        }
+        ensure!(
+            !has_synced_write(content, offset),
+            "invalid record before the end of the log"
+        );
+        Ok(Some(format!(
+            "{path}: ignored an incomplete write at offset {offset}"
+        )))
+    }
+}
+
+impl Scan {
+    pub fn last(&self) -> LogPosition {
+        LogPosition {
+            index: self.start.index + self.entries.len() as u64,
+            term: self
+                .entries
+                .last()
+                .map_or(self.start.term, |entry| entry.term),
+        }
+    }
+
+    /// Returns the hard state, adjusted to the snapshot and entries, which are written before it.
+    pub fn hard_state(&self) -> HardState {
+        let (state, last) = (&self.state, self.last());
+        HardState {
+            term: state.term().max(last.term),
+            vote: if state.term() < last.term {
+                0
+            } else {
+                state.vote()
+            },
+            commit: state.commit().clamp(self.start.index, last.index),
+            ..HardState::default()
+        }
+    }
+
+    /// Extends the running checksum, and returns whether it matches the record's.
+    fn advance_crc(&mut self, record: &walpb::Record) -> bool {
+        // The first record of a segment has no data and repeats the checksum so far.
+        let crc = crc32c::crc32c_append(self.crc.unwrap_or(record.crc()), record.data());
+        self.crc = Some(crc);
+        record.crc == Some(crc)
+    }
+
+    fn add(
+        &mut self,
+        record: &walpb::Record,
+        segment: usize,
+        frame: Range<usize>,
+    ) -> anyhow::Result<()> {
+        match record.r#type() {
+            METADATA => {
+                let owner = RaftMember::decode(record.data())?;
+                let first = self.owner.get_or_insert_with(|| owner.clone());
+                ensure!(*first == owner, "the segment belongs to another manager");
+            }
+            ENTRY => {
+                let entry = raftpb::Entry::decode(record.data())?;
+                let (index, term) = (entry.index(), check_counter(entry.term())?);
+                let last = self.last().index;
+                ensure!(index <= last + 1, "entry {index} follows entry {last}");
+                let kept = index.saturating_sub(self.start.index + 1);
+                self.entries.truncate(usize::try_from(kept)?);
+                if index > self.start.index {
+                    self.entries.push(Location {
+                        segment,
+                        frame,
+                        term,
+                    });
+                }
+            }
+            HARD_STATE => {
+                let state = raftpb::HardState::decode(record.data())?;
+                ensure!(
+                    check_counter(state.term())? >= self.state.term(),
+                    "the term decreases"
+                );
+                self.state = state;
+            }
+            CRC if record.data().is_empty() => {}
+            SNAPSHOT_MARKER => {
+                let marker = walpb::Snapshot::decode(record.data())?;
+                ensure!(
+                    marker.index() != self.start.index || marker.term() == self.start.term,
+                    "the snapshot belongs to another log"
+                );
+            }
+            other => bail!("invalid record of type {other}"),
+        }
+        Ok(())
+    }
+}
+
+/// Returns the encoded record at `offset` and the end of its frame, unless the frame overruns the
+/// file. The length word has the record's size in its low 56 bits, and the padding's above them.
+fn frame_at(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
+    let (word, rest) = content.get(offset..)?.split_first_chunk()?;
+    let length = usize::try_from(u64::from_le_bytes(*word) << 8 >> 8).ok()?;
+    let record = rest.get(..length)?;
+    let is_padded = word[7] & 0x80 != 0;
+    let padding = if is_padded {
+        usize::from(word[7] & 7)
+    } else {
+        0
+    };
+    let end = offset + WORD_BYTES + length + padding;
+    (end <= content.len()).then_some((record, end))
+}
+
+fn record_at(content: &[u8], offset: usize) -> Option<(walpb::Record, usize)> {
+    let (record, end) = frame_at(content, offset)?;
+    Some((walpb::Record::decode(record).ok()?, end))
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes
+        .chunks(SECTOR_BYTES)
+        .all(|chunk| *chunk == [0; SECTOR_BYTES][..chunk.len()])
+}
+
+/// Returns whether the part of `frame` that lies in one of its sectors is all zeros.
+fn has_unwritten_sector(content: &[u8], frame: Range<usize>) -> bool {
+    let boundary = (frame.start + 1)
+        .next_multiple_of(SECTOR_BYTES)
+        .min(frame.end);
+    is_zero(&content[frame.start..boundary])
+        || content[boundary..frame.end]
+            .chunks(SECTOR_BYTES)
+            .any(is_zero)
+}
+
+/// Returns whether records after the invalid one at `offset` prove that it had been synced. A write
+/// with entries is synced and ends with at most one hard state, so a record that follows an entry
+/// and a hard state belongs to a later write.
+fn has_synced_write(content: &[u8], offset: usize) -> bool {
+    let mut expected = [ENTRY, HARD_STATE].into_iter().peekable();
+    for offset in (offset..content.len()).step_by(WORD_BYTES).skip(1) {
+        // A record begins with its type and the key of its checksum.
+        if let Some(([0x08, kind, 0x10, ..], _)) = frame_at(content, offset) {
+            if expected.peek().is_none() {
+                return true;
+            }
+            expected.next_if_eq(&i64::from(*kind));
+        }
+    }
+    false
+}

@@ -1,0 +1,160 @@
+//! `swarm-db import-docker` on the directories of real Engine managers.
+
+use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::lan::{Host, Lan};
+use crate::harness::members::status;
+use crate::harness::pair::{self, Pair};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{SOON, engine_available, stdout, wait_for};
+
+fn init(host: &Host) -> Engine {
+    let engine = Engine::start_on(host);
+    engine.docker(&["swarm", "init", "--advertise-addr", &host.ip.to_string()]);
+    engine
+}
+
+fn join(host: &Host, manager: &Engine, role: &str) -> Engine {
+    let engine = Engine::start_on(host);
+    let token = manager.docker(&["swarm", "join-token", "-q", role]);
+    let addr = manager.docker(&["info", "-f", "{{.Swarm.NodeAddr}}"]);
+    engine.join_from(&host.ip.to_string(), &token, &addr);
+    engine
+}
+
+/// Repeats a script against an Engine until it prints `expected`. An election among Engines takes
+/// up to 20 s per round.
+#[track_caller]
+fn wait_output(engine: &Engine, script: &str, expected: &str) {
+    wait_for(script, 3 * SOON, || {
+        let output = pair::shell(&engine.socket(), script)?;
+        (output == expected).then_some(()).ok_or(output)
+    });
+}
+
+/// Replaces an Engine manager with a pair, as the migration guide does.
+fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
+    let mut swarmd = Swarmd::prepare_on(host, flags);
+    swarmd
+        .extra
+        .push(format!("--pair-engine={}", engine.socket().display()));
+    pair::wait_for_init(&mut swarmd);
+    let source = engine.swarm_dir();
+    let mut command = host.command(env!("CARGO_BIN_EXE_swarm-db"));
+    command
+        .args(["import-docker", mode])
+        .arg(&source)
+        .arg(swarmd.state_dir());
+    let error = stdout(command.output().unwrap()).unwrap_err();
+    assert!(
+        error.contains("in use by a running Docker Engine"),
+        "{error}"
+    );
+
+    engine.stop();
+    stdout(command.output().unwrap()).unwrap();
+    std::fs::rename(&source, source.with_extension("old")).unwrap();
+    engine.restart();
+    pair::spawn(&mut swarmd);
+    Pair { swarmd, engine }
+}
+
+/// Takes over a swarm of two nodes. The second one, which has this role, keeps its container.
+fn take_over(role: &str) {
+    let lan = Lan::new();
+    let host = lan.host();
+    let manager = init(&host);
+    let other = join(&lan.host(), &manager, role);
+    wait_output(&manager, "docker node ls | grep -c 'host.*Ready'", "2");
+    let sh = |script: &str| pair::shell(&manager.socket(), script).unwrap();
+    sh(&format!(
+        "create() {{
+             docker service create -d --no-resolve-image --stop-grace-period 1ms --network app \
+                 --secret password \"$@\" {IMAGE} sleep 3600
+         }}
+         printf hunter2 | docker secret create password -
+         docker network create -d overlay app
+         docker node update --label-add disk=ssd host1
+         create --name web --publish 8080:80 --constraint node.hostname==host2
+         create --name db --constraint node.labels.disk==ssd --constraint node.role==manager"
+    ));
+    wait_output(&manager, "docker service ls | grep -c 1/1", "2");
+    let containers = other.running();
+    let identity = "docker info -f '{{.Swarm.Cluster.ID}}'
+        docker swarm ca
+        docker swarm join-token -q worker
+        docker service inspect -f '{{.ID}} {{.Endpoint.Ports}} {{.Endpoint.VirtualIPs}}' web
+        docker inspect -f '{{.ID}} {{range .NetworksAttachments}}{{.Addresses}}{{end}}' \
+            $(docker service ps -q -f desired-state=running web)";
+    let before = sh(identity);
+
+    let pair = import(&host, manager, "--takeover", &[]);
+    if role == "manager" {
+        pair.swarmd.ctl(&["node", "demote", "host2"]);
+    }
+    let nodes = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
+    pair.wait_output(nodes, "host1 Ready Leader\nhost2 Ready");
+    assert_eq!(pair.sh(identity), before);
+    pair.sh("docker service scale -d web=2");
+    assert!(other.wait_running(2, SOON).contains(&containers[0]));
+    pair.wait_output(
+        "docker exec $(docker ps -q -f name=db) cat /run/secrets/password",
+        "hunter2",
+    );
+}
+
+#[test]
+fn takeover_keeps_the_cluster_and_the_containers_of_workers() {
+    if engine_available("takeover_keeps_the_cluster_and_the_containers_of_workers") {
+        take_over("worker");
+    }
+}
+
+#[test]
+#[ignore = "slow; run by make test-compat"]
+fn takeover_recovers_from_quorum_loss() {
+    if engine_available("takeover_recovers_from_quorum_loss") {
+        take_over("manager");
+    }
+}
+
+#[test]
+#[ignore = "slow; run by make test-compat"]
+fn in_place_import_replaces_one_of_three_managers() {
+    if !engine_available("in_place_import_replaces_one_of_three_managers") {
+        return;
+    }
+    let lan = Lan::new();
+    let mut first = init(&lan.host());
+    let mut second = join(&lan.host(), &first, "manager");
+    let host = lan.host();
+    let third = join(&host, &first, "manager");
+    let reachable = "docker node ls | grep -c -e Leader -e Reachable";
+    wait_output(&third, reachable, "3");
+    first.docker(&["swarm", "update", "--snapshot-interval=5"]);
+
+    let pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
+    wait_output(&first, reachable, "3");
+    // Only the imported member can acknowledge this write, and then only it can be elected.
+    second.stop();
+    let list = "docker config ls --format '{{.Name}}'";
+    wait_output(
+        &first,
+        &format!("echo | docker config create after - >&2 || true; {list}"),
+        "after",
+    );
+    first.stop();
+    second.restart();
+    wait_output(&second, list, "after");
+    wait_for("the imported member leads", SOON, || {
+        let status = status(&pair.swarmd);
+        (status["isLeader"] == true)
+            .then_some(())
+            .ok_or(status.to_string())
+    });
+    first.restart();
+    wait_output(&first, reachable, "3");
+    pair.wait_output(
+        "docker node inspect -f '{{.Spec.Role}} {{.Spec.Availability}}' host3",
+        "manager active",
+    );
+}
