@@ -10,6 +10,7 @@
 //! Indexes are validated here because raft-engine panics on gaps. The truncated state record
 //! defines where the log starts.
 
+mod block_cache;
 mod error;
 mod files;
 mod open;
@@ -31,6 +32,7 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt};
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{KeyId, Sealer};
+use block_cache::CacheScope;
 use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
 
@@ -77,6 +79,8 @@ impl MessageExt for EntryFormat {
 pub struct RaftLog<F: FileSystem = Disk> {
     dir: PathBuf,
     engine: Engine<F>,
+    /// Wraps every call of `engine` that reads entries.
+    cache: CacheScope,
     sealer: Arc<Sealer>,
     mark_path: PathBuf,
     /// `None` until the log is claimed, and when opened read-only.
@@ -163,8 +167,16 @@ impl<F: FileSystem> RaftLog<F> {
         self.check_range(low, high)?;
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let mut entries = Vec::new();
-        self.engine
-            .fetch_entries_to::<EntryFormat>(GROUP, low, high, Some(bytes_max), &mut entries)
+        self.cache
+            .run(|| {
+                self.engine.fetch_entries_to::<EntryFormat>(
+                    GROUP,
+                    low,
+                    high,
+                    Some(bytes_max),
+                    &mut entries,
+                )
+            })
             .map_err(|error| self.read_error(low + entries.len() as u64, error.to_string()))?;
         // raft-engine limits by stored size, but compressed entries can expand a thousandfold.
         let (mut bytes, mut fit) = (0, 0);
@@ -198,8 +210,8 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Reads an entry without decrypting it.
     fn read_entry(&self, index: u64) -> Result<Entry, LogError> {
-        self.engine
-            .get_entry::<EntryFormat>(GROUP, index)
+        self.cache
+            .run(|| self.engine.get_entry::<EntryFormat>(GROUP, index))
             .map_err(|error| self.read_error(index, error.to_string()))?
             .ok_or_else(|| self.read_error(index, "entry is missing".into()))
     }
@@ -236,8 +248,8 @@ impl<F: FileSystem> RaftLog<F> {
     /// Returns the ID of the data key that sealed the last entry, if any.
     pub fn key_of_last(&self) -> Option<KeyId> {
         let entry = self
-            .engine
-            .get_entry::<EntryFormat>(GROUP, self.last.index)
+            .cache
+            .run(|| self.engine.get_entry::<EntryFormat>(GROUP, self.last.index))
             .ok()??;
         Some(Sealer::peek(0, &entry.data).ok()?.key_id)
     }
@@ -385,8 +397,8 @@ impl RaftLog {
         // Rewrite the records so that they do not pin old files.
         self.write(self.all_records()?, "purge")?;
         self.commit_unwritten = false;
-        self.engine
-            .purge_expired_files()
+        self.cache
+            .run(|| self.engine.purge_expired_files())
             .map_err(|error| self.engine_error("purge", &error))?;
         self.needs_purge = false;
         Ok(())

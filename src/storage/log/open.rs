@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft_engine::env::FileSystem;
 use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 
+use super::block_cache::CacheScope;
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
 use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, RaftLog, WatermarkFile};
 use crate::storage::codec;
@@ -32,6 +33,7 @@ impl<F: FileSystem> RaftLog<F> {
             sealer: Arc::new(sealer(&dir, ring, &[])?),
             dir,
             engine,
+            cache: CacheScope::new(),
             mark,
             identity: None,
             truncated: LogPosition::default(),

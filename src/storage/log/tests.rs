@@ -483,3 +483,15 @@ mod failpoints {
         scenario.teardown();
     }
 }
+
+#[test]
+fn logs_with_the_same_layout_return_their_own_entries() {
+    for term in [1, 2] {
+        let fixture = Fixture::new();
+        let mut log = fixture.open();
+        log.claim(identity(), &hard_state(term, 0, 0), &entries(1..=2, term))
+            .unwrap();
+        assert_eq!(log.term(1).unwrap(), term);
+        assert_eq!(log.entries(1, 3, u64::MAX).unwrap(), entries(1..=2, term));
+    }
+}
