@@ -54,11 +54,12 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     stdout(command.output().unwrap()).unwrap();
     std::fs::rename(&source, source.with_extension("old")).unwrap();
     engine.restart();
-    pair::spawn(&mut swarmd);
+    swarmd.restart();
     Pair { swarmd, engine }
 }
 
-/// Takes over a swarm of two nodes. The second one, which has this role, keeps its container.
+/// Takes over a swarm of two nodes. The second one has this role, and keeps its container if it
+/// is a worker.
 fn take_over(role: &str) {
     let lan = Lan::new();
     let host = lan.host();
@@ -78,7 +79,7 @@ fn take_over(role: &str) {
          create --name db --constraint node.labels.disk==ssd --constraint node.role==manager"
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
-    let containers = other.running();
+    let containers = other.wait_running(1, SOON);
     let identity = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
@@ -86,16 +87,31 @@ fn take_over(role: &str) {
         docker inspect -f '{{.ID}} {{range .NetworksAttachments}}{{.Addresses}}{{end}}' \
             $(docker service ps -q -f desired-state=running web)";
     let before = sh(identity);
+    // A loaded machine must not make the new leader reschedule the tasks.
+    sh("docker swarm update --dispatcher-heartbeat 20s");
 
     let pair = import(&host, manager, "--takeover", &[]);
-    if role == "manager" {
-        pair.swarmd.ctl(&["node", "demote", "host2"]);
+    if role == "worker" {
+        pair.wait_output(identity, &before);
+    } else {
+        other.docker(&["swarm", "leave", "--force"]);
+        pair.swarmd.ctl(&["node", "demote", "--wait", "host2"]);
+        pair.swarmd.ctl(&["node", "rm", "--force", "host2"]);
+        other.docker(&[
+            "swarm",
+            "join",
+            "--token",
+            &pair.swarmd.token("worker"),
+            &host.ip.to_string(),
+        ]);
     }
     let nodes = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
     pair.wait_output(nodes, "host1 Ready Leader\nhost2 Ready");
-    assert_eq!(pair.sh(identity), before);
     pair.sh("docker service scale -d web=2");
-    assert!(other.wait_running(2, SOON).contains(&containers[0]));
+    assert_eq!(
+        other.wait_running(2, SOON).contains(&containers[0]),
+        role == "worker"
+    );
     pair.wait_output(
         "docker exec $(docker ps -q -f name=db) cat /run/secrets/password",
         "hunter2",

@@ -100,7 +100,8 @@ impl EngineState {
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        serde_json::json!({"listen_addr": SocketAddr::new(any, addr.port()), "advertise_addr": addr})
+        let listen = SocketAddr::new(any, addr.port());
+        serde_json::json!({"listen_addr": listen, "advertise_addr": addr})
     }
 }
 
@@ -241,7 +242,7 @@ fn check_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
             .collect();
         ensure!(
             running.len() < quorum(summary.managers.len()),
-            "cannot take over: the managers at {} still form a quorum; stop them, or use --in-place",
+            "cannot take over: the managers at {} form a quorum; stop them, or use --in-place",
             running.join(", ")
         );
     }
@@ -296,13 +297,20 @@ fn print_text(out: &mut impl Write, arguments: &Arguments, summary: &Summary) ->
     };
     writeln!(
         out,
-        "The Engine must never use {source} again; move it away before the Engine starts.\n\
+        "The Engine must never use the directory {source} again; move it away.\n\
          Start the manager with:\n  swarmd --state-dir {dir}{flag} (and its usual flags)"
     )?;
     if arguments.takeover && summary.managers.len() > 1 {
-        writeln!(out, "Then make the former managers workers:")?;
+        writeln!(
+            out,
+            "Then run `docker swarm leave --force` on the former managers, join them again, and \
+             remove their old nodes:"
+        )?;
         for other in summary.managers.keys().filter(|id| *id != node_id) {
-            writeln!(out, "  swarmctl node demote {other}")?;
+            writeln!(
+                out,
+                "  swarmctl node demote --wait {other} && swarmctl node rm --force {other}"
+            )?;
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ pub struct Arguments {
 }
 
 pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<bool> {
-    crate::directory::reject_docker(&arguments.dir)?;
+    crate::directory::reject_docker(state_dir)?;
     // Opening for writing would create a directory whose name was mistyped.
     drop(StateDir::open_shared(state_dir)?);
     flag.rearm(&StateDir::open(state_dir)?)?;
