@@ -432,7 +432,9 @@ async fn adopt(
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
     fail::fail_point!("join::admitted");
-    join::adopt_unlock_key(&config.security, &admission).await?;
+    if !admission.awaited {
+        join::adopt_unlock_key(&config.security, &admission).await?;
+    }
     tracing::info!(
         raft_id = format!("{:x}", admission.raft_id),
         members = admission.members.len(),

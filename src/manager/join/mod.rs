@@ -12,15 +12,17 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::config::ManagerConfig;
+use crate::api::types::control_client::ControlClient;
 use crate::api::types::raft_membership_client::RaftMembershipClient;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
-    JoinRequest, ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember,
-    ResolveAddressRequest, ResolveAddressResponse, StreamRaftMessageRequest,
-    StreamRaftMessageResponse,
+    JoinRequest, ListNodesRequest, ManagerStatus, NodeRole, ProcessRaftMessageRequest,
+    ProcessRaftMessageResponse, RaftMember, ResolveAddressRequest, ResolveAddressResponse,
+    StreamRaftMessageRequest, StreamRaftMessageResponse, list_nodes_request,
 };
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::join::{JoinStage, request_kek};
@@ -54,6 +56,8 @@ pub struct Admission {
     pub epoch: Epoch,
     /// The address of the manager that took the request.
     pub via: String,
+    /// The group may be unable to elect a leader until this member runs.
+    pub awaited: bool,
 }
 
 /// A failed attempt to join the raft group.
@@ -296,6 +300,45 @@ struct JoinClient<'a> {
 }
 
 impl JoinClient<'_> {
+    /// Recovers an interrupted join of a sole Docker Engine manager. The Engine has already made this
+    /// node a voter, so it has no quorum and cannot answer `Join` again. Voting with an empty log is
+    /// safe here, because the other of two voters has every committed entry.
+    async fn resume(&self, engine: Channel, address: &str) -> Option<Admission> {
+        let filters = Some(list_nodes_request::Filters {
+            roles: vec![NodeRole::Manager.into()],
+            ..Default::default()
+        });
+        let mut request = Request::new(ListNodesRequest { filters });
+        request.set_timeout(JOIN_TIMEOUT);
+        let nodes = ControlClient::new(engine)
+            .list_nodes(request)
+            .await
+            .ok()?
+            .into_inner()
+            .nodes;
+        let members = Vec::from_iter(nodes.into_iter().filter_map(|node| {
+            let ManagerStatus { raft_id, addr, .. } = node.manager_status?;
+            Some(RaftMember {
+                raft_id,
+                node_id: node.id,
+                addr,
+                status: None,
+            })
+        }));
+        let credentials = self.security.current();
+        let raft_id = members
+            .iter()
+            .find(|member| member.node_id == credentials.node_id())?
+            .raft_id;
+        (members.len() == 2).then(|| Admission {
+            raft_id,
+            members,
+            epoch: Epoch::default(),
+            via: address.to_owned(),
+            awaited: true,
+        })
+    }
+
     async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
@@ -323,6 +366,12 @@ impl JoinClient<'_> {
             && peer.node_id == self.security.current().node_id()
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));
+        }
+        if peer.is_none()
+            && self.hello.is_none()
+            && let Some(admission) = self.resume(channel.clone(), address).await
+        {
+            return Ok(admission);
         }
         let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
         let mut hello = self.hello.cloned();
@@ -358,6 +407,7 @@ impl JoinClient<'_> {
             members: response.members,
             epoch,
             via: address.to_owned(),
+            awaited: false,
         })
     }
 }
