@@ -147,10 +147,11 @@ impl Parts {
             )
             .with_allocator(allocator.clone()),
             allocator,
-            dispatcher,
+            dispatcher: dispatcher.clone(),
             logs: LogServices::default(),
             store: store.clone(),
             migration: MigrationService {
+                dispatcher,
                 member: member.clone(),
                 store: store.clone(),
                 security: config.security.clone(),

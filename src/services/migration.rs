@@ -11,7 +11,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 
-use super::control::check_engine_promotion;
+use super::control::{ControlResult, check_engine_promotion};
+use super::dispatcher::Dispatcher;
 use super::leader::{LeaderService, Ready, Term};
 use super::members::engine_manager;
 use super::server::store_status;
@@ -25,18 +26,22 @@ use crate::api::unknown::UnknownFields;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::Handle;
-use crate::services::control::ControlResult;
+use crate::runtime::blocking;
 use crate::storage::{By, Store, StoreError, Tx};
 
 /// The wait for a removed Engine to stop its manager. After 16 s as a manager outside the group,
 /// an Engine starts to renew its certificate, and after 32 s it rejoins.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
+/// up to 8 s for each address that it tries, which can exceed the heartbeat timeout.
+const RECONNECT_GRACE: Duration = Duration::from_secs(90);
 
 /// The `Migration` gRPC service. As a leader service, it reports unknown fields before any other
 /// service can rewrite them.
 #[derive(Clone)]
 pub(crate) struct MigrationService {
+    pub dispatcher: Dispatcher,
     pub member: Handle,
     pub store: Store,
     pub security: Arc<SecurityConfig>,
@@ -50,15 +55,15 @@ impl MigrationService {
 
     async fn unknown_fields(&self) -> Result<Vec<String>, StoreError> {
         let store = self.store.clone();
-        let scan = tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let mut unknown = UnknownFields::default();
             store.outgoing_snapshot()?.write(|chunk| {
                 unknown.scan("Snapshot", &chunk);
                 true
             })?;
             Ok(unknown.report())
-        });
-        scan.await.unwrap_or(Err(StoreError::Closed))
+        })
+        .await
     }
 
     async fn demote(self) -> Result<(), Status> {
@@ -76,6 +81,7 @@ impl MigrationService {
         };
         for _ in &engines {
             let Some(member) = next_member() else { break };
+            self.dispatcher.expect_reconnects(RECONNECT_GRACE);
             self.member
                 .remove_member(member.raft_id)
                 .await
@@ -134,6 +140,12 @@ impl MigrationService {
 /// Sets both the desired and the observed role, which the role manager would do node by node.
 fn set_role(tx: &mut Tx, id: &str, role: NodeRole) -> Result<(), StoreError> {
     let mut node = Arc::unwrap_or_clone(tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?);
+    // An Engine leader that promoted the swarmd did not update the Engine's copy of that role.
+    if let Some(id) = pair::swarmd_id(&node)
+        && let Some(swarmd) = tx.get::<Node>(id)?
+    {
+        pair::link(&mut Arc::unwrap_or_clone(swarmd), &mut node);
+    }
     node.set_role(role);
     node.spec.get_or_insert_default().set_desired_role(role);
     tx.update(node).map(drop)
@@ -173,6 +185,7 @@ impl Migration for MigrationService {
         &self,
         _request: Request<PromoteEnginesRequest>,
     ) -> Result<Response<PromoteEnginesResponse>, Status> {
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
         tracing::info!("promoted the paired Docker Engines");
         Ok(Response::new(PromoteEnginesResponse {}))

@@ -85,6 +85,10 @@ struct Served {
 }
 
 async fn serve() -> Served {
+    serve_member(leader().await).await
+}
+
+async fn leader() -> TestMember {
     let (hard_state, entries) = first_log(&[record(1)]);
     let machine = RecordingMachine(Watched::new(Recording::default()));
     machine
@@ -94,11 +98,16 @@ async fn serve() -> Served {
     let mut leadership = subject.member.leadership();
     let leads = leadership.wait_for(|now| now.term().is_some()).await;
     leads.unwrap();
-    serve_member(subject).await
+    subject
 }
 
 async fn serve_member(subject: TestMember) -> Served {
+    serve_with(subject, false).await
+}
+
+async fn serve_with(subject: TestMember, allow_engines: bool) -> Served {
     let rpc = RaftRpc::new(subject.member.clone(), Arc::new(Reachable), None)
+        .allow_engine_managers(allow_engines)
         .only_for(|node_id| node_id != "removed");
     let about = || handshake::own("node1", 1, 0, TICK);
     let peer = PeerService::new(about, Some(rpc.clone()), Default::default());
@@ -386,6 +395,27 @@ async fn streams_are_assembled_or_rejected() {
     assert_eq!(empty.code(), Code::InvalidArgument);
     let no_message = served.stream(vec![None]).await.unwrap_err();
     assert_eq!(no_message.code(), Code::InvalidArgument);
+    served.subject.member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn allowed_engine_joins_as_a_voter() {
+    let served = serve_with(leader().await, true).await;
+    let mut membership = RaftMembershipClient::new(served.channel.clone());
+    let addr = "10.0.0.2:2".to_owned();
+    let admitted = membership
+        .join(JoinRequest { addr })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(admitted.members.len(), 2);
+    assert!(
+        served
+            .subject
+            .member
+            .configuration()
+            .is_voter(admitted.raft_id)
+    );
     served.subject.member.stop().await.unwrap();
 }
 

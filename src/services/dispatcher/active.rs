@@ -75,6 +75,8 @@ pub struct ActiveTerm {
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
     pub tracker: TaskTracker,
+    /// No node is marked down before this time.
+    pub grace_until: Mutex<Instant>,
     cluster_id: String,
     timer_moved: Notify,
 }
@@ -112,6 +114,7 @@ impl ActiveTerm {
             counters,
             cancel: term.cancel.child_token(),
             tracker: TaskTracker::new(),
+            grace_until: Mutex::new(Instant::now()),
             cluster_id: term.cluster_id.clone(),
             timer_moved: Notify::new(),
         };
@@ -358,7 +361,11 @@ impl ActiveTerm {
             .ok()
             .flatten()
             .map_or(Duration::ZERO, |node| extra_grace(&node));
-        extra_grace.min(self.settings.node_down_period)
+        let for_all = self
+            .grace_until
+            .lock()
+            .saturating_duration_since(Instant::now());
+        extra_grace.max(for_all).min(self.settings.node_down_period)
     }
 
     fn handle_deadlines(&self) {

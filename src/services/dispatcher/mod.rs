@@ -36,6 +36,7 @@ mod writer;
 mod writes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::bail;
 use arc_swap::ArcSwapOption;
@@ -105,6 +106,13 @@ impl Dispatcher {
     pub fn node_report(&self, node_id: &str) -> Option<NodeReport> {
         let active = self.shared.active.load_full()?;
         active.registry.lock().report(node_id, Instant::now())
+    }
+
+    /// Keeps nodes that lose their session from being marked down for `grace`, within this term.
+    pub(crate) fn expect_reconnects(&self, grace: Duration) {
+        if let Ok(active) = self.active() {
+            *active.grace_until.lock() = Instant::now() + grace;
+        }
     }
 
     fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {

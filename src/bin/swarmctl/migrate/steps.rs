@@ -55,7 +55,7 @@ impl Step {
             Step::AwaitWorkers | Step::AwaitManagers => {
                 "an Engine has not changed its role; see the log of dockerd"
             }
-            _ => "the leader has not made the change",
+            _ => "the change has not taken effect yet",
         }
     }
 }
@@ -156,7 +156,11 @@ impl State {
             let name = node_name(node);
             ensure!(!is_unreachable(node), "manager {name} is unreachable");
             ensure!(
-                node.description.is_none() || node.status().state() != node_status::State::Unknown,
+                node.description.is_none()
+                    || matches!(
+                        node.status().state(),
+                        node_status::State::Ready | node_status::State::Down
+                    ),
                 "node {name} has not reconnected"
             );
         }

@@ -86,6 +86,20 @@ async fn pairs_are_one_to_one() {
 }
 
 #[tokio::test]
+async fn engine_manager_pairs_without_losing_its_role() {
+    let env = cluster().await;
+    let mut engine = node("e3", Manager, Ready);
+    let description = engine.description.get_or_insert_default();
+    description.engine.get_or_insert_default().engine_version = "26.1.5".into();
+    env.put([engine]).await;
+    assert_eq!(pair_engine(&env, "m2", "e3").await, "OK");
+    let unchanged = update(&env, "e3", stored_spec(&env, "e3"));
+    ok(Control::update_node(&env.control, merged(unchanged)).await);
+    assert_eq!(stored_spec(&env, "e3").desired_role(), Manager);
+    assert_eq!(list(&env, Manager).await, ["e1", "e3", "m2"]);
+}
+
+#[tokio::test]
 async fn node_update_cannot_forge_or_drop_a_pair() {
     let env = cluster().await;
     let forged = update(&env, "e2", stored_spec(&env, "e1"));
