@@ -113,6 +113,7 @@ impl Pending {
         }
     }
 
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::output;
 use super::units::age;
 use crate::api::admin::{
-    ExplainServiceResponse, NodeShare, Refusal, RejectedNode, SimulateServiceResponse,
+    ExplainServiceResponse, NodeShare, RejectedNode, RejectionReport, SimulateServiceResponse,
     TaskExplanation,
 };
 use prost_types::Timestamp;
@@ -34,7 +34,7 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         ("Stage", explanation.stage.clone()),
         ("Reason", explanation.summary.clone()),
     ]);
-    text.push_str(&refusals(&explanation.refusals));
+    text.push_str(&rejections(&explanation.rejections));
     text.push_str(&help(&explanation.help));
     text
 }
@@ -118,7 +118,7 @@ pub fn simulation(response: &SimulateServiceResponse) -> String {
     if response.nodes_left_out > 0 {
         let _ = writeln!(text, "and {} more nodes", response.nodes_left_out);
     }
-    text.push_str(&refusals(&response.refusals));
+    text.push_str(&rejections(&response.rejections));
     text
 }
 
@@ -133,25 +133,25 @@ fn pairs(pairs: &[(&str, String)]) -> String {
     rows.to_owned()
 }
 
-fn refusals(refusals: &[Refusal]) -> String {
-    if refusals.is_empty() {
+fn rejections(rejections: &[RejectionReport]) -> String {
+    if rejections.is_empty() {
         return String::new();
     }
-    let cells = |refusal: &Refusal| {
-        let examples = refusal.examples.iter();
+    let cells = |rejection: &RejectionReport| {
+        let examples = rejection.examples.iter();
         let mut names: Vec<String> = examples.map(rejected_node).collect();
-        let others = (refusal.nodes as usize).saturating_sub(names.len());
+        let others = (rejection.nodes as usize).saturating_sub(names.len());
         if others > 0 {
             names.push(format!("{others} more"));
         }
         vec![
-            refusal.nodes.to_string(),
-            refusal.text.clone(),
+            rejection.nodes.to_string(),
+            rejection.text.clone(),
             names.join(", "),
         ]
     };
     let columns = ["NODES", "REASON", "EXAMPLES"];
-    let table = output::table(&columns, refusals.iter().map(cells));
+    let table = output::table(&columns, rejections.iter().map(cells));
     format!("\n{table}")
 }
 

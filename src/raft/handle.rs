@@ -99,7 +99,7 @@ pub struct Status {
     /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
     /// The reason this member cannot store writes: it is out of space or was rolled back.
-    pub refusal: Option<String>,
+    pub storage_error: Option<String>,
     /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,
     /// The last log corruption that was repaired by compaction since the member started.

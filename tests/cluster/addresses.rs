@@ -23,7 +23,7 @@ fn addresses(node: &Swarmd) -> Vec<String> {
 // All managers connect from one source address that none of them advertises.
 #[tokio::test(flavor = "multi_thread")]
 async fn observed_address_never_replaces_advertised_address() {
-    let mut group = Group::start_apart(3).await;
+    let mut group = Group::start_with_proxies(3).await;
     let before = addresses(&group.nodes[0]);
     for at in 0..3 {
         group.kill_and_restart(at).await;

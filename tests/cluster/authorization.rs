@@ -250,9 +250,9 @@ async fn bad_certificates_fail_the_handshake() {
     // The same ClientHello is accepted as TLS 1.2 and rejected as TLS 1.1.
     let remote = manager.node.remote();
     assert_eq!(offer(&remote, [3, 3]).first(), Some(&HANDSHAKE));
-    let refusal = offer(&remote, [3, 2]);
-    assert_eq!(refusal.first(), Some(&ALERT));
-    let description = refusal.last().copied().map(AlertDescription::from);
+    let alert = offer(&remote, [3, 2]);
+    assert_eq!(alert.first(), Some(&ALERT));
+    let description = alert.last().copied().map(AlertDescription::from);
     assert_eq!(description, Some(AlertDescription::ProtocolVersion));
     manager.assert_undisturbed().await;
 }
@@ -406,7 +406,7 @@ async fn oversized_message_is_rejected() {
 async fn idle_connections_time_out_without_delaying_others() {
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
-    let alone = quickest_handshake(&manager, &worker).await;
+    let alone = fastest_handshake(&manager, &worker).await;
     let begin = Instant::now();
     let silent: Vec<TcpStream> = (0..SILENT_CLIENTS)
         .map(|number| {
@@ -418,7 +418,7 @@ async fn idle_connections_time_out_without_delaying_others() {
             stream
         })
         .collect();
-    let among = quickest_handshake(&manager, &worker).await;
+    let among = fastest_handshake(&manager, &worker).await;
     assert_within(among, alone + SILENCE_COST_MAX);
     for mut stream in silent {
         let left = short_or_full(crate::harness::SOON, SILENCE_MAX).saturating_sub(begin.elapsed());
@@ -437,7 +437,7 @@ async fn idle_connections_time_out_without_delaying_others() {
 }
 
 /// Returns the fastest of several handshakes, to filter out scheduling noise.
-async fn quickest_handshake(manager: &Manager, identity: &Identity) -> Duration {
+async fn fastest_handshake(manager: &Manager, identity: &Identity) -> Duration {
     let mut quickest = Duration::MAX;
     for _ in 0..5 {
         let begin = Instant::now();

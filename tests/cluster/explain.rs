@@ -30,7 +30,7 @@ fn any_manager_explains_pending_tasks() {
             Err(report.to_string())
         }
     });
-    assert_eq!(report["refusals"][0]["filter"], "executor", "{report}");
+    assert_eq!(report["rejections"][0]["filter"], "executor", "{report}");
     assert_eq!(report["nodes"], 2, "{report}");
     let text = follower.ctl(&["service", "explain", "web"]);
     assert!(

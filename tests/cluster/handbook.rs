@@ -4,7 +4,7 @@ use crate::harness::members::{
     config_count, create, group, id_of, kill_together, leader_of, raft_ids, status, wait_applied,
     wait_converged,
 };
-use crate::harness::recipe::{self, Ran};
+use crate::harness::recipe::{self, BackgroundJobs};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, assert_within, free_port, leftovers, wait_for};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ fn flags(node: &Swarmd, with_address: bool) -> String {
 }
 
 /// Runs a recipe with the paths and flags of `node`.
-pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> Ran {
+pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> BackgroundJobs {
     let mut variables = vec![
         ("STATE", node.state_dir().display().to_string()),
         ("SWARM_SOCKET", node.socket().display().to_string()),
@@ -50,7 +50,7 @@ pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> Ran {
 }
 
 /// Kills the process that a recipe started, and restarts the node in the harness.
-fn restart_in_harness(node: &mut Swarmd, ran: Ran) {
+fn restart_in_harness(node: &mut Swarmd, ran: BackgroundJobs) {
     drop(ran);
     wait_for("the directory is free", SOON, || {
         node.spawn();
@@ -70,7 +70,7 @@ fn corrupt_log(node: &Swarmd) {
     let newest = files.filter(is_log).max().expect("a log file");
     let mut bytes = std::fs::read(&newest).expect("a log file");
     bytes[100..300].fill(0xa5);
-    std::fs::write(&newest, bytes).expect("a damaged file");
+    std::fs::write(&newest, bytes).expect("a corrupt file");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use swarm_manager::api::types::health_client::HealthClient;
 /// The stall threshold for these tests. The default is 30 seconds.
 const HANGS_AFTER: Duration = Duration::from_secs(2);
 /// The deadline for another manager to take over.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(15);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn manager(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(IDLE);
@@ -107,7 +107,7 @@ async fn hangs(point: &str, part: &str) {
         }
     });
     println!("{part}: taken over after {:?}", begin.elapsed());
-    assert_within(begin.elapsed(), HANGS_AFTER + TAKEN_OVER_WITHIN);
+    assert_within(begin.elapsed(), HANGS_AFTER + FAILOVER_TIMEOUT);
     create(&nodes[1], "meanwhile").await;
     stuck.abort();
 

@@ -146,7 +146,7 @@ fn rejects_non_linearizable_histories() {
 }
 
 /// The brute-force reference: tries every order of the calls.
-fn some_order_explains(calls: &[Call], object: Option<Observed>) -> bool {
+fn is_linearizable_by_brute_force(calls: &[Call], object: Option<Observed>) -> bool {
     let known = calls
         .iter()
         .filter(|call| call.outcome != OpResult::Unknown);
@@ -160,12 +160,12 @@ fn some_order_explains(calls: &[Call], object: Option<Observed>) -> bool {
             Effect::Change(next) => next,
         };
         let rest = || [&calls[..at], &calls[at + 1..]].concat();
-        call.begin_ns <= horizon && some_order_explains(&rest(), next)
+        call.begin_ns <= horizon && is_linearizable_by_brute_force(&rest(), next)
     })
 }
 
 /// Generates overlapping calls on a linearizable object, then drops or corrupts some results.
-fn some_calls(rng: &mut StdRng) -> Vec<Call> {
+fn random_history(rng: &mut StdRng) -> Vec<Call> {
     let (mut object, mut calls) = (None, Vec::new());
     let mut states: Vec<Observed> = vec![Observed { birth: 0, value: 0 }];
     for at in 1..=rng.random_range(2..8_u64) {
@@ -217,8 +217,8 @@ fn some_calls(rng: &mut StdRng) -> Vec<Call> {
 fn agrees_with_brute_force_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..10_000 {
-        let calls = some_calls(&mut StdRng::seed_from_u64(seed));
-        let explained = some_order_explains(&calls, None);
+        let calls = random_history(&mut StdRng::seed_from_u64(seed));
+        let explained = is_linearizable_by_brute_force(&calls, None);
         assert_eq!(
             is_linearizable(&calls),
             explained,

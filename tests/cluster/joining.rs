@@ -28,7 +28,7 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
         ("join::Certificate", "certificate"),
         ("join::RaftJoin", "raft join"),
     ];
-    let group = Group::start_apart(1).await;
+    let group = Group::start_with_proxies(1).await;
     let mut nodes = STAGES.map(|(point, _)| joiner(&group, point));
     for (at, (_, stage)) in STAGES.iter().enumerate() {
         nodes[at].wait_line(&format!("joining, stage {stage}: waiting for"));
@@ -51,7 +51,7 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_join_names_its_stage_and_resumes() {
     for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
-        let mut group = Group::start_apart(1).await;
+        let mut group = Group::start_with_proxies(1).await;
         let mut node = joiner(&group, point);
         node.wait_line(&format!("joining, stage {stage}: waiting for"));
         group.network().between(0, 1, Link::Cut);
@@ -66,7 +66,7 @@ async fn stalled_join_names_its_stage_and_resumes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_learner_does_not_block_writes() {
-    let mut group = Group::start_apart(1).await;
+    let mut group = Group::start_with_proxies(1).await;
     let mut node = joiner(&group, "join::Snapshot");
     node.wait_line("joining, stage snapshot: waiting for");
     node.kill();
@@ -80,7 +80,7 @@ async fn killed_learner_does_not_block_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_joins_again_after_a_forced_recovery() {
-    let mut group = Group::start_apart(1).await;
+    let mut group = Group::start_with_proxies(1).await;
     let mut node = joiner(&group, "join::Snapshot");
     node.wait_line("joining, stage snapshot: waiting for");
     node.kill();

@@ -15,13 +15,13 @@ use tonic::Code;
 
 /// Callers per manager, and the delay between a caller's requests.
 const CALLERS: usize = 2;
-const PACE: Duration = Duration::from_millis(20);
+const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
 // No acknowledged write is lost, and the history is linearizable.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
-    let load = Load::start(&group.nodes, CALLERS, usize::MAX, PACE);
+    let load = Load::start(&group.nodes, CALLERS, usize::MAX, CALL_INTERVAL);
     let mut slowest = Duration::ZERO;
     for _ in 0..short_or_full(10, 200) {
         let (victim, moment) = {

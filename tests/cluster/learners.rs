@@ -110,7 +110,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_transfer_resumes_after_a_broken_connection() {
-    let mut group = Group::start_apart(1).await;
+    let mut group = Group::start_with_proxies(1).await;
     let leader = &group.nodes[0];
     leader.compact_often().await;
     fill(leader, 25);

@@ -22,7 +22,7 @@ pub fn error_of(output: &Output) -> String {
 }
 
 /// Lists the state directory, excluding the lock file.
-fn left_in(node: &Swarmd) -> Vec<String> {
+fn remaining_files(node: &Swarmd) -> Vec<String> {
     let entries = std::fs::read_dir(node.state_dir()).expect("a directory");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
     names
@@ -64,7 +64,11 @@ fn a_worker_leaves_with_its_tasks() {
         !Path::new("/proc").join(pid.trim()).exists(),
         "its task is gone"
     );
-    assert!(left_in(&worker).is_empty(), "{:?}", left_in(&worker));
+    assert!(
+        remaining_files(&worker).is_empty(),
+        "{:?}",
+        remaining_files(&worker)
+    );
     // The node has already left.
     let text = error_of(&leave(&worker, &[]));
     assert!(text.contains("start it first"), "{text}");
@@ -88,7 +92,7 @@ fn the_last_manager_leaves_only_by_force() {
             Ok(())
         }
     });
-    assert_eq!(left_in(&manager), ["quarantine"]);
+    assert_eq!(remaining_files(&manager), ["quarantine"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// Callers per manager.
 const CALLERS: usize = 8;
 /// The delay between a caller's requests.
-const PACE: Duration = Duration::from_millis(1);
+const CALL_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay between faults.
 const FAULT_INTERVAL: Duration = Duration::from_millis(1_500);
 
@@ -61,7 +61,7 @@ async fn inject_fault(group: &mut Group) {
             group.nodes[victim].thaw();
         }
         3 => {
-            group.network().around(leader, Link::Lost);
+            group.network().set_links_of(leader, Link::Lost);
             tokio::time::sleep(long).await;
         }
         4 => {
@@ -70,7 +70,7 @@ async fn inject_fault(group: &mut Group) {
         }
         _ => {
             let slow = Link::Slow(Duration::from_millis(100));
-            group.network().around(victim, slow);
+            group.network().set_links_of(victim, slow);
             group
                 .network()
                 .between(other, (victim + 2) % members, Link::Lost);
@@ -82,8 +82,8 @@ async fn inject_fault(group: &mut Group) {
 }
 
 async fn assert_linearizable_under_faults(members: usize, calls: usize) {
-    let mut group = Group::start_apart(members).await;
-    let load = Load::start(&group.nodes, CALLERS, calls, PACE);
+    let mut group = Group::start_with_proxies(members).await;
+    let load = Load::start(&group.nodes, CALLERS, calls, CALL_INTERVAL);
     let mut disturbances = 0;
     while load.is_running() {
         inject_fault(&mut group).await;

@@ -47,7 +47,7 @@ mod partitions;
 mod process;
 mod promotions;
 mod recovery;
-mod refusals;
+mod rejections;
 mod rejoin;
 mod rekey;
 mod roles;

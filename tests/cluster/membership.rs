@@ -16,7 +16,7 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 
 /// Join deadlines for one member and for four.
 const JOIN_WITHIN: Duration = Duration::from_secs(30);
-const FOUR_WITHIN: Duration = Duration::from_secs(60);
+const JOIN_FOUR_WITHIN: Duration = Duration::from_secs(60);
 
 fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token(role));
@@ -172,7 +172,7 @@ async fn four_workers_are_promoted_at_once() {
         nodes[0].ctl(&change);
         wait_converged(&nodes);
         println!("promoted after {:?}", begin.elapsed());
-        assert_within(begin.elapsed(), FOUR_WITHIN);
+        assert_within(begin.elapsed(), JOIN_FOUR_WITHIN);
         create(&nodes[4], &format!("through-the-last-{round}")).await;
         change[1] = "demote";
         nodes[0].ctl(&change);

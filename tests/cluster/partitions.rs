@@ -69,10 +69,10 @@ fn others(at: usize) -> [usize; 2] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
-    let group = Group::start_apart(3).await;
+    let group = Group::start_with_proxies(3).await;
     let old = group.wait_leader().await;
     write(&group, old, "before").await;
-    group.network().around(old, Link::Lost);
+    group.network().set_links_of(old, Link::Lost);
     let cut = Instant::now();
     let new = group.wait_leader_among(&others(old)).await;
     write(&group, new, "after").await;
@@ -118,7 +118,7 @@ async fn wait_isolated(group: &Group, at: usize) {
 // The leader can only send or only receive. The others elect a new leader, and it steps down.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_one_way_links_steps_down() {
-    let group = Group::start_apart(3).await;
+    let group = Group::start_with_proxies(3).await;
     for drops_inbound in [true, false] {
         let old = group.wait_leader().await;
         for other in others(old) {
@@ -150,7 +150,7 @@ async fn network_stalls_cause_no_election() {
     let before = term(&group, leader).await;
     for round in 0..scaled(10) {
         for member in 0..3 {
-            group.network().around(member, Link::Lost);
+            group.network().set_links_of(member, Link::Lost);
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         group.network().heal();
@@ -164,7 +164,7 @@ async fn network_stalls_cause_no_election() {
 /// Covers a follower's one-way link in each direction, and slow links.
 #[tokio::test(flavor = "multi_thread")]
 async fn degraded_links_cause_no_election() {
-    let group = Group::start_apart(3).await;
+    let group = Group::start_with_proxies(3).await;
     let leader = group.wait_leader().await;
     a_follower_has_a_one_way_link(&group, leader).await;
     all_links_of_the_leader_are_slow(&group, leader).await;
@@ -195,7 +195,7 @@ async fn a_follower_has_a_one_way_link(group: &Group, leader: usize) {
 async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
     let before = term(group, leader).await;
     let slow = Link::Slow(Duration::from_millis(100));
-    group.network().around(leader, slow);
+    group.network().set_links_of(leader, slow);
     let [follower, _] = others(leader);
     for number in 0..10 {
         let begin = Instant::now();
@@ -219,13 +219,13 @@ async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
 // No write is lost either.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_follower_causes_no_election() {
-    let group = Group::start_apart(3).await;
+    let group = Group::start_with_proxies(3).await;
     let leader = group.wait_leader().await;
     let [flapping, _] = others(leader);
     let before = term(&group, leader).await;
     let rounds = scaled(30);
     for round in 0..rounds {
-        group.network().around(flapping, Link::Lost);
+        group.network().set_links_of(flapping, Link::Lost);
         // Longer than an election timeout, so that it campaigns.
         let until = Instant::now() + Duration::from_millis(1_500);
         write(&group, leader, &format!("cut-{round}")).await;

@@ -71,7 +71,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
         took
     };
     // Take the fastest run, to exclude machine load and a cold page cache.
-    let quickest = (0..5).map(refuse).min().expect("a refusal");
+    let quickest = (0..5).map(refuse).min().expect("an error");
     assert_within(quickest, Duration::from_secs(2));
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }

@@ -20,7 +20,7 @@ fn corrupt_log(node: &Swarmd) {
         .expect("a log file");
     let mut bytes = std::fs::read(&newest).expect("a log file");
     bytes[100..300].fill(0xa5);
-    std::fs::write(&newest, bytes).expect("a damaged file");
+    std::fs::write(&newest, bytes).expect("a corrupt file");
 }
 
 /// Starts a node, asserts that it fails, and returns its log.

@@ -80,7 +80,7 @@ async fn data_key_rotates_on_request() {
     assert!(shown.contains("Data key:"), "{shown}");
     let done = rotation(&node).await;
     assert!(done.rows_resealed >= CONFIGS as u64, "{done:?}");
-    assert_eq!(done.damaged, 0);
+    assert_eq!(done.corrupt, 0);
 
     // Crash once the request is durable. The next start completes the rotation.
     let second = key_headers(&node);

@@ -130,7 +130,7 @@ fn assert_never_down(watch: &Watch, what: &str) {
 }
 
 /// Writes the unlock keys to a file that each manager reads at startup.
-fn give_keys(managers: &mut [Swarmd], keys: &[&str]) {
+fn write_unlock_keys(managers: &mut [Swarmd], keys: &[&str]) {
     for manager in managers {
         let path = manager.dir.path().join("unlock.key");
         std::fs::write(&path, keys.join("\n")).expect("a file");
@@ -170,10 +170,10 @@ fn engines_go_through_every_rotation() {
 
     fixture.managers[0].ctl(&["cluster", "update", "--autolock"]);
     let first = unlock_key(&fixture.managers[0], &[]);
-    give_keys(&mut fixture.managers, &[&first]);
+    write_unlock_keys(&mut fixture.managers, &[&first]);
     let rotate = |other: &Swarmd| unlock_key(other, &["--rotate"]);
     let second = fixture.with_leader_crash("unlock key", rotate, |managers, second| {
-        give_keys(managers, &[&first, second]);
+        write_unlock_keys(managers, &[&first, second]);
     });
     assert_ne!(first, second);
 

@@ -28,7 +28,7 @@ impl Group {
     }
 
     /// Starts managers on a fault-injecting network.
-    pub async fn start_apart(count: usize) -> Group {
+    pub async fn start_with_proxies(count: usize) -> Group {
         Group::start_with(count, Some(Network::new()), 0).await
     }
 

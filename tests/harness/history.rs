@@ -24,7 +24,7 @@ const CALLS_PER_NAME: u64 = 40;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-const BIRTH: &str = "birth";
+const CREATION_LABEL: &str = "birth";
 const VALUE: &str = "value";
 
 /// An object as a reader sees it. Values are unique over the whole run.
@@ -352,7 +352,7 @@ impl Caller {
     }
 
     fn spec(&self, name: u64, seen: Observed) -> ConfigSpec {
-        let labels = [(BIRTH, seen.birth), (VALUE, seen.value)];
+        let labels = [(CREATION_LABEL, seen.birth), (VALUE, seen.value)];
         ConfigSpec {
             annotations: Some(Annotations {
                 name: self.name(name),
@@ -394,7 +394,7 @@ fn decode(config: Config) -> Option<(Observed, Handle)> {
     let labels = config.spec?.annotations?.labels;
     let number = |key: &str| labels.get(key)?.parse().ok();
     let seen = Observed {
-        birth: number(BIRTH)?,
+        birth: number(CREATION_LABEL)?,
         value: number(VALUE)?,
     };
     let id = config.id;

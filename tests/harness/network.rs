@@ -95,7 +95,7 @@ impl Network {
     }
 
     /// Sets all links to and from a member.
-    pub fn around(&self, member: usize, link: Link) {
+    pub fn set_links_of(&self, member: usize, link: Link) {
         for other in (0..MEMBERS_MAX).filter(|other| *other != member) {
             self.between(member, other, link);
         }
@@ -205,19 +205,19 @@ impl Direction {
         mut to: OwnedWriteHalf,
     ) {
         while let Some((sent, chunk)) = chunks.recv().await {
-            if let Some(delay) = self.passable().await {
+            if let Some(delay) = self.wait_until_up().await {
                 tokio::time::sleep_until(sent + delay).await;
             }
             if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
-        self.passable().await;
+        self.wait_until_up().await;
         let _ = to.shutdown().await;
     }
 
     /// Waits until the link is up and returns its delay, if any.
-    async fn passable(&mut self) -> Option<Duration> {
+    async fn wait_until_up(&mut self) -> Option<Duration> {
         let (from, to) = (self.from, self.to);
         let links = self.links.wait_for(|links| links[from][to] != Link::Lost);
         match links.await.map(|links| links[from][to]) {

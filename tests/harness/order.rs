@@ -43,7 +43,7 @@ pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
 }
 
 /// Returns the values whose writes must have taken effect.
-fn certain(calls: &[Call]) -> HashSet<u64> {
+fn committed_values(calls: &[Call]) -> HashSet<u64> {
     let (mut certain, mut made_of) = (HashSet::new(), HashMap::new());
     for call in calls {
         match (call.outcome, call.op) {
@@ -78,7 +78,7 @@ enum Precondition {
     Birth(u64),
 }
 
-fn needs(call: &Call) -> Option<Precondition> {
+fn precondition(call: &Call) -> Option<Precondition> {
     match call.op {
         Op::Create { .. } => Some(Precondition::Absent),
         Op::Update { seen, .. } => Some(Precondition::This(seen)),
@@ -101,7 +101,7 @@ impl Calls {
     fn new(calls: &[Call]) -> Calls {
         let mut calls = calls.to_vec();
         calls.sort_by_key(|call| call.begin_ns);
-        let certain = certain(&calls);
+        let certain = committed_values(&calls);
         let (mut mentioned, mut removed) = (HashSet::new(), HashSet::new());
         let mut next = HashMap::new();
         for call in &calls {
@@ -127,7 +127,9 @@ impl Calls {
         let mut unknown: HashMap<Precondition, Vec<Call>> = HashMap::new();
         let mut seen_states = HashSet::new();
         for call in indeterminate {
-            let Some(needs) = needs(&call) else { continue };
+            let Some(needs) = precondition(&call) else {
+                continue;
+            };
             let counts = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
                     let was_observed = certain.contains(&value) || mentioned.contains(&value);

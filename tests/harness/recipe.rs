@@ -28,14 +28,14 @@ pub fn first_block(text: &str) -> String {
 }
 
 /// The background processes of a block, killed on drop.
-pub struct Ran {
+pub struct BackgroundJobs {
     group: rustix::process::Pid,
     pub output: String,
 }
 
 /// Runs commands in bash with our binaries on the path, asserting success. Background processes run
 /// until the result is dropped.
-pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Ran {
+pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> BackgroundJobs {
     use std::os::unix::process::CommandExt as _;
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd"));
     let programs = programs.parent().expect("a directory").to_owned();
@@ -59,7 +59,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Ran {
         .spawn()
         .expect("bash runs");
     let group = rustix::process::Pid::from_child(&child);
-    let mut ran = Ran {
+    let mut ran = BackgroundJobs {
         group,
         output: String::new(),
     };
@@ -75,7 +75,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Ran {
     ran
 }
 
-impl Drop for Ran {
+impl Drop for BackgroundJobs {
     fn drop(&mut self) {
         let kill = rustix::process::Signal::KILL;
         // An error means that nothing was left.

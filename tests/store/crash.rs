@@ -130,6 +130,6 @@ fn second_process_is_rejected_at_once() {
         took
     };
     // Take the best of several runs, since the machine may be loaded.
-    let quickest = (0..5).map(refuse).min().expect("a refusal");
+    let quickest = (0..5).map(refuse).min().expect("an error");
     assert!(quickest < std::time::Duration::from_secs(1), "{quickest:?}");
 }

@@ -301,7 +301,7 @@ fn startup_install_fails_until_space_is_freed() {
         Engines::open(&dir, &ring, &EngineOptions::default())
     };
     for _ in 0..2 {
-        let error = start().err().expect("a refusal").to_string();
+        let error = start().err().expect("an error").to_string();
         assert!(error.contains("free") && error.contains("space"), "{error}");
     }
     disk.clear();

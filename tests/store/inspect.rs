@@ -85,7 +85,7 @@ fn inspect_reports_state_without_modifying_it() {
     }
 
     let found = json(temp.path(), &["--limit", "2"]);
-    assert_eq!(found["summary"]["verdict"]["usable"], true);
+    assert_eq!(found["summary"]["startup"]["usable"], true);
     assert_eq!(found["summary"]["log"]["read"]["last"], 7);
     assert_eq!(found["summary"]["database"]["read"]["applied"], 6);
     assert_eq!(found["tables"]["service"]["count"], 5);

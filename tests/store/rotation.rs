@@ -307,7 +307,7 @@ fn unwritable_key_file_delays_rotation() {
     let block = || std::fs::create_dir(&obstacle).expect("a directory");
     let unblock = || std::fs::remove_dir(&obstacle).expect("the directory");
     let check_refused = |done: Result<RotationProgress, RotationError>| {
-        let error = done.expect_err("a refusal");
+        let error = done.expect_err("an error");
         assert!(matches!(error, RotationError::KeyFile(_)), "{error}");
         assert!(error.to_string().contains("swarm-node.key"), "{error}");
         check_services(&parts.2, 50, "refused");

@@ -124,6 +124,7 @@ impl TaskDependencies {
     }
 
     /// Returns a cluster volume attached to the task.
+    #[cfg(test)]
     pub fn volume(&self, id: &str) -> Result<Arc<VolumeAssignment>, TaskError> {
         if !self.task.volumes.iter().any(|volume| volume.id == id) {
             return Err(unauthorized("volume", id));

@@ -337,7 +337,7 @@ mod tests {
 
     /// The behavior of a scripted step.
     #[derive(Clone)]
-    enum Act {
+    enum Behavior {
         Return(Result<(), TaskError>),
         Hang,
     }
@@ -345,14 +345,14 @@ mod tests {
     /// A controller and executor that follow a script and count calls.
     #[derive(Default)]
     struct Script {
-        acts: Mutex<BTreeMap<&'static str, VecDeque<Act>>>,
+        acts: Mutex<BTreeMap<&'static str, VecDeque<Behavior>>>,
         calls: Mutex<Vec<&'static str>>,
         unresolvable: Option<TaskError>,
         warning: Option<String>,
     }
 
     impl Script {
-        fn new(acts: &[(&'static str, Act)]) -> Script {
+        fn new(acts: &[(&'static str, Behavior)]) -> Script {
             let script = Script::default();
             for (call, act) in acts {
                 let mut scripted = script.acts.lock();
@@ -366,8 +366,8 @@ mod tests {
             let act = self.acts.lock().get_mut(name).and_then(VecDeque::pop_front);
             match act {
                 None => Ok(()),
-                Some(Act::Return(result)) => result,
-                Some(Act::Hang) => std::future::pending().await,
+                Some(Behavior::Return(result)) => result,
+                Some(Behavior::Hang) => std::future::pending().await,
             }
         }
 
@@ -529,7 +529,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ready_task_waits_for_desired_running() {
-        let script = Script::new(&[("wait", Act::Hang)]);
+        let script = Script::new(&[("wait", Behavior::Hang)]);
         let mut fixture = Fixture::new(script, task(TaskState::Ready, TaskState::Assigned));
         fixture.expect(&TO_RUNNING[..3]).await;
         fixture.expect_idle().await;
@@ -548,7 +548,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failures_end_the_task() {
-        let fatal = Act::Return(Err(TaskError::fatal("no such user")));
+        let fatal = Behavior::Return(Err(TaskError::fatal("no such user")));
         let mut fixture = Fixture::new(
             Script::new(&[("prepare", fatal)]),
             task(TaskState::Running, TaskState::Assigned),
@@ -561,7 +561,7 @@ mod tests {
         fixture.expect_idle().await;
         assert_eq!(fixture.script.calls(), ["prepare"]);
 
-        let exit = Act::Return(Err(TaskError::Exit {
+        let exit = Behavior::Return(Err(TaskError::Exit {
             code: 1,
             cause: None,
         }));
@@ -591,9 +591,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancelled_and_temporary_failures_are_retried() {
         let script = Script::new(&[
-            ("prepare", Act::Return(Err(TaskError::temporary("away")))),
-            ("prepare", Act::Return(Err(TaskError::temporary("away")))),
-            ("wait", Act::Return(Err(TaskError::Cancelled))),
+            (
+                "prepare",
+                Behavior::Return(Err(TaskError::temporary("away"))),
+            ),
+            (
+                "prepare",
+                Behavior::Return(Err(TaskError::temporary("away"))),
+            ),
+            ("wait", Behavior::Return(Err(TaskError::Cancelled))),
         ]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
         fixture.expect(&TO_RUNNING[..2]).await;
@@ -616,7 +622,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn desired_remove_shuts_down_once() {
-        let script = Script::new(&[("wait", Act::Hang)]);
+        let script = Script::new(&[("wait", Behavior::Hang)]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
         fixture.expect(&TO_RUNNING[..5]).await;
         fixture
@@ -649,7 +655,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn driver_resumes_from_stored_state() {
-        let script = Script::new(&[("start", Act::Return(Err(TaskError::AlreadyStarted)))]);
+        let script = Script::new(&[("start", Behavior::Return(Err(TaskError::AlreadyStarted)))]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Starting));
         fixture.expect(&TO_RUNNING[4..]).await;
         assert_eq!(fixture.script.calls(), ["start", "wait"]);
@@ -674,8 +680,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn removal_interrupts_step_and_is_retried() {
         let script = Script::new(&[
-            ("start", Act::Hang),
-            ("remove", Act::Return(Err(TaskError::fatal("busy")))),
+            ("start", Behavior::Hang),
+            ("remove", Behavior::Return(Err(TaskError::fatal("busy")))),
         ]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
         fixture.expect(&TO_RUNNING[..4]).await;
@@ -691,7 +697,7 @@ mod tests {
     async fn warning_is_appended_to_message() {
         let script = Script {
             warning: Some("memory limit not enforced".to_owned()),
-            ..Script::new(&[("wait", Act::Hang)])
+            ..Script::new(&[("wait", Behavior::Hang)])
         };
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Starting));
         fixture

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::group::{Group, Plan};
+use crate::group::{Group, Plan, config_request};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
@@ -166,15 +166,7 @@ async fn write_loop(socket: impl AsRef<Path>, counts: Arc<Counts>, start: Instan
 async fn create(
     control: &mut ControlClient<tonic::transport::Channel>,
 ) -> Result<String, tonic::Status> {
-    let spec = ConfigSpec {
-        annotations: Some(Annotations {
-            name: format!("bench-{}", new_id()),
-            ..Default::default()
-        }),
-        data: vec![b'x'; 1024],
-        ..Default::default()
-    };
-    let mut request = tonic::Request::new(CreateConfigRequest { spec: Some(spec) });
+    let mut request = tonic::Request::new(config_request(vec![b'x'; 1024]));
     request.set_timeout(WRITE_TIMEOUT);
     let response = control.create_config(request).await?.into_inner();
     Ok(response.config.unwrap_or_default().id)

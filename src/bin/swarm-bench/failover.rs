@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use tonic::transport::Channel;
 
-use crate::group::{Group, Plan};
+use crate::group::{Group, Plan, config_request};
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
@@ -56,16 +56,7 @@ pub async fn measure(
 
 /// Creates one small object.
 pub async fn write(control: &mut ControlClient<Channel>) -> Result<(), tonic::Status> {
-    let mut request = tonic::Request::new(CreateConfigRequest {
-        spec: Some(ConfigSpec {
-            annotations: Some(Annotations {
-                name: format!("bench-{}", new_id()),
-                ..Default::default()
-            }),
-            data: vec![b'x'],
-            ..Default::default()
-        }),
-    });
+    let mut request = tonic::Request::new(config_request(vec![b'x']));
     request.set_timeout(WRITE_TIMEOUT);
     control.create_config(request).await.map(drop)
 }

@@ -10,8 +10,9 @@ use anyhow::Context as _;
 
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
+use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{JoinTokens, ListClustersRequest};
+use swarm_manager::api::types::{ConfigSpec, CreateConfigRequest, JoinTokens, ListClustersRequest};
 use swarm_manager::cli::connect::control_socket;
 
 /// Time allowed for all managers to join and catch up, at startup and after a restart.
@@ -217,4 +218,14 @@ pub async fn join_tokens(socket: &Path) -> anyhow::Result<JoinTokens> {
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns a request for a uniquely named config.
+pub fn config_request(data: Vec<u8>) -> CreateConfigRequest {
+    let mut spec = ConfigSpec {
+        data,
+        ..Default::default()
+    };
+    spec.annotations.get_or_insert_default().name = format!("bench-{}", new_id());
+    CreateConfigRequest { spec: Some(spec) }
 }

@@ -141,7 +141,7 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
         .with_default_directive(level.directive().parse()?)
         .from_env_lossy()
         .add_directive("raft_engine::engine=warn".parse()?)
-        // raft-engine reports preallocated zeros as corruption. The log scan reports real damage.
+        // raft-engine reports preallocated zeros as corruption. The log scan reports real corruption.
         .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)

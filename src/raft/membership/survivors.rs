@@ -75,8 +75,8 @@ impl RecoveryPlan {
                 reason,
             };
             let log = match report.log {
-                Part::Read(log) if report.verdict.usable => log,
-                _ => return Err(unusable(report.verdict.text)),
+                Part::Read(log) if report.startup.usable => log,
+                _ => return Err(unusable(report.startup.text)),
             };
             let LogReport { member, .. } = log;
             let member = member.ok_or_else(|| unusable("no manager has used it".to_owned()))?;

@@ -941,7 +941,7 @@ impl<L: LogStore> Node<L> {
                 .map(|member| self.member_view(member))
                 .collect(),
             wedged: disk_error.is_none() && self.watchdog.is_wedged(),
-            refusal: disk_error.or_else(|| self.rollback.error()),
+            storage_error: disk_error.or_else(|| self.rollback.error()),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
         *self.shared.status.lock() = status;

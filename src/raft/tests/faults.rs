@@ -28,8 +28,8 @@ fn full_log_fails_only_writes() {
             .len(),
         1
     );
-    let refusal = subject.member.status().refusal;
-    assert_eq!(refusal, Some(full.to_string()));
+    let storage_error = subject.member.status().storage_error;
+    assert_eq!(storage_error, Some(full.to_string()));
     assert!(subject.member.is_member());
 
     subject.log.0.with(|log| log.fails = None);
@@ -67,7 +67,7 @@ fn full_store_is_waited_out() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
-    // Proposals that slipped in before the refusal may still be on their way to the log.
+    // Proposals that slipped in before the error may still be on their way to the log.
     let before = subject.member.position().unwrap().commit;
     let confirmed = block_on(subject.member.confirm_leader()).unwrap();
     let after = subject.member.position().unwrap().commit;
@@ -235,13 +235,13 @@ fn log_write_latency_is_recorded() {
 fn failed_log_write_is_fatal_and_unacknowledged() {
     let subject = TestMember::first();
     let term = subject.leads();
-    let broken = DiskError::Broken("the log file is damaged".into());
+    let broken = DiskError::Broken("the log file is corrupt".into());
     subject.log.0.with(|log| log.fails = Some(broken));
     subject.propose(term, b"lost").unwrap();
     let reason = subject
         .deaths
         .wait("a death", |deaths| deaths.first().cloned());
-    assert!(reason.contains("the log file is damaged"), "{reason}");
+    assert!(reason.contains("the log file is corrupt"), "{reason}");
     let ended = block_on(subject.member.ended());
     assert!(ended.is_err());
     let calls = subject.machine.calls();

@@ -281,9 +281,9 @@ fn leader_below_the_reserve_transfers_leadership() {
 struct Lcg(u64);
 
 impl Lcg {
-    fn throw(&mut self, sides: u64) -> u64 {
+    fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1);
-        (self.0 >> 33) % sides
+        (self.0 >> 33) % bound
     }
 }
 
@@ -328,8 +328,8 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         let mut cut = BTreeSet::new();
         let mut lost = BTreeSet::new();
         match round % 4 {
-            0 => cut.extend([1 + rng.throw(5), 1 + rng.throw(5)]),
-            1 => lost.extend((0..6).map(|_| (1 + rng.throw(5), 1 + rng.throw(5)))),
+            0 => cut.extend([1 + rng.below(5), 1 + rng.below(5)]),
+            1 => lost.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
             2 => {
                 let leading = group
                     .subjects

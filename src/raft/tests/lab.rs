@@ -52,7 +52,7 @@ impl Net {
             wire,
         };
         let members = net.members.clone();
-        std::thread::spawn(move || carry(&sent, &members));
+        std::thread::spawn(move || deliver_messages(&sent, &members));
         net
     }
 
@@ -71,7 +71,7 @@ impl Net {
 }
 
 /// Delivers messages when they are due, until all senders are dropped.
-fn carry(
+fn deliver_messages(
     sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
     members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
 ) {

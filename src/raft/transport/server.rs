@@ -114,7 +114,7 @@ impl RaftRpc {
 
     /// Returns the reason why the member cannot store entries, or an empty string.
     fn fault(&self) -> String {
-        self.member.status().refusal.unwrap_or_default()
+        self.member.status().storage_error.unwrap_or_default()
     }
 
     /// Restricts joins to existing nodes, because deny-list entries for removed nodes expire.

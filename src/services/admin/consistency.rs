@@ -17,9 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::admin::consistency_client::ConsistencyClient;
 use crate::api::admin::consistency_server::{Consistency, ConsistencyServer};
-use crate::api::admin::{
-    ConsistencyReport, FingerprintRequest, FingerprintResponse, MemberFingerprint,
-};
+use crate::api::admin::{ConsistencyReport, MemberStateHash, StateHashRequest, StateHashResponse};
 use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
@@ -231,7 +229,7 @@ fn report(
                 (String::new(), error.clone())
             }
         };
-        MemberFingerprint {
+        MemberStateHash {
             raft_id: member.raft_id,
             node_id: member.node_id.clone(),
             fingerprint,
@@ -242,7 +240,7 @@ fn report(
     ConsistencyReport {
         index,
         unix_seconds: time::now().seconds,
-        verdict: comparison.name().to_owned(),
+        outcome: comparison.name().to_owned(),
         members: members.collect(),
     }
 }
@@ -283,18 +281,18 @@ fn log_report(comparison: Comparison, report: &ConsistencyReport) {
 impl Consistency for ConsistencyCheck {
     async fn fingerprint(
         &self,
-        request: Request<FingerprintRequest>,
-    ) -> Result<Response<FingerprintResponse>, Status> {
+        request: Request<StateHashRequest>,
+    ) -> Result<Response<StateHashResponse>, Status> {
         let index = request.into_inner().index;
         let found = self.own.at(index, READ_TIMEOUT).await;
         let found =
             found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
         Ok(Response::new(match found.hash {
-            Ok(fingerprint) => FingerprintResponse {
+            Ok(fingerprint) => StateHashResponse {
                 fingerprint: fingerprint.0.to_vec(),
                 error: String::new(),
             },
-            Err(error) => FingerprintResponse {
+            Err(error) => StateHashResponse {
                 fingerprint: Vec::new(),
                 error,
             },
@@ -308,7 +306,7 @@ pub async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u6
         let channel = connect_manager(&security, &addr).await;
         let channel = channel.map_err(|error| error.to_string())?;
         let response = ConsistencyClient::new(channel)
-            .fingerprint(FingerprintRequest { index })
+            .fingerprint(StateHashRequest { index })
             .await;
         response
             .map(Response::into_inner)
@@ -318,7 +316,7 @@ pub async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u6
     member_state(response.unwrap_or_else(|_| Err("request timed out".to_owned())))
 }
 
-fn member_state(result: Result<FingerprintResponse, String>) -> MemberState {
+fn member_state(result: Result<StateHashResponse, String>) -> MemberState {
     let response = match result {
         Ok(response) => response,
         Err(error) => return MemberState::Unknown(error),
@@ -481,7 +479,7 @@ mod tests {
             let own = self.0.replicas[member.raft_id as usize - 1].own.clone();
             let server = ConsistencyCheck::new(Arc::new(Shared(self.0.clone())), own);
             Box::pin(async move {
-                let request = Request::new(FingerprintRequest { index });
+                let request = Request::new(StateHashRequest { index });
                 let result = server.fingerprint(request).await;
                 member_state(
                     result
@@ -506,19 +504,19 @@ mod tests {
     async fn diverged_leader_steps_down() {
         let group = Group::new().await;
         let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.verdict.as_str()), (true, "same"));
+        assert_eq!((leads, report.outcome.as_str()), (true, "same"));
         assert!(report.members.iter().all(|member| member.error.is_empty()));
 
         overwrite(&group.replicas[0].store, "b", "altered");
         let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.verdict.as_str()), (false, "different"));
+        assert_eq!((leads, report.outcome.as_str()), (false, "different"));
         assert_eq!(diverged(&report), ["n1"]);
         assert_eq!(*group.transfers.lock(), 1);
 
         // A second, different divergence leaves no majority.
         overwrite(&group.replicas[1].store, "b", "altered otherwise");
         let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.verdict.as_str()), (true, "no majority"));
+        assert_eq!((leads, report.outcome.as_str()), (true, "no majority"));
         let held = report.members.iter().map(|member| &member.fingerprint);
         assert_eq!(held.collect::<std::collections::BTreeSet<_>>().len(), 3);
         group.stop().await;
@@ -529,7 +527,7 @@ mod tests {
         let group = Group::new().await;
         overwrite(&group.replicas[2].store, "a", "altered");
         let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.verdict.as_str()), (true, "different"));
+        assert_eq!((leads, report.outcome.as_str()), (true, "different"));
         assert_eq!(diverged(&report), ["n3"]);
         group.stop().await;
     }

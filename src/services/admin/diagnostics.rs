@@ -70,7 +70,7 @@ impl Group for Diagnostics {
         let status = self.member.status();
         for member in &status.members {
             let fault = if member.raft_id == status.raft_id {
-                status.refusal.as_deref()
+                status.storage_error.as_deref()
             } else if member.reachable {
                 member.about.as_ref().map(|about| about.fault.as_str())
             } else if !foreign.contains(&member.addr) && self.autolock() == Some(true) {

@@ -388,7 +388,7 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
         rows_seen: progress.rows_seen,
         rows_resealed: progress.rows_resealed,
         entries: progress.entries,
-        damaged: progress.corrupt,
+        corrupt: progress.corrupt,
         corrupt_objects: progress.corrupt_objects.clone(),
     }
 }

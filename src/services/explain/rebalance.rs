@@ -224,7 +224,7 @@ fn drain_blocker(
         .scheduler
         .survey(&service.id, &Requirements::of(&task), None)
         .ok_or_else(not_leading)?;
-    let reasons = text::reasons(&survey.refusals, &task.spec.unwrap_or_default());
+    let reasons = text::reasons(&survey.rejections, &task.spec.unwrap_or_default());
     Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
 }
 

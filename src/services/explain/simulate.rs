@@ -68,7 +68,7 @@ pub(super) fn run(
         };
         let survey = trial.survey(&service.id, &Requirements::of(task), &except);
         let spec = task.spec.clone().unwrap_or_default();
-        response.refusals = text::refusals(&survey.refusals, &spec);
+        response.rejections = text::rejections(&survey.rejections, &spec);
     }
     response.nodes = shares(&trial, &per_node);
     let omitted = per_node.len() - response.nodes.len();

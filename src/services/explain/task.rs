@@ -158,14 +158,14 @@ fn explain_scheduling(
     let spec = task.spec.as_ref().unwrap_or(&none);
     explanation.nodes = survey.nodes;
     explanation.suitable_nodes = survey.suitable;
-    explanation.refusals = text::refusals(&survey.refusals, spec);
-    let reasons = text::reasons(&survey.refusals, spec);
+    explanation.rejections = text::rejections(&survey.rejections, spec);
+    let reasons = text::reasons(&survey.rejections, spec);
     explanation.summary = match (own_node, survey.suitable) {
         (Some(_), 0) if survey.nodes == 0 => "its node is gone".to_owned(),
         (Some(_), 0) => {
-            let refusals = survey.refusals.iter();
-            let reason: String = refusals
-                .map(|refusal| text::reason(refusal, spec))
+            let rejections = survey.rejections.iter();
+            let reason: String = rejections
+                .map(|rejection| text::reason(rejection, spec))
                 .collect();
             format!("its node cannot take it: {reason}")
         }
@@ -178,8 +178,8 @@ fn explain_scheduling(
         }
     };
     if survey.suitable == 0 {
-        explanation.help = text::help(&survey.refusals, spec);
-        let lacks_capacity = survey.refusals.iter().any(|rejected| {
+        explanation.help = text::help(&survey.rejections, spec);
+        let lacks_capacity = survey.rejections.iter().any(|rejected| {
             matches!(
                 rejected.reason,
                 Reason::HostPort(_) | Reason::MaxReplicas(_) | Reason::Resources(_)

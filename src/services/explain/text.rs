@@ -2,7 +2,7 @@
 //!
 //! Unlike the scheduler's texts in `status.err`, these need not match SwarmKit.
 
-use crate::api::admin::{Refusal, RejectedNode, Shortage as ShortageInfo};
+use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo};
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming;
 use crate::api::types::{Node, Service, TaskSpec};
@@ -76,8 +76,8 @@ fn needed(shortage: &Shortage) -> String {
     }
 }
 
-fn needs(refusals: &RejectionGroup) -> String {
-    let closest = refusals.examples.first();
+fn needs(rejections: &RejectionGroup) -> String {
+    let closest = rejections.examples.first();
     let shortages = closest.map_or(&[][..], |closest| &closest.shortages);
     let needs: Vec<String> = shortages.iter().map(needed).collect();
     needs.join(" and ")
@@ -96,15 +96,15 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
 }
 
 /// Describes rejected nodes, in a phrase that follows their count.
-pub fn reason(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
-    match &refusals.reason {
+pub fn reason(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
+    match &rejections.reason {
         Reason::Down => "down".to_owned(),
         Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
         Reason::Paused => "paused".to_owned(),
         Reason::Executor(true) => "without an executor for processes".to_owned(),
         Reason::Executor(false) => "without an executor for containers".to_owned(),
-        Reason::Resources(_) => format!("with less than {} free", needs(refusals)),
+        Reason::Resources(_) => format!("with less than {} free", needs(rejections)),
         Reason::Plugin((kind, name)) => {
             format!("without the {} plugin {name}", kind.to_lowercase())
         }
@@ -116,11 +116,11 @@ pub fn reason(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
 }
 
 /// Suggests how to make the rejected nodes suitable.
-fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
-    let named = refusals.examples.iter().take(NAMED_MAX);
+fn advice(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
+    let named = rejections.examples.iter().take(NAMED_MAX);
     let named: Vec<String> = named.map(|example| name(&example.node)).collect();
     let first = named.first().map_or("NODE", String::as_str);
-    match &refusals.reason {
+    match &rejections.reason {
         Reason::Down | Reason::Unreachable => format!("restart {}", named.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::Executor(true) => {
@@ -130,7 +130,7 @@ fn advice(refusals: &RejectionGroup, spec: &TaskSpec) -> String {
             "let a Docker Engine join, or run a process of the host (image `host`)".to_owned()
         }
         Reason::Resources(_) => {
-            let needs = needs(refusals);
+            let needs = needs(rejections);
             format!("a node with {needs} free, or smaller reservations")
         }
         Reason::Plugin((_, name)) => format!("install the plugin {name} on a node"),
@@ -172,7 +172,7 @@ fn shell_quote(text: &str) -> String {
 pub fn reasons(all: &[RejectionGroup], spec: &TaskSpec) -> String {
     let reasons = all.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons
-        .map(|refusals| format!("{} {}", refusals.nodes, reason(refusals, spec)))
+        .map(|rejections| format!("{} {}", rejections.nodes, reason(rejections, spec)))
         .collect();
     let others: u32 = all.iter().skip(REASONS_MAX).map(|rest| rest.nodes).sum();
     if others > 0 {
@@ -184,18 +184,18 @@ pub fn reasons(all: &[RejectionGroup], spec: &TaskSpec) -> String {
 /// Returns one suggestion per reason.
 pub fn help(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
     let reasons = all.iter().take(REASONS_MAX);
-    reasons.map(|refusals| advice(refusals, spec)).collect()
+    reasons.map(|rejections| advice(rejections, spec)).collect()
 }
 
 /// Converts the reasons to their API form.
-pub fn refusals(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<Refusal> {
+pub fn rejections(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
     let reasons = all.iter().take(REASONS_MAX);
     reasons
-        .map(|refusals| Refusal {
-            filter: refusals.filter.name().to_owned(),
-            text: reason(refusals, spec),
-            nodes: refusals.nodes,
-            examples: refusals.examples.iter().map(rejected_node).collect(),
+        .map(|rejections| RejectionReport {
+            filter: rejections.filter.name().to_owned(),
+            text: reason(rejections, spec),
+            nodes: rejections.nodes,
+            examples: rejections.examples.iter().map(rejected_node).collect(),
         })
         .collect()
 }

@@ -113,7 +113,7 @@ impl Facts {
                     .iter()
                     .all(|member| is_member(member.raft_id))
             })
-            .is_some_and(|report| report.verdict != "same")
+            .is_some_and(|report| report.outcome != "same")
     }
 
     /// Returns a node's name, or its ID if it is unknown.

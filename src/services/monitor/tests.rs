@@ -87,7 +87,7 @@ fn replication_problems_are_reported() {
     );
     let compared = |result: &str| {
         let report = ConsistencyReport {
-            verdict: result.to_owned(),
+            outcome: result.to_owned(),
             ..Default::default()
         };
         findings(|facts| facts.local.status.consistency = Some(report))

@@ -29,7 +29,7 @@ pub struct Survey {
     /// Number of nodes that pass all filters.
     pub suitable: u32,
     /// The rejections, most frequent first.
-    pub refusals: Vec<RejectionGroup>,
+    pub rejections: Vec<RejectionGroup>,
 }
 
 /// The nodes rejected for one reason.
@@ -171,9 +171,9 @@ fn survey(
             shortages,
         });
     }
-    survey.refusals = groups.into_values().collect();
+    survey.rejections = groups.into_values().collect();
     // The sort is stable, so ties stay in reason order.
-    survey.refusals.sort_by_key(|group| Reverse(group.nodes));
+    survey.rejections.sort_by_key(|group| Reverse(group.nodes));
     survey
 }
 

@@ -387,7 +387,7 @@ fn update_survives_node_removal() {
 }
 
 /// Starts a start-first update that continues on failure.
-fn update_regardless(world: &World, restart_delay: Duration) {
+fn update_with_continue(world: &World, restart_delay: Duration) {
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
             failure_action: FailureAction::Continue as i32,
@@ -411,7 +411,7 @@ fn update_regardless(world: &World, restart_delay: Duration) {
 #[test]
 fn late_starting_task_replaces_old_task() {
     let mut world = start_world(&["n1"], replicated(1));
-    update_regardless(&world, 5 * SECOND);
+    update_with_continue(&world, 5 * SECOND);
     world.agents = crate::services::testutil::Agents::Silent;
     for _ in 0..3 {
         world.advance(10 * SECOND);
@@ -433,7 +433,7 @@ fn late_starting_task_replaces_old_task() {
 #[test]
 fn task_with_late_image_replaces_old_task() {
     let mut world = start_world(&["n1"], replicated(1));
-    update_regardless(&world, 20 * SECOND);
+    update_with_continue(&world, 20 * SECOND);
     world.agents = crate::services::testutil::Agents::Silent;
     for desired in [RUNNING, task::READY] {
         world.advance(SECOND);

@@ -18,7 +18,7 @@ fn ignore_progress() -> impl FnMut(Progress) -> ControlFlow<()> {
     |_| ControlFlow::Continue(())
 }
 
-fn facts() -> SourceInfo {
+fn source_info() -> SourceInfo {
     SourceInfo {
         cluster_id: "cluster1".into(),
         node_id: NODE.into(),
@@ -83,7 +83,7 @@ fn back_up(
     };
     write(
         &plan,
-        &facts(),
+        &source_info(),
         &small_files(),
         &copy,
         &ring(),
@@ -349,7 +349,14 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
                 ControlFlow::Continue(())
             }
         };
-        let result = write(&plan, &facts(), &small_files(), &copy, &ring(), &mut stop);
+        let result = write(
+            &plan,
+            &source_info(),
+            &small_files(),
+            &copy,
+            &ring(),
+            &mut stop,
+        );
         assert!(matches!(result, Err(BackupError::Cancelled)));
         assert!(list(temp.path()).unwrap().is_empty());
     }

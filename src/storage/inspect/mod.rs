@@ -56,7 +56,7 @@ pub struct Inspection {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Report {
     pub state_dir: String,
-    pub verdict: StartupStatus,
+    pub startup: StartupStatus,
     pub log: Part<LogReport>,
     pub database: Part<DbReport>,
     /// Retained checkpoints, oldest first.
@@ -171,7 +171,7 @@ impl Inspection {
     pub fn report(&self) -> Report {
         Report {
             state_dir: self.dir.path().display().to_string(),
-            verdict: self.verdict(),
+            startup: self.startup(),
             log: part(&self.engines.log, |log| Ok(self.log_report(log))),
             database: part(&self.engines.db, |db| self.db_report(db)),
             checkpoints: self.checkpoints(),
@@ -232,7 +232,7 @@ impl Inspection {
         reports.collect()
     }
 
-    fn verdict(&self) -> StartupStatus {
+    fn startup(&self) -> StartupStatus {
         let text = match (&self.engines.status, &self.engines.log) {
             (Err(error), _) => {
                 return StartupStatus {

@@ -86,14 +86,14 @@ impl LogLoss {
         &mut self,
         log: &mut RaftLog,
         applied: Applied,
-        refusal: &ValidationError,
+        rejection: &ValidationError,
     ) -> Result<(), OpenError> {
-        self.reasons.push(refusal.to_string());
+        self.reasons.push(rejection.to_string());
         let at = LogPosition {
             index: applied.index,
             term: applied.term,
         };
-        match *refusal {
+        match *rejection {
             ValidationError::TailLost { last, expected, .. } => {
                 self.record_lost(last.max(applied.index) + 1, expected);
                 if last < applied.index {

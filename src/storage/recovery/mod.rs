@@ -87,10 +87,10 @@ pub enum OpenError {
         free_mib: u64,
         needed_mib: u64,
     },
-    #[error("the raft data in {dir} cannot be used: {refusal}")]
+    #[error("the raft data in {dir} cannot be used: {rejection}")]
     Refused {
         dir: String,
-        refusal: ValidationError,
+        rejection: ValidationError,
     },
     /// A preformatted error from one of the engines.
     #[error("{0}")]
@@ -123,8 +123,8 @@ impl Engines {
             );
         }
         if let Some(corruption) = found.corruption {
-            let refusal = ValidationError::Corruption(corruption.clone());
-            check_loss_allowed(dir, db.as_ref(), options, &refusal)?;
+            let rejection = ValidationError::Corruption(corruption.clone());
+            check_loss_allowed(dir, db.as_ref(), options, &rejection)?;
             loss.truncate_at(&dir.raft_log(), &corruption)?;
         }
         let (mut log, mark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
@@ -267,9 +267,9 @@ fn reconcile(
                 tracing::info!(index = at.index, "finishing snapshot install");
                 log.reset(at)?;
             }
-            RecoveryAction::Refuse(refusal) => {
-                check_loss_allowed(dir, Some(db), options, &refusal)?;
-                loss.repair(log, applied, &refusal)?;
+            RecoveryAction::Refuse(rejection) => {
+                check_loss_allowed(dir, Some(db), options, &rejection)?;
+                loss.repair(log, applied, &rejection)?;
             }
         }
         let mark = WatermarkFile::open(&dir.raft_mark(), false)
@@ -308,10 +308,10 @@ fn check_loss_allowed(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
     options: &EngineOptions,
-    refusal: &ValidationError,
+    rejection: &ValidationError,
 ) -> Result<(), OpenError> {
-    if !options.accept_log_loss || !refusal.is_log_loss() {
-        return Err(refused(dir, refusal.clone()));
+    if !options.accept_log_loss || !rejection.is_log_loss() {
+        return Err(refused(dir, rejection.clone()));
     }
     match db {
         Some(db) => require_single_voter(dir, db),
@@ -402,10 +402,10 @@ fn check_owner<F: FileSystem>(
     }
 }
 
-fn refused(dir: &StateDir, refusal: ValidationError) -> OpenError {
+fn refused(dir: &StateDir, rejection: ValidationError) -> OpenError {
     OpenError::Refused {
         dir: dir.raft().display().to_string(),
-        refusal,
+        rejection,
     }
 }
 

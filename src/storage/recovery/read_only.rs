@@ -158,7 +158,7 @@ fn check_startup(
         RecoveryAction::Start { .. } => {}
         // The existing entries belong to the replaced state.
         RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
-        RecoveryAction::Refuse(refusal) => return Err(refused(dir, refusal)),
+        RecoveryAction::Refuse(rejection) => return Err(refused(dir, rejection)),
     }
     log.verify(disk.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;

@@ -138,7 +138,7 @@ pub fn validate(disk: &DiskState) -> RecoveryAction {
         return RecoveryAction::FinishInstall { at: applied };
     }
     match find_loss(disk) {
-        Some(refusal) => RecoveryAction::Refuse(refusal),
+        Some(rejection) => RecoveryAction::Refuse(rejection),
         None => RecoveryAction::Start {
             commit: disk.commit.max(disk.applied.index),
         },
@@ -224,11 +224,11 @@ mod tests {
         }
     }
 
-    fn refusal(change: impl FnOnce(&mut DiskState)) -> ValidationError {
+    fn rejection(change: impl FnOnce(&mut DiskState)) -> ValidationError {
         let mut disk = healthy();
         change(&mut disk);
         match validate(&disk) {
-            RecoveryAction::Refuse(refusal) => refusal,
+            RecoveryAction::Refuse(rejection) => rejection,
             other => panic!("{other:?}"),
         }
     }
@@ -251,11 +251,14 @@ mod tests {
             proof,
         };
         assert_eq!(
-            refusal(|disk| disk.applied.index = 21),
+            rejection(|disk| disk.applied.index = 21),
             expected(21, "applied")
         );
-        assert_eq!(refusal(|disk| disk.commit = 22), expected(22, "committed"));
-        let marked = refusal(|disk| {
+        assert_eq!(
+            rejection(|disk| disk.commit = 22),
+            expected(22, "committed")
+        );
+        let marked = rejection(|disk| {
             disk.mark = Ok(Watermark {
                 last: position(23, 2),
                 hard_state_term: 3,
@@ -269,7 +272,7 @@ mod tests {
     #[test]
     fn term_mismatch_is_rejected() {
         assert!(matches!(
-            refusal(|disk| disk.term_at_applied = Some(1)),
+            rejection(|disk| disk.term_at_applied = Some(1)),
             ValidationError::TermMismatch {
                 index: 15,
                 log_term: 1,
@@ -278,7 +281,7 @@ mod tests {
             }
         ));
         assert!(matches!(
-            refusal(|disk| disk.term_at_mark = Some(3)),
+            rejection(|disk| disk.term_at_mark = Some(3)),
             ValidationError::TermMismatch {
                 index: 19,
                 log_term: 3,
@@ -286,29 +289,29 @@ mod tests {
             }
         ));
         assert!(matches!(
-            refusal(|disk| disk.hard_state_term = 2),
+            rejection(|disk| disk.hard_state_term = 2),
             ValidationError::TermLost {
                 term: 2,
                 expected: 3
             }
         ));
         assert!(matches!(
-            refusal(|disk| disk.mark = Err("gone".into())),
+            rejection(|disk| disk.mark = Err("gone".into())),
             ValidationError::NoWatermark(_)
         ));
     }
 
     #[test]
     fn database_behind_compacted_log_is_unrecoverable() {
-        let refusal = refusal(|disk| disk.applied = Applied { index: 9, term: 1 });
+        let rejection = rejection(|disk| disk.applied = Applied { index: 9, term: 1 });
         assert_eq!(
-            refusal,
+            rejection,
             ValidationError::StateBehind {
                 applied: 9,
                 truncated: 10
             }
         );
-        assert!(!refusal.is_log_loss());
+        assert!(!rejection.is_log_loss());
     }
 
     #[test]

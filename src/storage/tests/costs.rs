@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::support::{annotations, create, service, usual_task};
+use super::support::{annotations, create, service, typical_task};
 use crate::api::types::*;
 use crate::storage::db::ColumnFamily;
 use crate::storage::testutil::TestStore;
@@ -17,7 +17,7 @@ fn written_bytes(database: &Path) -> u64 {
 
 /// A task of about 700 bytes.
 fn small_task(number: u64) -> Task {
-    let mut task = usual_task(number);
+    let mut task = typical_task(number);
     if let Some(task_spec::Runtime::Container(container)) =
         task.spec.as_mut().and_then(|spec| spec.runtime.as_mut())
     {
@@ -100,7 +100,7 @@ async fn deleted_objects_use_no_space() {
                 }),
                 ..Default::default()
             };
-            let mut task = usual_task(number);
+            let mut task = typical_task(number);
             task.service_id = id;
             task.service_annotations = annotations(&name);
             let created = batch.update::<_, StoreError>(|tx| {
@@ -118,7 +118,7 @@ async fn deleted_objects_use_no_space() {
                 tx.delete::<Service>(&format!("s{number}"))?;
                 tx.delete::<Network>(&format!("n{number}"))?;
                 tx.delete::<Secret>(&format!("x{number}"))?;
-                tx.delete::<Task>(&usual_task(number).id)?;
+                tx.delete::<Task>(&typical_task(number).id)?;
             }
             Ok(())
         });

@@ -52,7 +52,7 @@ pub fn task(id: &str, service_id: &str, slot: u64) -> Task {
 }
 
 /// Builds a typical task of about 900 bytes.
-pub fn usual_task(number: u64) -> Task {
+pub fn typical_task(number: u64) -> Task {
     let mut task = task(
         &format!("{number:025}"),
         "service0000000000000000001",

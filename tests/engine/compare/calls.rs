@@ -26,7 +26,7 @@ pub const MISSING: &str = "0000000000000000000000000";
 
 /// The objects last returned by one side, by name.
 #[derive(Default)]
-pub struct Known {
+pub struct LastObjects {
     pub services: BTreeMap<String, Service>,
     pub secrets: BTreeMap<String, Secret>,
     pub configs: BTreeMap<String, Config>,
@@ -37,7 +37,7 @@ pub struct Known {
     pub node: Node,
 }
 
-impl Known {
+impl LastObjects {
     /// Returns a service by name, or a placeholder with a nonexistent ID.
     pub fn service(&self, name: &str) -> Service {
         self.services.get(name).cloned().unwrap_or_else(|| Service {
@@ -72,7 +72,7 @@ impl Known {
 #[derive(Clone)]
 pub struct Side {
     channel: Channel,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<LastObjects>>,
 }
 
 impl Side {
@@ -83,7 +83,7 @@ impl Side {
         }
     }
 
-    fn known<R>(&self, f: impl FnOnce(&mut Known) -> R) -> R {
+    fn known<R>(&self, f: impl FnOnce(&mut LastObjects) -> R) -> R {
         f(&mut self.known.lock().expect("not poisoned"))
     }
 
@@ -113,7 +113,7 @@ pub trait Request: Sized + Send + 'static {
     fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Response, Status>>;
 
     /// Records the response and returns a summary that must match on both sides.
-    fn summarize(response: Self::Response, known: &mut Known) -> String;
+    fn summarize(response: Self::Response, known: &mut LastObjects) -> String;
 }
 
 macro_rules! requests {
@@ -126,15 +126,15 @@ macro_rules! requests {
                 Box::pin(async move { Ok(client.$method(self).await?.into_inner()) })
             }
 
-            fn summarize(response: $response, known: &mut Known) -> String {
-                let summarize: fn($response, &mut Known) -> String = $summarize;
+            fn summarize(response: $response, known: &mut LastObjects) -> String {
+                let summarize: fn($response, &mut LastObjects) -> String = $summarize;
                 summarize(response, known)
             }
         }
     )+};
 }
 
-fn nothing<T>(_response: T, _known: &mut Known) -> String {
+fn ignore_response<T>(_response: T, _known: &mut LastObjects) -> String {
     String::new()
 }
 
@@ -222,7 +222,7 @@ pub struct Row {
 }
 
 /// Creates a case whose request is built from the side's known objects.
-pub fn row<Q: Request>(name: &'static str, make: impl Fn(&Known) -> Q + 'static) -> Row {
+pub fn row<Q: Request>(name: &'static str, make: impl Fn(&LastObjects) -> Q + 'static) -> Row {
     let run = move |side: Side| -> BoxFuture<'static, Result<String, Status>> {
         let request = side.known(|known| make(known));
         Box::pin(async move { side.call(request).await })

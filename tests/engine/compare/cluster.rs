@@ -1,6 +1,6 @@
 //! Nodes and the cluster itself.
 
-use super::calls::{Known, MISSING, Row, row};
+use super::calls::{LastObjects, MISSING, Row, row};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
@@ -24,7 +24,7 @@ fn update_node(name: &'static str, change: fn(&mut NodeSpec)) -> Row {
 }
 
 fn nodes() -> Vec<Row> {
-    let get = |name, id: fn(&Known) -> String| {
+    let get = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| GetNodeRequest { node_id: id(known) })
     };
     let list = |name, filters: fn() -> list_nodes_request::Filters| {
@@ -32,7 +32,7 @@ fn nodes() -> Vec<Row> {
             filters: Some(filters()),
         })
     };
-    let remove = |name, id: fn(&Known) -> String, force| {
+    let remove = |name, id: fn(&LastObjects) -> String, force| {
         row(name, move |known| RemoveNodeRequest {
             node_id: id(known),
             force,
@@ -137,7 +137,7 @@ fn rotate(name: &'static str, rotation: KeyRotation, change: fn(&mut ClusterSpec
 }
 
 fn cluster() -> Vec<Row> {
-    let get = |name, id: fn(&Known) -> String| {
+    let get = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| GetClusterRequest {
             cluster_id: id(known),
         })

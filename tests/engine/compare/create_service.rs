@@ -1,6 +1,6 @@
 //! Creating services: every rule for a spec, in the order in which they are checked.
 
-use super::calls::{Known, MISSING, Row, row};
+use super::calls::{LastObjects, MISSING, Row, row};
 use super::specs::*;
 use swarm_manager::api::types::port_config::Protocol::{Tcp, Udp};
 use swarm_manager::api::types::port_config::PublishMode::{Host, Ingress};
@@ -20,7 +20,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-fn create(name: &'static str, make: impl Fn(&Known) -> ServiceSpec + 'static) -> Row {
+fn create(name: &'static str, make: impl Fn(&LastObjects) -> ServiceSpec + 'static) -> Row {
     row(name, move |known| CreateServiceRequest {
         spec: Some(make(known)),
     })
@@ -131,9 +131,10 @@ fn restarting(
 }
 
 fn references() -> Vec<Row> {
-    let secret =
-        |known: &Known, file: Option<&str>| secret_reference(&known.secret("key").id, "key", file);
-    let config = |known: &Known, file: Option<&str>| {
+    let secret = |known: &LastObjects, file: Option<&str>| {
+        secret_reference(&known.secret("key").id, "key", file)
+    };
+    let config = |known: &LastObjects, file: Option<&str>| {
         config_reference(&known.config("conf").id, "conf", file)
     };
     vec![

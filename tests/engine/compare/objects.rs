@@ -1,6 +1,6 @@
 //! Secrets, configs, networks and the remaining object kinds.
 
-use super::calls::{Known, MISSING, Row, row};
+use super::calls::{LastObjects, MISSING, Row, row};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
@@ -111,14 +111,14 @@ fn update_secret(name: &'static str, change: fn(&mut SecretSpec)) -> Row {
     .fresh()
 }
 
-fn remove_secret(name: &'static str, id: impl Fn(&Known) -> String + 'static) -> Row {
+fn remove_secret(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
     row(name, move |known| RemoveSecretRequest {
         secret_id: id(known),
     })
 }
 
 fn secrets() -> Vec<Row> {
-    let get = |name, id: fn(&Known) -> String| {
+    let get = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| GetSecretRequest {
             secret_id: id(known),
         })
@@ -192,12 +192,12 @@ fn update_config(name: &'static str, change: fn(&mut ConfigSpec)) -> Row {
 }
 
 fn configs() -> Vec<Row> {
-    let get = |name, id: fn(&Known) -> String| {
+    let get = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| GetConfigRequest {
             config_id: id(known),
         })
     };
-    let remove = |name, id: fn(&Known) -> String| {
+    let remove = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| RemoveConfigRequest {
             config_id: id(known),
         })
@@ -280,13 +280,13 @@ fn named_network(name: &str) -> NetworkSpec {
 }
 
 fn networks() -> Vec<Row> {
-    let get = |name, id: fn(&Known) -> String| {
+    let get = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| GetNetworkRequest {
             network_id: id(known),
             ..Default::default()
         })
     };
-    let remove = |name, id: fn(&Known) -> String| {
+    let remove = |name, id: fn(&LastObjects) -> String| {
         row(name, move |known| RemoveNetworkRequest {
             network_id: id(known),
             ..Default::default()

@@ -1,6 +1,6 @@
 //! Services after their creation: reading, listing, updating, rolling back, removing; their tasks.
 
-use super::calls::{Known, MISSING, Row, row};
+use super::calls::{LastObjects, MISSING, Row, row};
 use super::specs::*;
 use swarm_manager::api::types::port_config::Protocol::Tcp;
 use swarm_manager::api::types::port_config::PublishMode::Host;
@@ -18,7 +18,7 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-fn get(name: &'static str, id: impl Fn(&Known) -> String + 'static) -> Row {
+fn get(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
     row(name, move |known| GetServiceRequest {
         service_id: id(known),
         insert_defaults: false,
@@ -27,7 +27,7 @@ fn get(name: &'static str, id: impl Fn(&Known) -> String + 'static) -> Row {
 
 fn list(
     name: &'static str,
-    filters: impl Fn(&Known) -> list_services_request::Filters + 'static,
+    filters: impl Fn(&LastObjects) -> list_services_request::Filters + 'static,
 ) -> Row {
     row(name, move |known| ListServicesRequest {
         filters: Some(filters(known)),
@@ -257,7 +257,7 @@ fn rolling_back() -> Vec<Row> {
 
 /// A service whose tasks fit on no node, so that they are the same on both sides.
 fn tasks() -> Vec<Row> {
-    let of_nowhere = |known: &Known| list_tasks_request::Filters {
+    let of_nowhere = |known: &LastObjects| list_tasks_request::Filters {
         service_ids: vec![known.service("nowhere").id],
         ..Default::default()
     };
@@ -331,7 +331,7 @@ fn tasks() -> Vec<Row> {
     ]
 }
 
-fn remove(name: &'static str, id: impl Fn(&Known) -> String + 'static) -> Row {
+fn remove(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
     row(name, move |known| RemoveServiceRequest {
         service_id: id(known),
     })

@@ -1,6 +1,6 @@
 //! Response summaries that omit IDs, versions, times, addresses and asynchronously set fields.
 
-use super::calls::Known;
+use super::calls::LastObjects;
 use std::collections::BTreeMap;
 use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
 use swarm_manager::api::types::*;
@@ -40,11 +40,11 @@ fn describe_service(service: &Service) -> String {
     )
 }
 
-pub fn service(service: Option<Service>, known: &mut Known) -> String {
+pub fn service(service: Option<Service>, known: &mut LastObjects) -> String {
     services(service.into_iter().collect(), known)
 }
 
-pub fn services(services: Vec<Service>, known: &mut Known) -> String {
+pub fn services(services: Vec<Service>, known: &mut LastObjects) -> String {
     let describe = |service: &Service| {
         let annotations = service.spec.clone().unwrap_or_default().annotations;
         let name = annotations.unwrap_or_default().name;
@@ -65,7 +65,7 @@ pub fn statuses(statuses: &[ServiceStatus]) -> String {
     parts.join("; ")
 }
 
-pub fn tasks(tasks: Vec<Task>, known: &mut Known) -> String {
+pub fn tasks(tasks: Vec<Task>, known: &mut LastObjects) -> String {
     let describe = |task: &Task| {
         let service = task.service_annotations.clone().unwrap_or_default();
         let slot = task.slot;
@@ -81,11 +81,11 @@ pub fn tasks(tasks: Vec<Task>, known: &mut Known) -> String {
     summary
 }
 
-pub fn node(node: Option<Node>, known: &mut Known) -> String {
+pub fn node(node: Option<Node>, known: &mut LastObjects) -> String {
     nodes(node.into_iter().collect(), known)
 }
 
-pub fn nodes(nodes: Vec<Node>, known: &mut Known) -> String {
+pub fn nodes(nodes: Vec<Node>, known: &mut LastObjects) -> String {
     let describe = |node: &Node| {
         let spec = node.spec.clone().unwrap_or_default();
         let manager = node.manager_status.clone();
@@ -103,7 +103,7 @@ pub fn nodes(nodes: Vec<Node>, known: &mut Known) -> String {
     joined(nodes.iter().map(describe).collect())
 }
 
-pub fn networks(networks: Vec<Network>, known: &mut Known) -> String {
+pub fn networks(networks: Vec<Network>, known: &mut LastObjects) -> String {
     let mut describe = |network: &Network| {
         let spec = network.spec.clone().unwrap_or_default();
         let name = spec.annotations.unwrap_or_default().name;
@@ -114,7 +114,7 @@ pub fn networks(networks: Vec<Network>, known: &mut Known) -> String {
 }
 
 /// Summarizes clusters, including their redacted fields and whether the tokens changed.
-pub fn clusters(clusters: Vec<Cluster>, known: &mut Known) -> String {
+pub fn clusters(clusters: Vec<Cluster>, known: &mut LastObjects) -> String {
     let describe = |cluster: &Cluster| {
         let tokens = |cluster: &Cluster| {
             let root_ca = cluster.root_ca.clone().unwrap_or_default();
@@ -151,7 +151,7 @@ pub fn clusters(clusters: Vec<Cluster>, known: &mut Known) -> String {
     joined(clusters.iter().map(describe).collect())
 }
 
-pub fn secrets(secrets: Vec<Secret>, known: &mut Known) -> String {
+pub fn secrets(secrets: Vec<Secret>, known: &mut LastObjects) -> String {
     let describe = |secret: &Secret| {
         let spec = secret.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
@@ -166,7 +166,7 @@ pub fn secrets(secrets: Vec<Secret>, known: &mut Known) -> String {
     joined(secrets.iter().map(describe).collect())
 }
 
-pub fn configs(configs: Vec<Config>, known: &mut Known) -> String {
+pub fn configs(configs: Vec<Config>, known: &mut LastObjects) -> String {
     let describe = |config: &Config| {
         let spec = config.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
@@ -181,7 +181,7 @@ pub fn configs(configs: Vec<Config>, known: &mut Known) -> String {
     joined(configs.iter().map(describe).collect())
 }
 
-pub fn extension(extension: Option<Extension>, known: &mut Known) -> String {
+pub fn extension(extension: Option<Extension>, known: &mut LastObjects) -> String {
     let extension = extension.unwrap_or_default();
     let name = extension.annotations.clone().unwrap_or_default().name;
     remember(&mut known.extensions, &name, &extension);

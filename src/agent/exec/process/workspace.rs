@@ -230,7 +230,7 @@ mod tests {
     /// Marks the child process that runs with no file descriptors available.
     const NO_FDS_VARIABLE: &str = "SWARM_TEST_NO_FDS";
 
-    fn roots_below(dir: &Path) -> Roots {
+    fn roots_in(dir: &Path) -> Roots {
         Roots {
             control: dir.join("run"),
             tasks: dir.join("tasks"),
@@ -266,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn stopped_task_is_never_started() {
         let dir = tempfile::tempdir().unwrap();
-        let roots = roots_below(dir.path());
+        let roots = roots_in(dir.path());
         let workspace = roots.workspace("t").unwrap();
         assert_eq!(workspace.stop(Signal::TERM).await, Ok(Exit::NeverStarted));
         assert!(!workspace.control.is_cancelled(), "nothing was prepared");
@@ -296,7 +296,7 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let roots = roots_below(dir.path());
+        let roots = roots_in(dir.path());
         let workspace = roots.workspace("t").unwrap();
         workspace.control.create().unwrap();
         let shim = ProcessId::of(std::process::id() as i32).unwrap();

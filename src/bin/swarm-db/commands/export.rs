@@ -230,8 +230,8 @@ fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::R
         .and_then(|()| out.flush())
         .and_then(|()| out.get_ref().sync_all())
         .context("cannot write the entries")?;
-    if let Some(damage) = inspection.log_corruption()? {
-        eprintln!("later entries are missing: {damage}");
+    if let Some(corruption) = inspection.log_corruption()? {
+        eprintln!("later entries are missing: {corruption}");
         log.omitted += 1;
     }
     Ok(log)

@@ -33,14 +33,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
         describe_source(&mut report, &arguments.dir, &docker.summary);
-    } else if report.verdict.usable
+    } else if report.startup.usable
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
-        report.verdict.usable = false;
-        report.verdict.text = causes(&error);
+        report.startup.usable = false;
+        report.startup.text = causes(&error);
     }
     for warning in inspection.warnings() {
-        report.verdict.text += &format!("; warning: {warning}");
+        report.startup.text += &format!("; warning: {warning}");
     }
     let limit = match arguments.limit {
         0 => usize::MAX,
@@ -50,7 +50,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Format::Table => print_text(out, &inspection, &report, limit),
         format => print_document(out, format, &inspection, &report, limit),
     })?;
-    Ok(report.verdict.usable)
+    Ok(report.startup.usable)
 }
 
 /// Replaces or clears the fields that describe the temporary conversion of a Docker directory.
@@ -77,7 +77,7 @@ fn print_text(
     limit: usize,
 ) -> anyhow::Result<()> {
     let mut facts = vec![("State directory", report.state_dir.clone())];
-    facts.push(("Status", report.verdict.text.clone()));
+    facts.push(("Status", report.startup.text.clone()));
     match &report.log {
         Part::Read(log) => facts.extend(log_summary(log)),
         Part::Unreadable(reason) => facts.push(("Log", format!("unreadable: {reason}"))),

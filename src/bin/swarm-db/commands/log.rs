@@ -93,8 +93,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Ok(list.end()?)
     })?;
     // raft-engine silently truncates a log at corruption, so check for that separately.
-    if let Some(damage) = inspection.log_corruption()? {
-        eprintln!("later entries are missing: {damage}");
+    if let Some(corruption) = inspection.log_corruption()? {
+        eprintln!("later entries are missing: {corruption}");
         readable = false;
     }
     Ok(readable)

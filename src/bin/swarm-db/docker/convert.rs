@@ -121,7 +121,7 @@ pub fn convert(
         ring,
         &EngineOptions::default(),
     )?;
-    let status = inspection.report().verdict;
+    let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
     let (mut found, mut unknown) = (Digests::default(), UnknownFields::default());
     let total_bytes = converter.expected.bytes();

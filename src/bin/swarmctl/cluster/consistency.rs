@@ -1,13 +1,13 @@
 //! The consistency line of `cluster status`.
 
-use swarm_manager::api::admin::{ConsistencyReport, MemberFingerprint};
+use swarm_manager::api::admin::{ConsistencyReport, MemberStateHash};
 
 /// Summarizes the last comparison of the managers' state hashes.
 pub fn text(report: &ConsistencyReport) -> String {
     let (members, index) = (report.members.len(), report.index);
-    let held = |member: &&MemberFingerprint| !member.fingerprint.is_empty();
+    let held = |member: &&MemberStateHash| !member.fingerprint.is_empty();
     let answered = report.members.iter().filter(held).count();
-    match report.verdict.as_str() {
+    match report.outcome.as_str() {
         "same" => format!("consistent on {answered} of {members} managers at index {index}"),
         "different" => {
             let wrong = report.members.iter().filter(|member| member.differs);
@@ -17,7 +17,7 @@ pub fn text(report: &ConsistencyReport) -> String {
                 wrong.join(", ")
             )
         }
-        verdict => {
+        outcome => {
             let held = report.members.iter().map(|member| {
                 if member.error.is_empty() {
                     format!("{} {}", member.node_id, member.fingerprint)
@@ -26,7 +26,7 @@ pub fn text(report: &ConsistencyReport) -> String {
                 }
             });
             let held = held.collect::<Vec<_>>().join(", ");
-            format!("DIVERGED at index {index}, {verdict}: {held}")
+            format!("DIVERGED at index {index}, {outcome}: {held}")
         }
     }
 }
@@ -35,11 +35,11 @@ pub fn text(report: &ConsistencyReport) -> String {
 mod tests {
     use super::*;
 
-    fn report(verdict: &str, held: [(&str, bool); 3]) -> ConsistencyReport {
+    fn report(outcome: &str, held: [(&str, bool); 3]) -> ConsistencyReport {
         let members = held
             .iter()
             .zip(1..)
-            .map(|((held, differs), id)| MemberFingerprint {
+            .map(|((held, differs), id)| MemberStateHash {
                 raft_id: id,
                 node_id: format!("n{id}"),
                 fingerprint: held.to_string(),
@@ -49,7 +49,7 @@ mod tests {
         ConsistencyReport {
             index: 7,
             unix_seconds: 0,
-            verdict: verdict.into(),
+            outcome: outcome.into(),
             members: members.collect(),
         }
     }

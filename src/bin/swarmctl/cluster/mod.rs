@@ -167,15 +167,15 @@ async fn rotate_data_key(context: &mut Context) -> anyhow::Result<()> {
 fn data_key_text(status: &StatusResponse) -> Option<String> {
     let rotation = status.data_key_rotation.as_ref()?;
     let rows = format!("{} rows seen", rotation.rows_seen);
-    let damaged = match rotation.damaged {
+    let corrupt = match rotation.corrupt {
         0 => String::new(),
         count => format!(", {count} corrupt: {}", rotation.corrupt_objects.join("; ")),
     };
     match rotation.phase.as_str() {
         "idle" => None,
-        "done" => Some(format!("rotated to {}{damaged}", rotation.key_id)),
+        "done" => Some(format!("rotated to {}{corrupt}", rotation.key_id)),
         phase => Some(format!(
-            "rotating to {} ({phase}, {rows}){damaged}",
+            "rotating to {} ({phase}, {rows}){corrupt}",
             rotation.key_id
         )),
     }

@@ -1035,7 +1035,7 @@ impl Cluster {
             members.sort();
             let status = self.handle(host).map(Handle::status).unwrap_or_default();
             let fault = status
-                .refusal
+                .storage_error
                 .or(status.log_repair)
                 .map(|fault| format!(" ({fault})"));
             let copies = self.hosts[host].quarantine.iter();

@@ -55,7 +55,7 @@ pub fn back_up_stopped(
     if let (Err(error), false) = (&engines.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
-    let facts = facts(dir, &engines, plan)?;
+    let facts = source_info(dir, &engines, plan)?;
     backup::prepare_directory(plan.directory)?;
     backup::remove_partials(plan.directory, &facts.node_id)?;
     // Stage under a partial backup name, so that the next backup cleans up after a crash.
@@ -114,7 +114,7 @@ fn unusable(error: impl ToString) -> BackupFailure {
     BackupFailure::Unusable(error.to_string())
 }
 
-fn facts(
+fn source_info(
     dir: &StateDir,
     engines: &ReadOnlyEngines,
     plan: &StoppedPlan<'_>,

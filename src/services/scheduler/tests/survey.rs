@@ -46,7 +46,7 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
     assert_eq!(scheduling.state.lock().nodes.evaluations(), 8);
     assert_eq!((survey.nodes, survey.suitable), (8, 3));
 
-    let [short, drained] = &survey.refusals[..] else {
+    let [short, drained] = &survey.rejections[..] else {
         panic!("{survey:?}");
     };
     assert_eq!((short.filter, short.nodes), (Filter::Resource, 4));

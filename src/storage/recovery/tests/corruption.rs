@@ -120,7 +120,7 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
 
     let error = open(temp.path(), &options()).err().unwrap();
     let OpenError::Refused {
-        refusal: ValidationError::Corruption(corruption),
+        rejection: ValidationError::Corruption(corruption),
         ..
     } = &error
     else {
@@ -187,7 +187,7 @@ fn accept_log_loss_requires_single_voter() {
                     matches!(
                         &error,
                         OpenError::Refused {
-                            refusal: ValidationError::NotSingleVoter { voters: 3 },
+                            rejection: ValidationError::NotSingleVoter { voters: 3 },
                             ..
                         }
                     ),
@@ -252,7 +252,7 @@ fn missing_log_file_is_rejected() {
             matches!(
                 &error,
                 OpenError::Refused {
-                    refusal: ValidationError::NoIdentity | ValidationError::NoDatabase(_),
+                    rejection: ValidationError::NoIdentity | ValidationError::NoDatabase(_),
                     ..
                 }
             ),

@@ -285,7 +285,7 @@ fn watermark_detects_lost_unapplied_tail() {
         matches!(
             &error,
             OpenError::Refused {
-                refusal: ValidationError::TailLost {
+                rejection: ValidationError::TailLost {
                     last: 5,
                     expected: 6,
                     ..
@@ -323,7 +323,7 @@ fn data_of_another_cluster_or_format_is_rejected() {
             matches!(
                 &error,
                 OpenError::Refused {
-                    refusal: ValidationError::Format(_)
+                    rejection: ValidationError::Format(_)
                         | ValidationError::OtherVersion { found: 2, .. },
                     ..
                 }

@@ -13,20 +13,20 @@ use crate::identity::{Clock, NodePair, PrivateKey};
 
 /// The callers that a method accepts.
 #[derive(Clone, Copy)]
-enum OpenTo {
+enum Access {
     Anyone,
     Nodes,
     Managers,
 }
 
 /// Restates SwarmKit's access rules independently of the generated table.
-fn open_to(path: &str) -> OpenTo {
+fn access_of(path: &str) -> Access {
     let path = path.trim_start_matches("/docker.swarmkit.v1.");
     match path.split('/').next() {
-        Some("NodeCA") => OpenTo::Anyone,
-        Some("CA") if path.ends_with("/GetRootCACertificate") => OpenTo::Anyone,
-        Some("Dispatcher" | "ResourceAllocator" | "LogBroker") => OpenTo::Nodes,
-        _ => OpenTo::Managers,
+        Some("NodeCA") => Access::Anyone,
+        Some("CA") if path.ends_with("/GetRootCACertificate") => Access::Anyone,
+        Some("Dispatcher" | "ResourceAllocator" | "LogBroker") => Access::Nodes,
+        _ => Access::Managers,
     }
 }
 
@@ -43,7 +43,7 @@ enum PeerCert {
 const WORKER: &str = "swarm-worker";
 const MANAGER: &str = "swarm-manager";
 /// Placeholder for the cluster ID.
-const OURS: &str = "ours";
+const CLUSTER_ID: &str = "ours";
 
 struct Table {
     cluster: TestCluster,
@@ -52,7 +52,7 @@ struct Table {
 impl Table {
     fn organization<'a>(&'a self, name: &'a str) -> &'a str {
         match name {
-            OURS => &self.cluster.id,
+            CLUSTER_ID => &self.cluster.id,
             other => other,
         }
     }
@@ -146,19 +146,24 @@ async fn status_code(
 async fn every_method_and_every_caller() {
     use Code::{Ok, PermissionDenied as No};
     use PeerCert::{Nameless, Names, Nothing};
-    let worker = Names("worker", WORKER, OURS);
-    let manager = Names("manager", MANAGER, OURS);
-    let removed = [WORKER, MANAGER].map(|unit| Names("removed", unit, OURS));
+    let worker = Names("worker", WORKER, CLUSTER_ID);
+    let manager = Names("manager", MANAGER, CLUSTER_ID);
+    let removed = [WORKER, MANAGER].map(|unit| Names("removed", unit, CLUSTER_ID));
     let foreign = [WORKER, MANAGER].map(|unit| Names("peer", unit, "another"));
     // Unauthenticated callers reach only open methods.
     let open_only = [Ok, No, No];
-    // Name, peer, claimed origin, and the expected codes in the order of `OpenTo`.
+    // Name, peer, claimed origin, and the expected codes in the order of `Access`.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
         ("anonymous", Nothing, None, open_only),
         ("no names", Nameless, None, open_only),
         ("worker", worker, None, [Ok, Ok, No]),
         ("manager", manager, None, [Ok, Ok, Ok]),
-        ("no role", Names("a", "swarm-ca", OURS), None, open_only),
+        (
+            "no role",
+            Names("a", "swarm-ca", CLUSTER_ID),
+            None,
+            open_only,
+        ),
         ("foreign worker", foreign[0], None, open_only),
         ("foreign manager", foreign[1], None, open_only),
         ("removed worker", removed[0], None, open_only),
@@ -200,7 +205,7 @@ async fn every_method_and_every_caller() {
     for method in roles::all() {
         for (name, peer, origin, codes) in callers {
             let request = table.request(method.path, peer, origin);
-            let expected = codes[open_to(method.path) as usize];
+            let expected = codes[access_of(method.path) as usize];
             let code = status_code(leader.clone(), request).await;
             assert_eq!(code, expected, "{name}: {}", method.path);
         }
