@@ -94,9 +94,7 @@ pub fn cause(task: &Task) -> String {
 }
 
 fn has_health_check(task: &Task) -> bool {
-    let Some(Runtime::Container(container)) =
-        task.spec.as_ref().and_then(|spec| spec.runtime.as_ref())
-    else {
+    let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
         return false;
     };
     container

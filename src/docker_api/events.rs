@@ -323,7 +323,7 @@ fn tracked_attributes(object: &Object) -> Tracked {
                 spec.map(|spec| models::AVAILABILITY.name(spec.availability)),
             );
             set("role", Some(models::ROLE.name(pair::role(node))));
-            let state = node.status.as_ref().map_or(0, |status| status.state);
+            let state = node.status().state;
             set("state", Some(models::NODE_STATE.name(state)));
             set("leader", manager.map(|m| m.leader.to_string()).as_deref());
             set(

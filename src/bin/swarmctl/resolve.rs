@@ -242,7 +242,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         let mut tasks = tasks(context, filters).await?;
         tasks.retain(|task| task.slot == slot);
         let created = |task: &Task| {
-            let stamp = task.meta.as_ref().and_then(|meta| meta.created_at);
+            let stamp = task.meta().created_at;
             stamp.map(|stamp| (stamp.seconds, stamp.nanos))
         };
         let newest = tasks.into_iter().max_by_key(created);
@@ -358,13 +358,12 @@ impl Names {
             .await?
             .into_inner()
             .services;
-        let down = nodes.iter().filter(|node| {
-            let status = node.status.as_ref();
-            status.is_some_and(|status| status.state() == node_status::State::Down)
-        });
+        let down = nodes
+            .iter()
+            .filter(|node| node.status().state() == node_status::State::Down);
         Ok(Names {
             down: down
-                .filter_map(|node| Some((node.id.clone(), node.meta.as_ref()?.updated_at?)))
+                .filter_map(|node| Some((node.id.clone(), node.meta().updated_at?)))
                 .collect(),
             nodes: nodes
                 .iter()
@@ -398,19 +397,11 @@ impl Names {
 }
 
 pub fn service_name(service: &Service) -> &str {
-    service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map_or("", |annotations| &annotations.name)
+    service.spec().annotations().name.as_str()
 }
 
 pub fn cluster_name(cluster: &Cluster) -> &str {
-    cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map_or("", |annotations| &annotations.name)
+    cluster.spec().annotations().name.as_str()
 }
 
 /// Returns the object version for an update request.

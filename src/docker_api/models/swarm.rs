@@ -15,11 +15,7 @@ pub struct Swarm(pub Cluster);
 impl Fields for Swarm {
     fn write_fields(&self, w: &mut Writer) {
         self.0.write_fields(w);
-        let tokens = self
-            .0
-            .root_ca
-            .as_ref()
-            .and_then(|ca| ca.join_tokens.clone());
+        let tokens = self.0.root_ca().join_tokens.clone();
         OrDefault.write(w, "JoinTokens", &tokens);
     }
 }

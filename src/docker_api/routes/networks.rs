@@ -140,10 +140,7 @@ pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
 /// the network would be local to the node.
 fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     let scope: String = input.field("Scope").decode()?;
-    let driver = spec
-        .driver_config
-        .as_ref()
-        .map_or("", |driver| &driver.name);
+    let driver = spec.driver_config().name.as_str();
     let is_local_driver = LOCAL_DRIVERS.contains(&driver);
     if driver == "overlay" && scope == "local" {
         return Err(Error::forbidden(
@@ -232,11 +229,7 @@ async fn remove_by_id(client: &Client, network_id: String) -> std::result::Resul
 }
 
 fn annotations(network: &Network) -> Annotations {
-    network
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.clone())
-        .unwrap_or_default()
+    network.spec().annotations.clone().unwrap_or_default()
 }
 
 fn not_found(reference: &str) -> Error {

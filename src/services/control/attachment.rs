@@ -69,7 +69,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         found => found,
     };
     let network = network.ok_or_else(|| ControlError::not_found("network", target))?;
-    if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
+    if !network.spec().attachable {
         return Err(ControlError::PermissionDenied(format!(
             "network {target} not manually attachable"
         )));

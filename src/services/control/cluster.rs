@@ -62,7 +62,7 @@ impl ControlService {
             let names =
                 NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
             for cluster in tx.find::<Cluster>(first_of(names.selectors()))? {
-                let annotations = cluster.spec.as_ref().and_then(|s| s.annotations.as_ref());
+                let annotations = cluster.spec().annotations.as_ref();
                 let name = annotations.map_or("", |annotations| &annotations.name);
                 if names.all_match(&cluster.id, name)
                     && labels_match(&filters.labels, annotations.map(|a| &a.labels))
@@ -139,8 +139,7 @@ impl ControlService {
 /// Warns if `spec` drops a tuned heartbeat period, as clients that send partial specs do.
 fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     let tuned = |spec: &ClusterSpec| {
-        let period =
-            crate::api::time::to_std(spec.dispatcher.as_ref()?.heartbeat_period.as_ref()?)?;
+        let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
         (!period.is_zero() && period != HEARTBEAT_PERIOD).then_some(period)
     };
     if let (Some(previous), None) = (cluster.spec.as_ref().and_then(tuned), tuned(spec)) {

@@ -10,10 +10,7 @@ use crate::services::orchestrator::updater;
 use crate::storage::{By, Tx};
 
 pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
-    let stored = cluster
-        .root_ca
-        .as_ref()
-        .map_or(&[][..], |root_ca| &root_ca.ca_cert);
+    let stored = cluster.root_ca().ca_cert.as_slice();
     RootCa::from_roots(stored, time::system()).map_err(|error| {
         ControlError::Internal(format!(
             "cannot load the cluster's root certificate: {error}"

@@ -163,7 +163,7 @@ fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     networks.iter().for_each(|existing| space.insert(existing));
     // An automatic subnet competes with those that earlier networks have yet to receive.
     let is_automatic = |network: &Network| {
-        let ipam = network.spec.as_ref().and_then(|spec| spec.ipam.as_ref());
+        let ipam = network.spec().ipam.as_ref();
         !network::is_allocated(network) && ipam.is_none_or(|ipam| ipam.configs.is_empty())
     };
     networks.retain(|existing| is_automatic(&network) && is_automatic(existing));
@@ -185,8 +185,7 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     }
     if network::is_ingress(network) {
         for service in tx.find::<Service>(By::All)? {
-            let spec = service.spec.as_ref();
-            if network::needs_ingress(spec.and_then(|spec| spec.endpoint.as_ref())) {
+            if network::needs_ingress(service.spec().endpoint.as_ref()) {
                 return Err(ControlError::precondition(format!(
                     "ingress network cannot be removed because service {} depends on it",
                     service.id

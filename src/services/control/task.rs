@@ -108,12 +108,11 @@ pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
 /// `docker stack rm` polls this list without pause, so it must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
-        let annotations = service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.annotations.as_ref());
-        annotations
-            .and_then(|a| a.labels.get(STACK_LABEL))
+        service
+            .spec()
+            .annotations()
+            .labels
+            .get(STACK_LABEL)
             .is_some_and(|name| name == stack)
     };
     let mut selectors = Vec::new();

@@ -182,7 +182,7 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
     status.applied_at = Some(context.now);
     if status.state() == TaskState::Running
         && stored_state < status.state
-        && let Some(created_at) = task.meta.as_ref().and_then(|meta| meta.created_at)
+        && let Some(created_at) = task.meta().created_at
         && let Some(delay) = time::to_std(&time::between(&created_at, &context.now))
     {
         observe(&SCHEDULING_DELAY, delay);

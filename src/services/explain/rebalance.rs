@@ -62,7 +62,7 @@ struct Candidate {
 
 impl Candidate {
     fn config(&self) -> Option<UpdateConfig> {
-        self.service.spec.as_ref().and_then(|spec| spec.update)
+        self.service.spec().update
     }
 
     /// Returns the number of further moves that the service's update parallelism allows.
@@ -307,7 +307,7 @@ fn survey(
 /// can differ, since a placement change does not replace tasks that still satisfy it.
 fn as_placed_now(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
-    let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let spec = service.spec().task.as_ref();
     task.spec.get_or_insert_default().placement = spec.and_then(|spec| spec.placement.clone());
     task.spec_version = service.spec_version;
     task

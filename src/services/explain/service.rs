@@ -46,8 +46,7 @@ pub(super) fn explain(
     let scan = scan(context, service)?;
     let missing = unfilled(context, service, &scan)?;
     let update = service.update_status.clone().unwrap_or_default();
-    let spec = service.spec.as_ref();
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+    let annotations = service.spec().annotations.as_ref();
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: annotations.map_or(String::new(), |annotations| annotations.name.clone()),

@@ -116,13 +116,11 @@ fn tasks(
 
 fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
-    let spec = service.spec.as_ref();
-    let template = spec.and_then(|spec| spec.task.as_ref());
+    let template = service.spec().task.as_ref();
     if template.is_some_and(|template| !template.networks.is_empty()) {
         notes.push("free network addresses are not checked (swarmctl network ls)".to_owned());
     }
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-    let name = annotations.map_or("", |annotations| &annotations.name);
+    let name = service.spec().annotations().name.as_str();
     let same_name = By::Name(name.to_owned());
     if context.view.count::<Service>(same_name)? > 0 {
         notes.push(format!(

@@ -215,7 +215,7 @@ fn explain_delay(
         }
     }
     let delay = task::own_delay(task);
-    let created = task.meta.as_ref().and_then(|meta| meta.created_at);
+    let created = task.meta().created_at;
     let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
     let left = delay.saturating_sub(waited.unwrap_or_default());
     if let Some((old, node)) = predecessor {
@@ -238,7 +238,7 @@ fn explain_delay(
 }
 
 fn explain_node(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
-    let message = task.status.as_ref().map_or("", |status| &status.message);
+    let message = task.status().message.as_str();
     explanation.summary = match task::observed(task) {
         ASSIGNED => format!("node {} has not accepted it yet", explanation.node_name),
         _ => format!("node {} is starting it: {message}", explanation.node_name),

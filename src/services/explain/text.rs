@@ -28,8 +28,7 @@ pub fn name(node: &Node) -> String {
 
 /// Returns a service's name, or its ID if it has none.
 pub fn service_name(service: &Service) -> &str {
-    let spec = service.spec.as_ref();
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+    let annotations = service.spec().annotations.as_ref();
     annotations.map_or(&service.id, |annotations| &annotations.name)
 }
 
@@ -90,8 +89,7 @@ fn port((protocol, number): &(i32, u32)) -> String {
 }
 
 fn constraint(spec: &TaskSpec, position: usize) -> &str {
-    let placement = spec.placement.as_ref();
-    let constraint = placement.and_then(|placement| placement.constraints.get(position));
+    let constraint = spec.placement().constraints.get(position);
     constraint.map_or("a constraint", String::as_str)
 }
 

@@ -172,11 +172,7 @@ impl Workload {
         let Some(cluster) = default_cluster(view)? else {
             return Ok(());
         };
-        let encryption = cluster
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.encryption_config.as_ref());
-        self.autolock = encryption.is_some_and(|config| config.auto_lock_managers);
+        self.autolock = cluster.spec().encryption_config().auto_lock_managers;
         let mut pools: Vec<Ipv4Net> = cluster
             .default_address_pool
             .iter()

@@ -34,7 +34,7 @@ pub struct NodeRequirements {
 
 impl NodeRequirements {
     pub fn of(service: &Service) -> NodeRequirements {
-        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+        let spec = service.spec().task.as_ref();
         NodeRequirements {
             constraints: constraint::from_spec(spec),
             is_process: spec.is_some_and(is_process),
@@ -49,7 +49,7 @@ impl NodeRequirements {
         if task::is_invalid_node(Some(node)) || !matches {
             return Eligibility::Ineligible;
         }
-        let availability = node.spec.as_ref().map_or(0, |spec| spec.availability);
+        let availability = node.spec().availability;
         if availability == Availability::Active as i32 {
             Eligibility::Eligible
         } else {
@@ -79,10 +79,7 @@ pub fn is_process(spec: &TaskSpec) -> bool {
 /// Returns whether the node can run this kind of task. A node that advertises no executor runs
 /// containers, `process` runs host processes, and `none` runs nothing.
 pub fn has_executor(node: &Node, is_process: bool) -> bool {
-    let engine = node
-        .description
-        .as_ref()
-        .and_then(|node| node.engine.as_ref());
+    let engine = node.description().engine.as_ref();
     let advertised = engine.and_then(|engine| {
         let mut plugins = engine.plugins.iter();
         plugins.find(|plugin| plugin.r#type == EXECUTOR_PLUGIN)

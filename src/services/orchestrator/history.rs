@@ -47,7 +47,7 @@ impl RestartRecord {
         if task::restart_attempts_max(task.spec.as_ref()) == 0 {
             return None;
         }
-        let created = task.meta.as_ref().and_then(|meta| meta.created_at);
+        let created = task.meta().created_at;
         Some(RestartRecord {
             created: created.unwrap_or_default(),
             spec_version: task.spec_version?,

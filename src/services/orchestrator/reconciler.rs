@@ -310,9 +310,6 @@ impl<F: ServiceMode> Orchestrator<F> {
 }
 
 fn is_default(cluster: &Cluster) -> bool {
-    let annotations = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
+    let annotations = cluster.spec().annotations.as_ref();
     annotations.is_some_and(|annotations| annotations.name == DEFAULT_CLUSTER)
 }

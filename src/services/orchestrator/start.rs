@@ -119,14 +119,11 @@ fn blocked_until(
 /// Returns how much longer an evicted container may take to stop. The eviction has already set a
 /// terminal state, so the agent's report of the actual stop is never stored.
 fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
-    let has_container = task
-        .status
-        .as_ref()
-        .is_some_and(|status| status.runtime_status.is_some());
+    let has_container = task.status().runtime_status.is_some();
     if !was_evicted(task) || !has_container {
         return Duration::ZERO;
     }
-    let grace = match task.spec.as_ref().and_then(|spec| spec.runtime.as_ref()) {
+    let grace = match task.spec().runtime.as_ref() {
         Some(Runtime::Container(container)) => container.stop_grace_period,
         _ => None,
     };

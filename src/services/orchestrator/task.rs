@@ -55,12 +55,7 @@ pub fn was_evicted(task: &Task) -> bool {
 
 /// Returns the task's resource reservations.
 pub fn reservations(task: &Task) -> Option<&Resources> {
-    task.spec
-        .as_ref()?
-        .resources
-        .as_ref()?
-        .reservations
-        .as_ref()
+    task.spec().resources.as_ref()?.reservations.as_ref()
 }
 
 /// Returns true if the task has not been told to stop.
@@ -120,7 +115,7 @@ pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 
 /// Returns the creation time as a sort key.
 pub fn creation(task: &Task) -> Option<(i64, i32)> {
-    let created = task.meta.as_ref()?.created_at?;
+    let created = task.meta().created_at?;
     Some((created.seconds, created.nanos))
 }
 
@@ -155,8 +150,7 @@ pub fn is_global(service: &Service) -> bool {
 
 /// Returns a job's current iteration, or `None` for other modes.
 pub fn iteration(service: &Service) -> Option<Version> {
-    let status = service.job_status.as_ref();
-    let iteration = status.and_then(|status| status.job_iteration);
+    let iteration = service.job_status().job_iteration;
     is_job(service).then(|| iteration.unwrap_or_default())
 }
 
@@ -191,20 +185,15 @@ pub fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
 
 /// Returns true if the node has missed a heartbeat but is not down yet.
 pub fn is_late(node: &Node) -> bool {
-    let status = node.status.as_ref();
-    status.is_some_and(|status| status.state == node_status::State::Disconnected as i32)
+    node.status().state == node_status::State::Disconnected as i32
 }
 
 pub fn is_down(node: &Node) -> bool {
-    node.status
-        .as_ref()
-        .is_some_and(|status| status.state == node_status::State::Down as i32)
+    node.status().state == node_status::State::Down as i32
 }
 
 pub fn is_drained(node: &Node) -> bool {
-    node.spec
-        .as_ref()
-        .is_some_and(|spec| spec.availability == Availability::Drain as i32)
+    node.spec().availability == Availability::Drain as i32
 }
 
 pub(crate) fn is_paused(node: &Node) -> bool {
@@ -472,11 +461,11 @@ pub fn loss_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
 }
 
 fn down_since(node: &Node) -> String {
-    let written = node.meta.as_ref().and_then(|meta| meta.updated_at);
+    let written = node.meta().updated_at;
     let since = written.map_or(String::new(), |at| {
         format!(" since {}", time::rfc3339_nano(&at))
     });
-    let message = node.status.as_ref().map_or("", |status| &status.message);
+    let message = node.status().message.as_str();
     let message = match message {
         "" => String::new(),
         message => format!(" ({message})"),

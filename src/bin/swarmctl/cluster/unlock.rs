@@ -90,8 +90,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
 }
 
 fn is_locked(spec: &ClusterSpec) -> bool {
-    let config = spec.encryption_config.as_ref();
-    config.is_some_and(|config| config.auto_lock_managers)
+    spec.encryption_config().auto_lock_managers
 }
 
 /// Prints the unlock key, or that there is none.

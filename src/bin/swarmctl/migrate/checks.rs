@@ -111,11 +111,7 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         }),
         "Start or remove them, or they will have to leave and join again.",
     );
-    let rotation = inventory
-        .cluster
-        .root_ca
-        .as_ref()
-        .and_then(|root| root.root_rotation.as_ref());
+    let rotation = inventory.cluster.root_ca().root_rotation.as_ref();
     findings.add(
         Severity::Blocker,
         "a root CA rotation is in progress in cluster",
@@ -259,7 +255,7 @@ fn nodes(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
 }
 
 fn container(service: &Service) -> Option<&ContainerSpec> {
-    match service.spec.as_ref()?.task.as_ref()?.runtime.as_ref()? {
+    match service.spec().task.as_ref()?.runtime.as_ref()? {
         Runtime::Container(spec) => Some(spec),
         _ => None,
     }

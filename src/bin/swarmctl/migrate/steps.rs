@@ -105,10 +105,7 @@ impl State {
         let has_old_certificate = |node: &Node| {
             is_docker_engine(node)
                 && node.status().state() != node_status::State::Down
-                && node
-                    .certificate
-                    .as_ref()
-                    .is_some_and(|issued| issued.role() == NodeRole::Manager)
+                && node.certificate().role() == NodeRole::Manager
         };
         if !steps.is_empty() || self.nodes.iter().any(has_old_certificate) {
             steps.push(Step::AwaitWorkers);

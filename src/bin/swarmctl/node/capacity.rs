@@ -31,8 +31,7 @@ fn line(node: &Node, tasks: &[Task], resource: Resource, of: fn(&Resources) -> i
     }
     holders.sort_by_key(|(reserved, _)| Reverse(*reserved));
     let reserved: i128 = holders.iter().map(|(value, _)| i128::from(*value)).sum();
-    let description = node.description.as_ref();
-    let all = description.and_then(|description| description.resources.as_ref());
+    let all = node.description().resources.as_ref();
     let all = i128::from(all.map_or(0, of));
     let mut text = format!(
         "{} free of {}, {} reserved",

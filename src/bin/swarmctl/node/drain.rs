@@ -177,7 +177,7 @@ fn blockers(left: &[Task], replacements: &[Task]) -> Vec<String> {
     let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let tasks = left.iter().map(|task| (task, true));
     for (task, stays) in tasks.chain(replacements.iter().map(|task| (task, false))) {
-        let err = task.status.as_ref().map_or("", |status| &status.err);
+        let err = task.status().err.as_str();
         let reason = match (stays, err) {
             (true, _) => "still on the node".to_string(),
             (false, "") => match Failures::of(task) {

@@ -283,11 +283,9 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     if args.quiet {
         return Ok(());
     }
-    let down = nodes.iter().filter(|node| {
-        node.status
-            .as_ref()
-            .is_some_and(|status| status.state() == node_status::State::Down)
-    });
+    let down = nodes
+        .iter()
+        .filter(|node| node.status().state() == node_status::State::Down);
     if let Some(first) = first_expiry(down)
         && context.format == Format::Table
     {
@@ -314,10 +312,7 @@ pub fn first_expiry<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String>
 }
 
 fn row(node: &Node, own_id: &str) -> NodeRow {
-    let description = node.description.as_ref();
-    let engine = description
-        .and_then(|description| description.engine.clone())
-        .unwrap_or_default();
+    let engine = node.description().engine.clone().unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone();
@@ -464,8 +459,7 @@ fn waits_for(node: &Node, to: NodeRole) -> &'static str {
 }
 
 fn is_ready(node: &Node) -> bool {
-    let status = node.status.as_ref();
-    status.is_some_and(|status| status.state == node_status::State::Ready as i32)
+    node.status().state == node_status::State::Ready as i32
 }
 
 /// Returns true for a reachable manager. Raft notices a crash sooner than the dispatcher does.
@@ -479,8 +473,7 @@ fn is_alive(node: &Node) -> bool {
 fn has_certificate(node: &Node, role: NodeRole) -> bool {
     let certificate = node.certificate.as_ref();
     certificate.is_some_and(|certificate| {
-        let status = certificate.status.as_ref();
-        let state = status.map_or(0, |status| status.state);
+        let state = certificate.status().state;
         certificate.role == role as i32 && state == issuance_status::State::Issued as i32
     })
 }

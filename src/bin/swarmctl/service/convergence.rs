@@ -297,7 +297,7 @@ fn is_final(task: &Task) -> bool {
 }
 
 fn error(task: &Task) -> &str {
-    task.status.as_ref().map_or("", |status| &status.err)
+    task.status().err.as_str()
 }
 
 /// Returns the task's observed state.

@@ -40,10 +40,7 @@ pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
             ));
         }
     }
-    let per_node = task
-        .placement
-        .as_ref()
-        .map_or(0, |placement| placement.max_replicas);
+    let per_node = task.placement().max_replicas;
     if let Some(Mode::Replicated(mode)) = &spec.mode
         && update.order() == UpdateOrder::StartFirst
         && per_node > 0

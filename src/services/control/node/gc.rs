@@ -113,11 +113,8 @@ fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
     let spec = node.spec.as_ref();
     let is_worker = crate::api::pair::role(node) == NodeRole::Worker as i32
         && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker);
-    let is_down = node
-        .status
-        .as_ref()
-        .is_some_and(|status| status.state() == State::Down);
-    let since = node.meta.as_ref().and_then(|meta| meta.updated_at);
+    let is_down = node.status().state() == State::Down;
+    let since = node.meta().updated_at;
     let down_for = since.and_then(|since| u64::try_from(now.seconds - since.seconds).ok());
     is_worker && is_down && down_for.is_some_and(|seconds| seconds >= limit.as_secs())
 }
@@ -130,12 +127,9 @@ fn has_runnable_tasks(tx: &Tx, node_id: &str) -> ControlResult<bool> {
 }
 
 fn never_registered(node: &Node, now: Timestamp) -> bool {
-    let created = node.meta.as_ref().and_then(|meta| meta.created_at);
+    let created = node.meta().created_at;
     let created = created.map_or(now.seconds, |created| created.seconds);
-    let is_accepted = node
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.membership() == Membership::Accepted);
+    let is_accepted = node.spec().membership() == Membership::Accepted;
     node.description.is_none()
         && is_accepted
         && now.seconds - created > REGISTRATION_TIMEOUT.as_secs() as i64

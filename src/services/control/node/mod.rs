@@ -205,7 +205,7 @@ fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
 }
 
 fn is_desired_manager(node: &Node) -> bool {
-    let desired = node.spec.as_ref().map_or(0, |spec| spec.desired_role);
+    let desired = node.spec().desired_role;
     desired == NodeRole::Manager as i32
 }
 
@@ -298,7 +298,7 @@ pub(super) fn remove(
              ({shortage})"
         )));
     }
-    let state = node.status.as_ref().map_or(0, |status| status.state);
+    let state = node.status().state;
     if !force && state == node_status::State::Ready as i32 {
         return Err(ControlError::FailedPrecondition(format!(
             "node {id} is not down and can't be removed"
@@ -342,8 +342,7 @@ pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
 /// Returns whether the node has never had a certificate. Such a node needs no revocation, and one
 /// without an expiry would never be purged.
 fn waits_for_first_certificate(node: &Node) -> bool {
-    let certificate = node.certificate.as_ref();
-    let status = certificate.and_then(|certificate| certificate.status.as_ref());
+    let status = node.certificate().status.as_ref();
     status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
@@ -354,11 +353,7 @@ fn revocation_expiry(
     current: Option<i64>,
 ) -> ControlResult<prost_types::Timestamp> {
     let current = current.unwrap_or_else(|| {
-        let config = cluster
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.ca_config.as_ref());
-        let lifetime = time::to_std_or_zero(config.and_then(|ca| ca.node_cert_expiry.as_ref()));
+        let lifetime = time::to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref());
         time::now()
             .seconds
             .saturating_add_unsigned(lifetime.max(DEFAULT_NODE_LIFETIME).as_secs())
@@ -394,8 +389,7 @@ pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
 fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node: &Node) -> bool {
     let description = node.description.as_ref();
     let engine = description.and_then(|description| description.engine.as_ref());
-    let spec = node.spec.as_ref();
-    let node_labels = spec.and_then(|s| s.annotations.as_ref()).map(|a| &a.labels);
+    let node_labels = node.spec().annotations.as_ref().map(|a| &a.labels);
     let filters_by_name = !(names.names.is_empty() && names.name_prefixes.is_empty());
     let hostname = description.map_or("", |description| &description.hostname);
     (description.is_some() || !filters_by_name)
@@ -403,5 +397,5 @@ fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node:
         && labels_match(&filters.labels, engine.map(|engine| &engine.labels))
         && labels_match(&filters.node_labels, node_labels)
         && enum_matches(&filters.roles, node.role)
-        && enum_matches(&filters.memberships, spec.map_or(0, |spec| spec.membership))
+        && enum_matches(&filters.memberships, node.spec().membership)
 }

@@ -84,7 +84,7 @@ pub(super) async fn orphan_all(store: &Store, node_id: &str) -> ControlResult<()
 
 /// Returns whether the task has not been reported as terminal.
 fn is_live(task: &Task) -> bool {
-    task.status.as_ref().map_or(0, |status| status.state) < TaskState::Complete as i32
+    task.status().state < TaskState::Complete as i32
 }
 
 fn orphan(task: &Task) -> Task {

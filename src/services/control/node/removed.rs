@@ -238,8 +238,7 @@ fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlRe
     if certificate_not_after(node).is_none() {
         return Ok(());
     }
-    let pem = node.certificate.as_ref();
-    let pem = pem.map_or(&[][..], |certificate| &certificate.certificate);
+    let pem = node.certificate().certificate.as_slice();
     let verified = load_root_ca(cluster)?.verify(pem, clock.now(), false);
     verified.map(drop).map_err(|error| {
         ControlError::FailedPrecondition(format!(

@@ -40,10 +40,7 @@ impl ControlService {
         let ports = self.ports.clone();
         let service = self
             .write(async move {
-                let endpoint = service
-                    .spec
-                    .as_ref()
-                    .and_then(|spec| spec.endpoint.as_ref());
+                let endpoint = service.spec().endpoint.as_ref();
                 let claim = claim_ports(ports, &service.id, endpoint).await?;
                 store
                     .update(|tx: &mut Tx| create(tx, service, &claim))
@@ -116,9 +113,8 @@ fn matching(
     let by = first_of([by_name, by_name_prefix, by_id_prefix, by_runtime]);
     let mut services = tx.find::<Service>(by)?;
     services.retain(|service| {
-        let spec = service.spec.as_ref();
-        let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-        let runtime = || runtime_name(spec.and_then(|spec| spec.task.as_ref()));
+        let annotations = service.spec().annotations.as_ref();
+        let runtime = || runtime_name(service.spec().task.as_ref());
         let name = annotations.map_or("", |annotations| &annotations.name);
         names.all_match(&service.id, name)
             && labels_match(&filters.labels, annotations.map(|a| &a.labels))

@@ -251,14 +251,10 @@ fn published(service: &Service) -> impl Iterator<Item = &PortConfig> {
 }
 
 fn in_use(port: &PortConfig, service: &Service) -> ControlError {
-    let annotations = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
     ControlError::InvalidArgument(format!(
         "port '{}' is already in use by service '{}' ({}) as {} port",
         port.published_port,
-        annotations.map_or("", |annotations| &annotations.name),
+        service.spec().annotations().name.as_str(),
         service.id,
         if is_ingress_port(port) {
             "an ingress"

@@ -19,13 +19,9 @@ const DEFAULT_ELECTION_TICK: u32 = 10;
 pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
     check_node_expiry(spec)?;
     check_acceptance_policy(spec)?;
-    let dispatcher = spec.dispatcher.as_ref();
-    let period = dispatcher.and_then(|dispatcher| dispatcher.heartbeat_period.as_ref());
+    let period = spec.dispatcher().heartbeat_period.as_ref();
     validate::non_negative_duration("heartbeat time period", period)?;
-    let name = spec
-        .annotations
-        .as_ref()
-        .map_or("", |annotations| &annotations.name);
+    let name = spec.annotations().name.as_str();
     if name != DEFAULT_CLUSTER {
         return Err(ControlError::InvalidArgument(format!(
             "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
@@ -36,8 +32,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
 }
 
 fn check_node_expiry(spec: &ClusterSpec) -> ControlResult<()> {
-    let ca_config = spec.ca_config.as_ref();
-    let Some(expiry) = ca_config.and_then(|config| config.node_cert_expiry.as_ref()) else {
+    let Some(expiry) = spec.ca_config().node_cert_expiry.as_ref() else {
         return Ok(());
     };
     if validate::duration_nanos("node certificate expiry", expiry)? < NODE_EXPIRY_NANOS_MIN {

@@ -68,12 +68,8 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
             }
         }
     }
-    let credentials = container
-        .privileges
-        .as_ref()
-        .and_then(|p| p.credential_spec.as_ref());
     if let Some(privileges::credential_spec::Source::Config(id)) =
-        credentials.and_then(|credentials| credentials.source.as_ref())
+        container.privileges().credential_spec().source.as_ref()
         && !for_runtime.contains(id.as_str())
     {
         return Err(ControlError::InvalidArgument(format!(

@@ -46,11 +46,7 @@ impl Demand {
 
 /// Returns the cluster's replica limit, or an error if its label is not a number.
 pub(super) fn max_replicas(spec: &ClusterSpec) -> ControlResult<u64> {
-    let Some(text) = spec
-        .annotations
-        .as_ref()
-        .and_then(|annotations| annotations.labels.get(MAX_REPLICAS_LABEL))
-    else {
+    let Some(text) = spec.annotations().labels.get(MAX_REPLICAS_LABEL) else {
         return Ok(DEFAULT_MAX_REPLICAS);
     };
     text.parse().map_err(|_| {

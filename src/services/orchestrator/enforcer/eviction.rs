@@ -27,10 +27,7 @@ impl Evictor {
         let priority = |task: &Task| (task::observed(task) < ASSIGNED, task::creation(task));
         tasks.sort_by(|a, b| (priority(a), &a.id).cmp(&(priority(b), &b.id)));
 
-        let description = node.description.as_ref();
-        let mut available = description
-            .and_then(|description| description.resources.clone())
-            .unwrap_or_default();
+        let mut available = node.description().resources.clone().unwrap_or_default();
         let mut victims = Vec::new();
         for task in tasks {
             if !self.allows(view, &task, node)? || !reserve(&mut available, &task) {
@@ -60,7 +57,7 @@ impl Evictor {
 }
 
 fn of_service(service: &Service) -> Vec<Constraint> {
-    constraint::from_spec(service.spec.as_ref().and_then(|spec| spec.task.as_ref()))
+    constraint::from_spec(service.spec().task.as_ref())
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

@@ -297,18 +297,11 @@ fn slot_key(task: &Task) -> SlotKey {
 }
 
 fn history_limit(cluster: &Cluster) -> i64 {
-    let orchestration = cluster
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.orchestration.as_ref());
-    orchestration.map_or(0, |orchestration| {
-        orchestration.task_history_retention_limit
-    })
+    cluster.spec().orchestration().task_history_retention_limit
 }
 
 fn failed_task_retention(cluster: &Cluster) -> Duration {
-    let spec = cluster.spec.as_ref();
-    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+    let annotations = cluster.spec().annotations.as_ref();
     time::duration_label(annotations, FAILED_TASK_RETENTION_LABEL)
         .unwrap_or(DEFAULT_FAILED_TASK_RETENTION)
 }
@@ -324,7 +317,7 @@ fn time_left(task: &Task, kept: Duration, now: Now) -> Duration {
 /// Returns the number of tasks to keep per slot, or `None` for all. With `max_attempts`, one more
 /// than that is kept so that a new leader can count restarts.
 fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
-    let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let spec = service.spec().task.as_ref();
     let limit = match task::restart_attempts_max(spec) {
         0 => history_limit,
         attempts_max => attempts_max.min(RETAINED_ATTEMPTS_MAX) as i64 + 1,

@@ -27,12 +27,11 @@ impl Policy {
     /// Returns the update or rollback policy, whichever applies. `slots` is the parallelism to use
     /// if the policy sets no limit.
     pub fn of(service: &Service, slots: usize) -> Policy {
-        let spec = service.spec.as_ref();
         let given =
             if is_rolling_back(service) || state(service) == Some(UpdateState::RollbackPaused) {
-                spec.and_then(|spec| spec.rollback)
+                service.spec().rollback
             } else {
-                spec.and_then(|spec| spec.update)
+                service.spec().update
             };
         Policy::from_config(&given.unwrap_or_else(defaults::update_config), slots)
     }

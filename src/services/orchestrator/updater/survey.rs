@@ -155,11 +155,7 @@ impl Survey {
                 failed = last;
             }
         }
-        let started = self
-            .service
-            .update_status
-            .as_ref()
-            .and_then(|status| status.started_at);
+        let started = self.service.update_status().started_at;
         let is_new =
             started.is_some_and(|at| task::creation(&failed) >= Some((at.seconds, at.nanos)));
         if is_new && !is_dirty(&self.service, &failed, None) {

@@ -23,7 +23,7 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if !same_endpoint(service, task) {
         return true;
     }
-    let desired = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let desired = service.spec().task.as_ref();
     if desired == task.spec.as_ref() {
         return false;
     }
@@ -39,10 +39,7 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
 }
 
 fn same_endpoint(service: &Service, task: &Task) -> bool {
-    let desired: Option<&EndpointSpec> = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.endpoint.as_ref());
+    let desired: Option<&EndpointSpec> = service.spec().endpoint.as_ref();
     task.endpoint
         .as_ref()
         .is_none_or(|endpoint| endpoint.spec.as_ref() == desired)
@@ -61,8 +58,7 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
     };
-    let placement = desired.placement.as_ref();
-    let expressions = placement.map_or(&[][..], |placement| &placement.constraints);
+    let expressions = desired.placement().constraints.as_slice();
     match constraint::parse_all(expressions) {
         Ok(constraints) => constraint::matches_all(&constraints, node),
         Err(failure) => {
