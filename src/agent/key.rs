@@ -78,7 +78,7 @@ pub struct WorkerKey(Dek);
 
 impl WorkerKey {
     /// Loads the key using the node's `kek`, or creates it if the file does not exist.
-    pub fn open_or_create(path: &Path, kek: &Kek) -> Result<WorkerKey, KeyError> {
+    pub(crate) fn open_or_create(path: &Path, kek: &Kek) -> Result<WorkerKey, KeyError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => Zeroizing::new(bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

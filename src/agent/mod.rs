@@ -18,29 +18,23 @@
 //! - [`reporter`]: delivery of task statuses.
 //! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
 
-pub mod backoff;
-pub mod connect;
-pub mod db;
+pub(crate) mod backoff;
+pub(crate) mod connect;
+pub(crate) mod db;
 pub mod exec;
 pub mod key;
 mod logs;
 pub(crate) mod machine;
 pub mod remotes;
-pub mod reporter;
-pub mod run;
+mod reporter;
+pub(crate) mod run;
 mod session;
 mod sim_worker;
-pub mod task;
+pub(crate) mod task;
 #[cfg(test)]
 pub(crate) mod testutil;
-pub mod view;
-pub mod worker;
+pub(crate) mod view;
+pub(crate) mod worker;
 
-pub use connect::{Broker, ConnectError, Connection, DialError, Dialer};
-pub use exec::dependencies::Dependencies;
-pub use exec::{Controller, Executor, ExecutorError, TaskError};
 pub use key::WorkerKey;
-pub use remotes::{Remote, SharedRemotes};
-pub use run::{Agent, AgentConfig, AgentError, AgentHandle, SimAgentConfig};
-pub use view::{ClusterView, NodeChange};
-pub use worker::LeaveOutcome;
+pub(crate) use run::{Agent, AgentConfig, AgentError, AgentHandle, SimAgentConfig};

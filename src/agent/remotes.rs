@@ -19,9 +19,9 @@ use crate::api::types::{Peer, WeightedPeer};
 use crate::runtime::blocking;
 
 /// Bound on the magnitude of weights and observations.
-pub const WEIGHT_MAX: i64 = 256;
+pub(crate) const WEIGHT_MAX: i64 = 256;
 /// The observation for one success. A failure counts as its negative.
-pub const OBSERVATION: i64 = 10;
+pub(crate) const OBSERVATION: i64 = 10;
 /// Added to each weight during selection, so that managers with weight 0 remain eligible.
 const BIAS: f64 = 0.001;
 /// Maximum number of managers, to bound a hostile list. Far above any raft group's size.
@@ -73,14 +73,14 @@ impl Remotes {
     }
 
     /// Calls [`Remotes::observe`] only if the manager is known.
-    pub fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
+    pub(crate) fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
         if self.weights.contains_key(remote) {
             self.observe(remote, observation);
         }
     }
 
     /// Returns the weight of a known manager.
-    pub fn weight(&self, remote: &Remote) -> Option<i64> {
+    pub(crate) fn weight(&self, remote: &Remote) -> Option<i64> {
         self.weights.get(remote).copied()
     }
 
@@ -168,7 +168,7 @@ impl SharedRemotes {
     }
 
     /// Adds managers with weight 0, which are rarely selected until the others fail.
-    pub fn add_fallbacks(&self, fallbacks: impl IntoIterator<Item = Remote>) {
+    pub(crate) fn add_fallbacks(&self, fallbacks: impl IntoIterator<Item = Remote>) {
         let list = {
             let mut remotes = self.remotes.lock();
             for remote in fallbacks {
@@ -192,7 +192,7 @@ impl SharedRemotes {
     }
 
     /// See [`Remotes::observe_if_exists`].
-    pub fn observe_if_exists(&self, remote: &Remote, observation: i64) {
+    pub(crate) fn observe_if_exists(&self, remote: &Remote, observation: i64) {
         self.remotes.lock().observe_if_exists(remote, observation);
     }
 
@@ -212,7 +212,7 @@ impl SharedRemotes {
 
     /// Writes each change to `path` until all clones are dropped. The file is only a hint for the
     /// next start, so a failed write is logged and retried on the next change.
-    pub async fn persist(self, path: std::path::PathBuf) {
+    pub(crate) async fn persist(self, path: std::path::PathBuf) {
         let mut list = self.watch();
         drop(self);
         loop {
@@ -257,7 +257,7 @@ pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
 }
 
 /// Atomically replaces `state.json` (mode 0600) if the set has changed.
-pub fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
+pub(crate) fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
     let mut sorted = remotes.to_vec();
     sorted.sort();
     let text = serde_json::to_vec(&sorted)?;

@@ -61,7 +61,7 @@ impl Pending {
     }
 
     /// Returns the next batch, which is empty if nothing is pending.
-    pub fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
+    pub(crate) fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
         let count = if self.waiting.len() > SINGLE_MAX {
             BATCH_MAX
         } else {
@@ -95,7 +95,7 @@ impl Pending {
     }
 
     /// Records the acknowledgement of a batch.
-    pub fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
+    pub(crate) fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
         for (id, status) in batch {
             if self.waiting.get(&id) == Some(&status) {
                 self.waiting.remove(&id);
@@ -105,7 +105,7 @@ impl Pending {
     }
 
     /// Drops statuses that the manager has rejected.
-    pub fn discard(&mut self, batch: &[(String, TaskStatus)]) {
+    pub(crate) fn discard(&mut self, batch: &[(String, TaskStatus)]) {
         for (id, status) in batch {
             if self.waiting.get(id) == Some(status) {
                 self.waiting.remove(id);

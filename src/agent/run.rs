@@ -341,11 +341,6 @@ impl AgentHandle {
         }
     }
 
-    /// Subscribes to the managers' view of this node and the cluster.
-    pub fn view(&self) -> watch::Receiver<ClusterView> {
-        self.view.clone()
-    }
-
     /// Returns the changes that the node must act on, starting with the initial state.
     pub fn changes(&self) -> NodeChanges {
         NodeChanges::new(self.view.clone())

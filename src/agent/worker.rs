@@ -114,7 +114,7 @@ impl Worker {
     }
 
     /// Applies an assignment set. Dropping the future does not interrupt it.
-    pub async fn assign(
+    pub(crate) async fn assign(
         &self,
         kind: AssignmentKind,
         changes: Vec<AssignmentChange>,

@@ -68,7 +68,9 @@ const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 const OPERATORS: [(&str, bool); 2] = [("==", false), ("!=", true)];
 
 /// Parses a list of expressions, stopping at the first error.
-pub fn parse_all<S: AsRef<str>>(expressions: &[S]) -> Result<Vec<Constraint>, ConstraintError> {
+pub(crate) fn parse_all<S: AsRef<str>>(
+    expressions: &[S],
+) -> Result<Vec<Constraint>, ConstraintError> {
     expressions
         .iter()
         .map(|expression| Constraint::parse(expression.as_ref()))
@@ -77,14 +79,14 @@ pub fn parse_all<S: AsRef<str>>(expressions: &[S]) -> Result<Vec<Constraint>, Co
 
 /// Returns the constraints of a spec, or none if any fails to parse. The Control API has normally
 /// rejected such specs already.
-pub fn from_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
+pub(crate) fn from_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
     let placement = spec.and_then(|spec| spec.placement.as_ref());
     let constraints = placement.map(|placement| parse_all(&placement.constraints));
     constraints.and_then(Result::ok).unwrap_or_default()
 }
 
 /// Returns true if the node satisfies every constraint.
-pub fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
+pub(crate) fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
     constraints
         .iter()
         .all(|constraint| constraint.matches(node))

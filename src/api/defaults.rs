@@ -11,20 +11,20 @@ use super::types::{
 };
 
 /// How long a container may take to stop before it is killed.
-pub const STOP_GRACE_PERIOD: Duration = seconds(10);
+pub(crate) const STOP_GRACE_PERIOD: Duration = seconds(10);
 
 /// Delay between a task's termination and the start of its replacement.
-pub const RESTART_DELAY: Duration = seconds(5);
+pub(crate) const RESTART_DELAY: Duration = seconds(5);
 
 /// The condition under which a task is restarted.
-pub const RESTART_CONDITION: restart_policy::RestartCondition =
+pub(crate) const RESTART_CONDITION: restart_policy::RestartCondition =
     restart_policy::RestartCondition::Any;
 
 /// How long a new task is watched for failure during an update.
 pub const UPDATE_MONITOR: Duration = seconds(5);
 
 /// Tasks replaced at a time during an update.
-pub const UPDATE_PARALLELISM: u64 = 1;
+pub(crate) const UPDATE_PARALLELISM: u64 = 1;
 
 const fn seconds(seconds: i64) -> Duration {
     Duration { seconds, nanos: 0 }

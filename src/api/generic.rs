@@ -60,7 +60,7 @@ pub fn kind(entry: &GenericResource) -> &str {
 
 /// Validates a task's limits or reservations. Amounts must be non-negative, since a
 /// negative reservation would add capacity to the node.
-pub fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
+pub(crate) fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
     // Docker accepts a reservation by name, although no node can satisfy it.
     for entry in entries.iter().filter(|entry| as_named(entry).is_none()) {
         let Some(requested) = as_discrete(entry) else {
@@ -77,7 +77,7 @@ pub fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
 }
 
 /// Returns true if the available resources satisfy the reservation.
-pub fn has_enough(
+pub(crate) fn has_enough(
     available: &[GenericResource],
     reservation: &GenericResource,
 ) -> Result<bool, GenericError> {
@@ -100,7 +100,7 @@ pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
 
 /// Returns true if the node advertises a resource assigned to a task. The first entry of a kind
 /// determines whether it is discrete or named.
-pub fn has_resource(advertised: &[GenericResource], assigned: &GenericResource) -> bool {
+pub(crate) fn has_resource(advertised: &[GenericResource], assigned: &GenericResource) -> bool {
     let mut candidates = of_kind(advertised, kind(assigned));
     match &assigned.resource {
         Some(Resource::DiscreteResourceSpec(assigned)) => candidates
@@ -166,7 +166,7 @@ fn choose(
 }
 
 /// Removes a task's resources from `available`, skipping missing or mismatched entries.
-pub fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericResource]) {
+pub(crate) fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericResource]) {
     for entry in claimed {
         match &entry.resource {
             Some(Resource::DiscreteResourceSpec(claimed)) => {
@@ -221,7 +221,7 @@ pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
 /// Formats assigned resources as `<PREFIX>_<KIND>=v1,v2` environment variables, one per kind, in
 /// order of first occurrence.
 #[cfg(test)]
-pub fn environment(entries: &[GenericResource], prefix: &str) -> Vec<String> {
+pub(crate) fn environment(entries: &[GenericResource], prefix: &str) -> Vec<String> {
     let mut variables: Vec<(&str, Vec<String>)> = Vec::new();
     for entry in entries {
         let value = match &entry.resource {

@@ -6,7 +6,7 @@
 use rand::RngCore;
 
 /// Characters in an ID.
-pub const ID_LEN: usize = 25;
+pub(crate) const ID_LEN: usize = 25;
 
 /// Random bytes that go into one ID.
 const RANDOM_BYTES: usize = 17;
@@ -63,7 +63,7 @@ fn divide(number: &mut [u32]) -> u32 {
 }
 
 /// Returns true if `id` has the format that [`new_id`] generates.
-pub fn is_valid_id(id: &str) -> bool {
+pub(crate) fn is_valid_id(id: &str) -> bool {
     id.len() == ID_LEN
         && id
             .bytes()

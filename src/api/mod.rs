@@ -30,7 +30,7 @@ pub mod roles;
 pub mod template;
 pub mod time;
 pub mod unknown;
-pub mod validate;
+pub(crate) mod validate;
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///

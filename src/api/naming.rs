@@ -7,7 +7,7 @@ use super::types::{Node, Task};
 
 /// Returns the task's explicit name, or else `<service>.<slot>.<task id>`. Tasks of global services
 /// use the node ID in place of the slot.
-pub fn task_name(task: &Task) -> String {
+pub(crate) fn task_name(task: &Task) -> String {
     if let Some(own) = task.annotations.as_ref().filter(|own| !own.name.is_empty()) {
         return own.name.clone();
     }

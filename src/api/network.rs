@@ -12,27 +12,28 @@ use super::types::{Annotations, EndpointSpec, Network, PortConfig};
 use super::validate::Invalid;
 
 /// Name of the ingress network of a new cluster.
-pub const INGRESS_NAME: &str = "ingress";
+pub(crate) const INGRESS_NAME: &str = "ingress";
 /// The default network driver, and the only one whose addresses the manager allocates.
 pub const OVERLAY_DRIVER: &str = "overlay";
 /// Drivers whose addresses each node allocates itself.
-pub const NODE_LOCAL_DRIVERS: [&str; 4] = ["bridge", "host", "ipvlan", "macvlan"];
+pub(crate) const NODE_LOCAL_DRIVERS: [&str; 4] = ["bridge", "host", "ipvlan", "macvlan"];
 /// The only supported IPAM driver.
-pub const IPAM_DRIVER: &str = "default";
+pub(crate) const IPAM_DRIVER: &str = "default";
 /// Label of the `bridge` and `host` networks that every cluster has.
-pub const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
+pub(crate) const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
 /// Overlay driver option: comma-separated VXLAN IDs, one per subnet.
-pub const VXLAN_IDS_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+pub(crate) const VXLAN_IDS_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// Address pool of a cluster that configures none.
-pub const DEFAULT_ADDRESS_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
+pub(crate) const DEFAULT_ADDRESS_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
 /// Default prefix length of automatically chosen subnets.
-pub const DEFAULT_SUBNET_SIZE: u32 = 24;
+pub(crate) const DEFAULT_SUBNET_SIZE: u32 = 24;
 /// Default UDP port for VXLAN traffic.
-pub const DEFAULT_VXLAN_PORT: u32 = 4789;
+pub(crate) const DEFAULT_VXLAN_PORT: u32 = 4789;
 /// Type URL of [`NetworkStatusRequest`](super::admin::NetworkStatusRequest).
-pub const STATUS_REQUEST_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatusRequest";
+pub(crate) const STATUS_REQUEST_TYPE: &str =
+    "type.googleapis.com/swarmmanager.v1.NetworkStatusRequest";
 /// Type URL of [`NetworkStatus`].
-pub const STATUS_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatus";
+pub(crate) const STATUS_TYPE: &str = "type.googleapis.com/swarmmanager.v1.NetworkStatus";
 
 /// Label that marked the ingress network before `NetworkSpec.ingress` existed.
 const LEGACY_INGRESS_LABEL: &str = "com.docker.swarm.internal";
@@ -54,7 +55,7 @@ pub struct NetworkConfig {
 
 impl NetworkConfig {
     /// Returns the pools, with the default applied.
-    pub fn pools(&self) -> &[Ipv4Net] {
+    pub(crate) fn pools(&self) -> &[Ipv4Net] {
         if self.default_address_pool.is_empty() {
             &[DEFAULT_ADDRESS_POOL]
         } else {
@@ -63,7 +64,7 @@ impl NetworkConfig {
     }
 
     /// Returns the prefix length of automatically chosen subnets, with the default applied.
-    pub fn prefix_len(&self) -> u32 {
+    pub(crate) fn prefix_len(&self) -> u32 {
         match self.subnet_size {
             0 => DEFAULT_SUBNET_SIZE,
             size => size,
@@ -132,13 +133,13 @@ pub fn driver(network: &Network) -> &str {
 }
 
 /// Returns whether the network carries the routing mesh.
-pub fn is_ingress(network: &Network) -> bool {
+pub(crate) fn is_ingress(network: &Network) -> bool {
     network.spec().ingress
         || (name(network) == INGRESS_NAME && label(network, LEGACY_INGRESS_LABEL).is_some())
 }
 
 /// Returns whether the network is the predefined `bridge` or `host` network.
-pub fn is_predefined(network: &Network) -> bool {
+pub(crate) fn is_predefined(network: &Network) -> bool {
     label(network, PREDEFINED_LABEL) == Some("true")
 }
 
@@ -154,7 +155,7 @@ pub fn is_ingress_port(port: &PortConfig) -> bool {
 }
 
 /// Returns whether the endpoint publishes a port through the routing mesh.
-pub fn needs_ingress(endpoint: Option<&EndpointSpec>) -> bool {
+pub(crate) fn needs_ingress(endpoint: Option<&EndpointSpec>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.ports.iter().any(is_ingress_port))
 }
 

@@ -10,7 +10,7 @@ use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
 /// with the Engine's ID.
-pub const METADATA_MERGE: &str = "swarm-merge-pairs";
+pub(crate) const METADATA_MERGE: &str = "swarm-merge-pairs";
 
 /// Request metadata, with any value, with which a member calls `IssueNodeCertificate` to exchange a
 /// join token for one that pairs it with its Engine. The response has that token under the same key.
@@ -65,7 +65,7 @@ pub fn unlink(node: &mut Node) {
 }
 
 /// Replaces the pair record in a client-supplied spec with the stored one.
-pub fn preserve(stored: &Node, spec: &mut NodeSpec) {
+pub(crate) fn preserve(stored: &Node, spec: &mut NodeSpec) {
     set(
         spec,
         entries(stored)

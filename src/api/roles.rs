@@ -22,7 +22,7 @@ impl Role {
     }
 
     /// Parses an organizational unit. Returns `None` if it is not a node role.
-    pub fn from_unit(unit: &str) -> Option<Role> {
+    pub(crate) fn from_unit(unit: &str) -> Option<Role> {
         match unit {
             "swarm-worker" => Some(Role::Worker),
             "swarm-manager" => Some(Role::Manager),

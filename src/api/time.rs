@@ -24,7 +24,10 @@ const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
 
 /// Parses a label such as `10m` as a duration. Returns `None` if it is missing or invalid.
-pub fn duration_label(annotations: Option<&Annotations>, label: &str) -> Option<StdDuration> {
+pub(crate) fn duration_label(
+    annotations: Option<&Annotations>,
+    label: &str,
+) -> Option<StdDuration> {
     humantime::parse_duration(annotations?.labels.get(label)?)
         .ok()
         .filter(|duration| duration.as_secs() <= DURATION_SECONDS_MAX as u64)
@@ -73,7 +76,7 @@ pub fn from_system(time: SystemTime) -> Timestamp {
 }
 
 /// Converts a timestamp to a system time, or `None` if the platform cannot represent it.
-pub fn to_system(time: &Timestamp) -> Option<SystemTime> {
+pub(crate) fn to_system(time: &Timestamp) -> Option<SystemTime> {
     let nanos = timestamp_nanos(time);
     let distance = nanos_to_std(nanos.unsigned_abs())?;
     if nanos < 0 {
@@ -84,12 +87,12 @@ pub fn to_system(time: &Timestamp) -> Option<SystemTime> {
 }
 
 /// Returns the signed number of nanoseconds since the Unix epoch.
-pub fn timestamp_nanos(time: &Timestamp) -> i128 {
+pub(crate) fn timestamp_nanos(time: &Timestamp) -> i128 {
     i128::from(time.seconds) * NANOS_PER_SECOND + i128::from(time.nanos)
 }
 
 /// Converts nanoseconds since the Unix epoch to a timestamp, saturating on overflow.
-pub fn timestamp_from_nanos(nanos: i128) -> Timestamp {
+pub(crate) fn timestamp_from_nanos(nanos: i128) -> Timestamp {
     let seconds = nanos.div_euclid(NANOS_PER_SECOND);
     let fraction = nanos.rem_euclid(NANOS_PER_SECOND);
     Timestamp {
@@ -109,12 +112,12 @@ pub fn between(earlier: &Timestamp, later: &Timestamp) -> Duration {
 }
 
 /// Returns the signed number of nanoseconds in a duration.
-pub fn duration_nanos(duration: &Duration) -> i128 {
+pub(crate) fn duration_nanos(duration: &Duration) -> i128 {
     i128::from(duration.seconds) * NANOS_PER_SECOND + i128::from(duration.nanos)
 }
 
 /// Converts nanoseconds to a normalized duration, saturating on overflow.
-pub fn duration_from_nanos(nanos: i128) -> Duration {
+pub(crate) fn duration_from_nanos(nanos: i128) -> Duration {
     Duration {
         seconds: saturate(nanos / NANOS_PER_SECOND),
         nanos: (nanos % NANOS_PER_SECOND) as i32,
@@ -130,7 +133,7 @@ pub fn from_std(duration: StdDuration) -> Duration {
 }
 
 /// Converts to a standard duration. Returns `None` if it is negative.
-pub fn to_std(duration: &Duration) -> Option<StdDuration> {
+pub(crate) fn to_std(duration: &Duration) -> Option<StdDuration> {
     let nanos = duration_nanos(duration);
     if nanos < 0 {
         None

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// One CPU in the unit of the API.
-pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
+pub(crate) const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 
 /// Parses `64m`, `1.5GiB`, `1048576`: a number and a binary suffix (k, m, g, t; `b` and `ib`
 /// ignored).

@@ -31,7 +31,7 @@ impl Error {
     }
 
     /// Creates an error with status 403.
-    pub fn forbidden(message: impl Into<String>) -> Error {
+    pub(crate) fn forbidden(message: impl Into<String>) -> Error {
         Error::new(StatusCode::FORBIDDEN, message)
     }
 

@@ -63,7 +63,7 @@ impl Filters {
     }
 
     /// Returns whether objects of the given runtime are listed. By default only containers are.
-    pub fn allows_runtime(&self, runtime: &str) -> bool {
+    pub(crate) fn allows_runtime(&self, runtime: &str) -> bool {
         if self.get("runtime").is_empty() {
             runtime == "container"
         } else {
@@ -72,7 +72,11 @@ impl Filters {
     }
 
     /// Returns whether `labels` satisfies every `name` or `name=value` of the key.
-    pub fn labels_match(&self, key: &str, labels: Option<&BTreeMap<String, String>>) -> bool {
+    pub(crate) fn labels_match(
+        &self,
+        key: &str,
+        labels: Option<&BTreeMap<String, String>>,
+    ) -> bool {
         let get = |name: &str| labels?.get(name);
         self.get(key)
             .iter()
@@ -94,7 +98,7 @@ impl Filters {
     }
 
     /// Converts the values of a key to enum numbers.
-    pub fn enums(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
+    pub(crate) fn enums(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
         let invalid = |value| Error::internal(format!("Invalid {key} filter: '{value}'"));
         self.get(key)
             .iter()

@@ -7,7 +7,7 @@ use super::error::{Error, Result};
 use crate::api::types::node_spec::Availability;
 
 /// The status of a command that started the node but could not pair its Engine.
-pub const PAIRING_FAILED: http::StatusCode = http::StatusCode::BAD_GATEWAY;
+pub(crate) const PAIRING_FAILED: http::StatusCode = http::StatusCode::BAD_GATEWAY;
 
 /// Receives the outcome of a [`Command`].
 pub type Reply = oneshot::Sender<Result<Outcome>>;

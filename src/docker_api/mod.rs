@@ -14,7 +14,7 @@ pub mod lifecycle;
 mod listener;
 mod metrics;
 mod models;
-pub mod proxy;
+pub(crate) mod proxy;
 mod registry;
 mod request;
 mod routes;
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use error::{Error, Result};
-pub use listener::Listener;
+pub(crate) use listener::Listener;
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};

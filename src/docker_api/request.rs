@@ -22,7 +22,7 @@ pub struct ApiVersion(pub u32, pub u32);
 
 impl ApiVersion {
     /// The oldest supported version.
-    pub const MIN: ApiVersion = ApiVersion(1, 24);
+    pub(crate) const MIN: ApiVersion = ApiVersion(1, 24);
     /// The newest supported version, assumed for paths without a version.
     pub const MAX: ApiVersion = ApiVersion(1, 51);
 
@@ -43,7 +43,7 @@ impl ApiVersion {
     }
 
     /// Returns whether this is version `1.minor` or newer.
-    pub fn at_least(self, minor: u32) -> bool {
+    pub(crate) fn at_least(self, minor: u32) -> bool {
         self >= ApiVersion(1, minor)
     }
 }
@@ -101,7 +101,7 @@ impl Call {
     }
 
     /// Returns a query parameter, or an empty string if it is absent.
-    pub fn param(&self, name: &str) -> &str {
+    pub(crate) fn param(&self, name: &str) -> &str {
         let found = self.query.iter().find(|(key, _)| key == name);
         found.map_or("", |(_, value)| value)
     }
@@ -113,7 +113,7 @@ impl Call {
     }
 
     /// Returns a boolean parameter for which Docker rejects unknown values.
-    pub fn strict_flag(&self, name: &str) -> Result<bool> {
+    pub(crate) fn strict_flag(&self, name: &str) -> Result<bool> {
         match self.param(name) {
             "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
             "" | "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
@@ -122,7 +122,7 @@ impl Call {
     }
 
     /// Returns the `version` parameter of an update to an object of the given kind.
-    pub fn object_version(&self, kind: &str) -> Result<Version> {
+    pub(crate) fn object_version(&self, kind: &str) -> Result<Version> {
         let text = self.param("version");
         let invalid = |_| Error::invalid(format!("invalid {kind} version '{text}'"));
         Ok(Version {

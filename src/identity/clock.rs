@@ -18,6 +18,7 @@ enum Source {
     /// System time plus an offset in seconds.
     System(Arc<AtomicI64>),
     /// A fixed base plus the time elapsed on tokio's clock.
+    #[cfg(test)]
     Tokio {
         base: SystemTime,
         started: tokio::time::Instant,
@@ -37,12 +38,13 @@ impl Clock {
     }
 
     /// Returns the system clock shifted by `offset_secs`.
-    pub fn with_offset(offset_secs: i64) -> Clock {
+    pub(crate) fn with_offset(offset_secs: i64) -> Clock {
         Clock(Source::System(Arc::new(AtomicI64::new(offset_secs))))
     }
 
     /// Returns a clock that starts at `base` and advances with tokio's clock.
-    pub fn following_tokio(base: SystemTime) -> Clock {
+    #[cfg(test)]
+    pub(crate) fn following_tokio(base: SystemTime) -> Clock {
         Clock(Source::Tokio {
             base,
             started: tokio::time::Instant::now(),
@@ -50,7 +52,8 @@ impl Clock {
     }
 
     /// Changes the offset of a system clock and its clones. Has no effect on a tokio clock.
-    pub fn set_offset(&self, offset_secs: i64) {
+    #[cfg(test)]
+    pub(crate) fn set_offset(&self, offset_secs: i64) {
         if let Source::System(offset) = &self.0 {
             offset.store(offset_secs, Ordering::Relaxed);
         }
@@ -70,6 +73,7 @@ impl Clock {
                 };
                 shifted.unwrap_or(UNIX_EPOCH)
             }
+            #[cfg(test)]
             Source::Tokio { base, started } => *base + started.elapsed(),
         }
     }

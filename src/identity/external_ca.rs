@@ -140,7 +140,7 @@ impl ExternalCa {
     }
 
     /// Requests a cross-signed certificate for `root`. Returns the unverified PEM.
-    pub async fn sign_root(
+    pub(crate) async fn sign_root(
         &self,
         root: &Certificate,
         request: &CaRequest,

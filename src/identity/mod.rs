@@ -19,17 +19,17 @@
 //! never reads the store; the server side of the CA is [`crate::services::ca`]. The threat model is
 //! in `docs/design/security.md`.
 
-pub mod auth;
-pub mod clock;
+pub(crate) mod auth;
+pub(crate) mod clock;
 pub mod enroll;
-pub mod external_ca;
-pub mod files;
+pub(crate) mod external_ca;
+pub(crate) mod files;
 #[cfg(test)]
 mod fuzz;
 pub mod keys;
 pub mod pki;
 #[cfg(test)]
-pub mod testutil;
+pub(crate) mod testutil;
 pub mod tls;
 
 pub use auth::authorize::Caller;
@@ -40,5 +40,7 @@ pub use keys::dek::{Dek, DekHeaders};
 pub use keys::key_file::{Kek, KeyFile, NodePair, ParsedKeyFile};
 pub use keys::unlock_key::UnlockKey;
 pub use pki::private_key::PrivateKey;
-pub use pki::root_ca::{RootCa, RootCaParts};
-pub use tls::{Credentials, SecurityConfig};
+pub use pki::root_ca::RootCa;
+#[cfg(test)]
+pub(crate) use pki::root_ca::RootCaParts;
+pub(crate) use tls::{Credentials, SecurityConfig};

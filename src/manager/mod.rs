@@ -44,8 +44,8 @@ use join::progress::JoinProgress;
 use recovery::monitor::{Finding, Monitor};
 use startup::{Started, start_member};
 
-pub use config::ManagerConfig;
-pub use error::ManagerError;
+pub(crate) use config::ManagerConfig;
+pub(crate) use error::ManagerError;
 
 /// The longest that a leadership transfer delays shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

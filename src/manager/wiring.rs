@@ -32,6 +32,7 @@ use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
     self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
 };
+use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
 use crate::services::gossip::Rendezvous;
@@ -361,9 +362,6 @@ impl GroupControl for RaftMembers {
         Box::pin(async move { member.transfer_leadership().await })
     }
 }
-
-/// The weight of each manager in the list sent to agents.
-const MANAGER_WEIGHT: i64 = 10;
 
 /// The poll interval for membership changes.
 const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);

@@ -58,7 +58,7 @@ pub fn all_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
 }
 
 /// Returns the addresses that other hosts may reach: not loopback, link-local or container bridges.
-pub fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
+pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
     let all = if_addrs::get_if_addrs()?;
     Ok(all
         .into_iter()
@@ -192,7 +192,7 @@ fn choose(
 
 /// Returns a warning if `address` is not in `all`. That is correct behind NAT, but makes a
 /// renumbered or restored host unreachable.
-pub fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
+pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
     if address.is_loopback() || all.iter().any(|own| own.ip == address) {
         return None;
     }

@@ -23,6 +23,5 @@ pub mod simulated;
 mod supervisor;
 
 pub use config::{ExecutorFactory, ExecutorParts, NodeConfig, NodeKeys};
-pub use error::{LeaveError, NodeError, WrongKey};
+pub use error::NodeError;
 pub use running::Node;
-pub use supervisor::RunningManager;

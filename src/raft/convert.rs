@@ -46,7 +46,9 @@ pub enum ChangeKind {
 }
 
 /// Validates and converts a peer's message.
-pub fn message_from_wire(message: raftpb::Message) -> Result<eraftpb::Message, ConvertError> {
+pub(crate) fn message_from_wire(
+    message: raftpb::Message,
+) -> Result<eraftpb::Message, ConvertError> {
     let kind = message.r#type.unwrap_or_default();
     let msg_type = message_type(kind)?;
     let mut out = eraftpb::Message::default();
@@ -156,7 +158,7 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
 }
 
 /// Converts an outgoing message. Returns `None` for proposals, which are never forwarded.
-pub fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message> {
+pub(crate) fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::Message> {
     if message.get_msg_type() == eraftpb::MessageType::MsgPropose {
         return None;
     }
@@ -212,7 +214,7 @@ fn some_bytes(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Decodes a configuration change in SwarmKit's encoding.
-pub fn decode_conf_change(
+pub(crate) fn decode_conf_change(
     index: u64,
     data: &[u8],
 ) -> Result<(ChangeKind, raftpb::ConfChange), ConvertError> {
@@ -231,7 +233,7 @@ pub fn decode_conf_change(
 }
 
 /// Returns a configuration change in SwarmKit's encoding.
-pub fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::ConfChange {
+pub(crate) fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::ConfChange {
     let kind = match kind {
         ChangeKind::Add => raftpb::ConfChangeType::ConfChangeAddNode,
         ChangeKind::AddLearner => raftpb::ConfChangeType::ConfChangeAddLearnerNode,
@@ -247,7 +249,7 @@ pub fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::Co
 }
 
 /// Returns the entry for a configuration change, without index and term.
-pub fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
+pub(crate) fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
     let mut entry = eraftpb::Entry::default();
     entry.set_entry_type(eraftpb::EntryType::EntryConfChange);
     entry.data = change.encode_to_vec().into();
@@ -255,7 +257,7 @@ pub fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
 }
 
 /// Converts a change for raft-rs. Returns `None` for an address update or an unknown type.
-pub fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
+pub(crate) fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
     let kind = raftpb::ConfChangeType::try_from(change.r#type.unwrap_or_default()).ok()?;
     let kind = match kind {
         raftpb::ConfChangeType::ConfChangeAddNode => eraftpb::ConfChangeType::AddNode,
@@ -271,7 +273,7 @@ pub fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraftpb::Co
     Some(out)
 }
 
-pub fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {
+pub(crate) fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {
     eraftpb::ConfState {
         voters: state.voters,
         learners: state.learners,
@@ -282,7 +284,7 @@ pub fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {
     }
 }
 
-pub fn conf_state_from_raft_rs(state: eraftpb::ConfState) -> raftpb::ConfState {
+pub(crate) fn conf_state_from_raft_rs(state: eraftpb::ConfState) -> raftpb::ConfState {
     raftpb::ConfState {
         voters: state.voters,
         learners: state.learners,

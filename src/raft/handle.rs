@@ -148,19 +148,19 @@ impl Shared {
         }
     }
 
-    pub fn set_indexes(&self, last: u64, commit: u64) {
+    pub(crate) fn set_indexes(&self, last: u64, commit: u64) {
         self.last.store(last, Ordering::Release);
         self.commit.store(commit, Ordering::Release);
     }
 
-    pub fn announce(&self, leadership: Leadership) {
+    pub(crate) fn announce(&self, leadership: Leadership) {
         self.leader_term
             .store(leadership.term().unwrap_or(0), Ordering::Release);
         self.leadership.send_replace(leadership);
     }
 
     /// Updates the leader that a follower announces.
-    pub fn set_known_leader(&self, leader: Option<u64>) {
+    pub(crate) fn set_known_leader(&self, leader: Option<u64>) {
         self.leadership.send_if_modified(|current| match current {
             Leadership::Follower { leader: known } => std::mem::replace(known, leader) != leader,
             Leadership::Leader { .. } => false,
@@ -225,12 +225,12 @@ impl Handle {
     }
 
     /// Returns the latest committed configuration.
-    pub fn configuration(&self) -> Arc<Members> {
+    pub(crate) fn configuration(&self) -> Arc<Members> {
         self.shared.members.load_full()
     }
 
     /// Returns whether a peer was reachable at the last tick.
-    pub fn reaches(&self, raft_id: u64) -> bool {
+    pub(crate) fn reaches(&self, raft_id: u64) -> bool {
         let status = self.shared.status.lock();
         status
             .members
@@ -247,7 +247,7 @@ impl Handle {
 
     /// Confirms leadership with a quorum and returns a read index. A reader that has applied it
     /// sees every write acknowledged before the call.
-    pub async fn confirm_leader(&self) -> Result<u64, ProposeError> {
+    pub(crate) async fn confirm_leader(&self) -> Result<u64, ProposeError> {
         if !self.is_member() {
             return Err(ProposeError::Stopped);
         }
@@ -265,18 +265,18 @@ impl Handle {
     }
 
     /// Returns whether no other member could become leader.
-    pub fn is_sole_voter(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.shared.members.load().is_sole_voter(self.raft_id())
     }
 
     /// Changes a member's address, and returns once the change is committed.
-    pub async fn update_member(&self, member: RaftMember) -> Result<(), RaftError> {
+    pub(crate) async fn update_member(&self, member: RaftMember) -> Result<(), RaftError> {
         self.change(ChangeKind::Update, member).await
     }
 
     /// Removes a member, and returns once the change is committed. Fails with
     /// [`RaftError::CannotRemoveMember`] if no reachable quorum would remain.
-    pub async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+    pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()
@@ -307,7 +307,7 @@ impl Handle {
 
     /// Sets whether removing this member skips the quorum check, for the rest of this leader's
     /// term. The last voter can never be removed.
-    pub fn set_force_removal(&self, raft_id: u64, force: bool) {
+    pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
         let members = self.configuration();
         let mut forced = self.shared.forced_removals.lock();
         if force {
@@ -319,12 +319,12 @@ impl Handle {
     }
 
     /// Returns whether removing this member skips the quorum check.
-    pub fn is_removal_forced(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_removal_forced(&self, raft_id: u64) -> bool {
         self.shared.forced_removals.lock().contains(&raft_id)
     }
 
     /// Transfers leadership to the most up-to-date reachable voter, and waits for the new leader.
-    pub async fn transfer_leadership(&self) -> Result<(), RaftError> {
+    pub(crate) async fn transfer_leadership(&self) -> Result<(), RaftError> {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let mut leadership = self.leadership();
         loop {
@@ -349,7 +349,7 @@ impl Handle {
     }
 
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
-    pub async fn detect_stalls(&self) {
+    pub(crate) async fn detect_stalls(&self) {
         loop {
             tokio::time::sleep(self.shared.election_timeout).await;
             // Holding the lock keeps the raft thread from starting an iteration in between.

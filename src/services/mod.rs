@@ -11,25 +11,25 @@
 
 pub mod admin;
 pub mod allocator;
-pub mod bootstrap;
+pub(crate) mod bootstrap;
 pub mod ca;
 pub mod control;
-pub mod dispatcher;
+pub(crate) mod dispatcher;
 pub mod explain;
-pub mod gossip;
-pub mod keys;
+pub(crate) mod gossip;
+pub(crate) mod keys;
 pub mod leader;
 pub mod logbroker;
-pub mod members;
+mod members;
 pub(crate) mod migration;
 pub(crate) mod monitor;
 pub mod orchestrator;
-pub mod records;
+pub(crate) mod records;
 pub mod scheduler;
-pub mod secret_driver;
+mod secret_driver;
 pub mod server;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 pub(super) mod testutil;
-pub mod watch;
+pub(crate) mod watch;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Prefix of temporary files. One left by a crash is overwritten by the next attempt.
-pub const TEMPORARY: &str = ".tmp-";
+pub(crate) const TEMPORARY: &str = ".tmp-";
 
 /// Replaces a file atomically and durably: readers and crash recovery see either the old or the new
 /// content. Must not be called concurrently for the same path.
@@ -34,7 +34,7 @@ fn temp_path(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Writes and syncs a file in place. No other handle to it may be open.
-pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub(crate) fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -61,7 +61,7 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the bytes available to this user on the file system of `path`.
-pub fn free_bytes(path: &Path) -> io::Result<u64> {
+pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
     let stats = rustix::fs::statvfs(path)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
@@ -76,7 +76,7 @@ pub fn parent_of(path: &Path) -> &Path {
 
 /// Creates a directory and its parents, setting `mode` regardless of the umask. An existing
 /// directory keeps its mode.
-pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     if path.is_dir() {
         return Ok(());

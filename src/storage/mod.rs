@@ -27,37 +27,40 @@
 //! See `docs/design/storage.md` for the design and its rationale.
 
 pub mod backup;
-pub mod codec;
+pub(crate) mod codec;
 pub mod crypto;
 pub mod db;
-pub mod error;
+pub(crate) mod error;
 pub mod files;
 pub mod inspect;
 pub mod log;
 mod membership;
-pub mod metrics;
-pub mod quarantine;
-pub mod recovery;
+pub(crate) mod metrics;
+pub(crate) mod quarantine;
+pub(crate) mod recovery;
 pub mod rotation;
 pub mod safety;
 pub mod snapshot;
 pub mod state_dir;
 pub mod store;
-pub mod tables;
+pub(crate) mod tables;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-pub mod testutil;
-pub mod watch;
+pub(crate) mod testutil;
+pub(crate) mod watch;
 
-pub use error::{ProposeError, StoreError};
+pub(crate) use error::ProposeError;
+pub use error::StoreError;
 pub use membership::Membership;
 pub use recovery::{EngineOptions, Engines, OpenError};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
-pub use store::history::{ResumeError, Resumption};
-pub use store::proposal::{Position, Proposal, Proposer};
-pub use store::{Batch, ReadTx, Store, StoreOptions, Tx};
+pub(crate) use store::history::{ResumeError, Resumption};
+pub(crate) use store::proposal::{Position, Proposal, Proposer};
+pub(crate) use store::{Batch, ReadTx, Tx};
+pub use store::{Store, StoreOptions};
 pub use tables::By;
 pub use tables::object::{Action, AnyObject, StoreObject, Table};
-pub use watch::events::{Change, EventBatch, Interest, RecvError, Subscription};
+pub use watch::events::{Change, Subscription};
+pub(crate) use watch::events::{EventBatch, Interest, RecvError};

@@ -35,9 +35,9 @@ const DIR_MODE: u32 = 0o700;
 /// Default mode of created files.
 pub const FILE_MODE: u32 = 0o600;
 /// Name of the file that makes a directory a backup.
-pub const BACKUP_FILE: &str = "BACKUP";
+pub(crate) const BACKUP_FILE: &str = "BACKUP";
 /// Name of the file that makes a directory a checkpoint.
-pub const CHECKPOINT_FILE: &str = "CHECKPOINT";
+pub(crate) const CHECKPOINT_FILE: &str = "CHECKPOINT";
 /// Time to wait for the lock. A killed process may still hold it when its successor starts.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
@@ -170,7 +170,7 @@ impl StateDir {
         })
     }
 
-    pub fn access(&self) -> Access {
+    pub(crate) fn access(&self) -> Access {
         self.access
     }
 
@@ -187,7 +187,7 @@ impl StateDir {
     }
 
     /// Returns the file with the node settings that were given through the Docker API.
-    pub fn node_json(&self) -> PathBuf {
+    pub(crate) fn node_json(&self) -> PathBuf {
         self.path.join("node.json")
     }
 
@@ -206,7 +206,7 @@ impl StateDir {
     }
 
     /// Returns whether a manager has stored raft data here.
-    pub fn has_raft_data(&self) -> bool {
+    pub(crate) fn has_raft_data(&self) -> bool {
         self.raft_format().exists() || self.raft_mark().exists()
     }
 
@@ -214,37 +214,37 @@ impl StateDir {
         self.path.join("raft")
     }
 
-    pub fn raft_format(&self) -> PathBuf {
+    pub(crate) fn raft_format(&self) -> PathBuf {
         self.raft().join("FORMAT")
     }
 
-    pub fn raft_mark(&self) -> PathBuf {
+    pub(crate) fn raft_mark(&self) -> PathBuf {
         self.raft().join("MARK")
     }
 
-    pub fn raft_log(&self) -> PathBuf {
+    pub(crate) fn raft_log(&self) -> PathBuf {
         self.raft().join("log")
     }
 
-    pub fn raft_db(&self) -> PathBuf {
+    pub(crate) fn raft_db(&self) -> PathBuf {
         self.raft().join("db")
     }
 
     /// Returns the path of the file that names the active database.
-    pub fn raft_active(&self) -> PathBuf {
+    pub(crate) fn raft_active(&self) -> PathBuf {
         self.raft_db().join("ACTIVE")
     }
 
-    pub fn raft_incoming(&self) -> PathBuf {
+    pub(crate) fn raft_incoming(&self) -> PathBuf {
         self.raft().join("incoming")
     }
 
-    pub fn raft_checkpoints(&self) -> PathBuf {
+    pub(crate) fn raft_checkpoints(&self) -> PathBuf {
         self.raft().join("checkpoints")
     }
 
     /// Returns the bytes available on the directory's file system.
-    pub fn free_bytes(&self) -> Result<u64, StateDirError> {
+    pub(crate) fn free_bytes(&self) -> Result<u64, StateDirError> {
         files::free_bytes(&self.path)
             .map_err(|error| StateDirError::io("query the free space of", &self.path, error))
     }
@@ -362,7 +362,7 @@ pub fn create_dir(path: &Path) -> Result<(), StateDirError> {
 }
 
 /// Makes the names inside a directory durable.
-pub fn sync_dir(path: &Path) -> Result<(), StateDirError> {
+pub(crate) fn sync_dir(path: &Path) -> Result<(), StateDirError> {
     files::sync_directory(path).map_err(|error| StateDirError::io("sync", path, error))
 }
 

@@ -7,7 +7,7 @@
 //! Controller futures are cancelled by dropping them at any await point. Steps must be idempotent,
 //! because they may be repeated after a cancellation or an agent restart.
 
-pub mod dependencies;
+pub(crate) mod dependencies;
 pub mod none;
 pub mod process;
 pub mod sim;
@@ -47,7 +47,7 @@ pub enum TaskError {
 }
 
 impl TaskError {
-    pub fn fatal(text: impl Into<String>) -> TaskError {
+    pub(crate) fn fatal(text: impl Into<String>) -> TaskError {
         TaskError::Fatal(text.into())
     }
 

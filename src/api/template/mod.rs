@@ -59,7 +59,7 @@ pub struct Context {
 
 impl Context {
     /// Creates a context for validation: the service's name and labels, and placeholders otherwise.
-    pub fn placeholder(
+    pub(crate) fn placeholder(
         service_name: impl Into<String>,
         service_labels: BTreeMap<String, String>,
     ) -> Context {
@@ -105,7 +105,10 @@ impl<'a> Expander<'a> {
     }
 
     /// Creates an expander with additional functions.
-    pub fn with_functions(context: &'a Context, functions: &'a dyn Functions) -> Expander<'a> {
+    pub(crate) fn with_functions(
+        context: &'a Context,
+        functions: &'a dyn Functions,
+    ) -> Expander<'a> {
         Expander {
             functions: Some(functions),
             ..Expander::new(context)
@@ -113,7 +116,7 @@ impl<'a> Expander<'a> {
     }
 
     /// Expands a template. Returns `None` if it is well-formed but uses an unsupported construct.
-    pub fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
+    pub(crate) fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
         if !text.contains(lex::LEFT) {
             return Ok(Some(text.to_owned()));
         }

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::group::{Group, Plan, config_request};
-use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;

@@ -9,9 +9,7 @@ use anyhow::Context as _;
 use tonic::transport::Channel;
 
 use crate::group::{Group, Plan, config_request};
-use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
 
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

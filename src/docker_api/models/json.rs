@@ -51,20 +51,20 @@ pub struct Writer<'a>(&'a mut Vec<u8>);
 
 impl Writer<'_> {
     /// Writes a member even if it is empty.
-    pub fn always(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn always(&mut self, key: &str, value: &dyn ToJson) {
         self.key(key);
         value.write_json(self.0);
     }
 
     /// Writes a member unless it is empty.
-    pub fn optional(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn optional(&mut self, key: &str, value: &dyn ToJson) {
         if !value.is_zero() {
             self.always(key, value);
         }
     }
 
     /// Writes a member, as `null` if it is empty.
-    pub fn nullable(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn nullable(&mut self, key: &str, value: &dyn ToJson) {
         self.always(key, if value.is_zero() { &Value::Null } else { value });
     }
 
@@ -324,7 +324,7 @@ impl Enum {
     }
 
     /// Rejects unknown names with the given message.
-    pub const fn or_error(self, message: &'static str) -> Enum {
+    pub(crate) const fn or_error(self, message: &'static str) -> Enum {
         Enum {
             error: Some(message),
             ..self
@@ -332,7 +332,7 @@ impl Enum {
     }
 
     /// Sets the value of an empty name. With `None`, it is treated as unknown.
-    pub const fn if_empty(self, default: Option<i32>) -> Enum {
+    pub(crate) const fn if_empty(self, default: Option<i32>) -> Enum {
         Enum { default, ..self }
     }
 

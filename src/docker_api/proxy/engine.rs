@@ -46,7 +46,7 @@ impl Engine {
     }
 
     /// Sends a POST request and decodes the response. An empty response is `null`.
-    pub async fn post(&self, uri: &str, body: Option<Value>) -> Result<Value> {
+    pub(crate) async fn post(&self, uri: &str, body: Option<Value>) -> Result<Value> {
         let body = body.map_or_else(Body::empty, |body| body.to_string().into());
         self.call(request(Method::POST, uri, body)?).await
     }

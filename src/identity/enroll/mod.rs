@@ -1,6 +1,6 @@
 //! Obtaining and renewing the certificate of a node.
 
-pub mod join;
-pub mod renewal;
+pub(crate) mod join;
+pub(crate) mod renewal;
 pub mod start;
-pub mod token;
+pub(crate) mod token;

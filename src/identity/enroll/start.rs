@@ -160,7 +160,9 @@ pub fn has_certificate(state_dir: &Path) -> bool {
 }
 
 /// Loads the node's identity, or creates a cluster, or joins one.
-pub async fn load_or_create(options: &StartOptions) -> Result<Arc<SecurityConfig>, StartError> {
+pub(crate) async fn load_or_create(
+    options: &StartOptions,
+) -> Result<Arc<SecurityConfig>, StartError> {
     let security = load_or_obtain(options).await?;
     let passphrases = options.ca_passphrases.clone();
     Ok(Arc::new(security.with_ca_passphrases(passphrases)))
@@ -198,7 +200,7 @@ async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartE
 }
 
 /// Removes the sealed copy of the CA key. Call it once the cluster object is durable.
-pub fn remove_pending_ca_key(state_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn remove_pending_ca_key(state_dir: &Path) -> Result<(), FileError> {
     files::remove(&certificates_dir(state_dir).join(PENDING_ROOT_KEY_NAME))
 }
 

@@ -93,7 +93,7 @@ impl JoinToken {
     }
 
     /// Returns the SHA-256 of the secret, which is stored for tokens that are shown only once.
-    pub fn secret_digest(&self) -> Digest {
+    pub(crate) fn secret_digest(&self) -> Digest {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         sha256(secret.as_bytes())
     }

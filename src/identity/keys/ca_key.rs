@@ -177,7 +177,7 @@ impl CaPassphrases {
     }
 
     /// Rereads the passphrase files. On error, keeps the old values.
-    pub fn reload(&self) -> Result<(), PassphraseError> {
+    pub(crate) fn reload(&self) -> Result<(), PassphraseError> {
         let pair = Pair {
             current: self.current.read()?,
             previous: self.previous.read()?,
@@ -187,12 +187,12 @@ impl CaPassphrases {
     }
 
     /// Returns whether a current passphrase is set.
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.loaded.load().current.is_some()
     }
 
     /// Returns whether a previous passphrase is set.
-    pub fn has_previous(&self) -> bool {
+    pub(crate) fn has_previous(&self) -> bool {
         self.loaded.load().previous.is_some()
     }
 
@@ -218,7 +218,7 @@ impl CaPassphrases {
 
     /// Encrypts a new plaintext key with the current passphrase, if set. Other input is returned
     /// unchanged.
-    pub fn protect_new(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
+    pub(crate) fn protect_new(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let is_plaintext = key_block(key).is_ok_and(|block| !key_cipher::is_encrypted(&block));
         if is_plaintext && self.is_set() {
             self.protect(key)

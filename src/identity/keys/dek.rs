@@ -24,7 +24,7 @@ use crate::api::types::MaybeEncryptedRecord;
 use crate::api::types::maybe_encrypted_record::Algorithm;
 
 /// Length of a new data key.
-pub const DEK_BYTES: usize = 32;
+pub(crate) const DEK_BYTES: usize = 32;
 
 const CURRENT: &str = "raft-dek";
 const PENDING: &str = "raft-dek-pending";
@@ -87,7 +87,7 @@ pub struct DekHeaders {
 
 impl DekHeaders {
     /// Reads the keys from PEM headers; other headers are ignored.
-    pub fn from_headers(
+    pub(crate) fn from_headers(
         headers: &[(String, String)],
         kek: Option<&[u8]>,
     ) -> Result<DekHeaders, DekError> {
@@ -107,7 +107,7 @@ impl DekHeaders {
     }
 
     /// Encodes the keys as PEM headers, sealed with `kek` if given.
-    pub fn to_headers(&self, kek: Option<&[u8]>) -> Result<Vec<(String, String)>, DekError> {
+    pub(crate) fn to_headers(&self, kek: Option<&[u8]>) -> Result<Vec<(String, String)>, DekError> {
         let mut headers = Vec::new();
         for (name, key) in [(CURRENT, &self.current), (PENDING, &self.pending)] {
             if let Some(key) = key {
@@ -123,7 +123,7 @@ impl DekHeaders {
 
     /// Generates a pending key and clears `needs_rotation`. If a key is already pending, that
     /// rotation resumes and the flag stays set for the next one.
-    pub fn begin_rotation(&mut self) -> Result<(), DekError> {
+    pub(crate) fn begin_rotation(&mut self) -> Result<(), DekError> {
         if self.pending.is_none() {
             self.pending = Some(Dek::generate()?);
             self.needs_rotation = false;
@@ -132,7 +132,7 @@ impl DekHeaders {
     }
 
     /// Makes the pending key current.
-    pub fn finish_rotation(&mut self) {
+    pub(crate) fn finish_rotation(&mut self) {
         if let Some(pending) = self.pending.take() {
             self.current = Some(pending);
         }

@@ -252,7 +252,7 @@ impl KeyFile {
 
     /// Re-encrypts the file with the cluster's KEK if that is newer and different. A failed write
     /// leaves the cached state unchanged.
-    pub fn follow_kek(&self, new: Kek) -> Result<KekChange, KeyFileError> {
+    pub(crate) fn follow_kek(&self, new: Kek) -> Result<KekChange, KeyFileError> {
         let mut state = self.state.lock();
         let is_same = new.key() == state.kek.key();
         if new.version == state.kek.version && !is_same {
@@ -273,7 +273,7 @@ impl KeyFile {
 
     /// Switches to `new` regardless of its version. A rejoining manager needs this, because its
     /// cluster may have been restored to an earlier state.
-    pub fn adopt_kek(&self, new: Kek) -> Result<(), KeyFileError> {
+    pub(crate) fn adopt_kek(&self, new: Kek) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         if new == state.kek {
             return Ok(());
@@ -283,7 +283,7 @@ impl KeyFile {
     }
 
     /// Drops the DEKs and decrypts the file after a demotion.
-    pub fn clear_manager_keys(&self) -> Result<(), KeyFileError> {
+    pub(crate) fn clear_manager_keys(&self) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
         let deks = std::mem::take(&mut state.deks);
@@ -353,7 +353,7 @@ impl KeyFile {
 
     /// Runs `f` with writers excluded, passing the DEKs and whether the file is encrypted. `f` may
     /// read the files but must not call methods that take the lock.
-    pub fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
+    pub(crate) fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
         let state = self.state.lock();
         f(&state.deks, state.kek.key().is_some())
     }

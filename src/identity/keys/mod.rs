@@ -1,8 +1,8 @@
 //! Keys at rest: the node key file, data keys and key encryption keys.
 
-pub mod ca_key;
+pub(crate) mod ca_key;
 pub mod dek;
-pub mod key_cipher;
-pub mod key_file;
+pub(crate) mod key_cipher;
+pub(crate) mod key_file;
 pub(crate) mod quarantined;
-pub mod unlock_key;
+pub(crate) mod unlock_key;

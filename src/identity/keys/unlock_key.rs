@@ -70,7 +70,7 @@ impl UnlockKey {
     }
 
     /// Parses one or more keys separated by whitespace.
-    pub fn parse_all(text: &str) -> Result<Vec<UnlockKey>, UnlockKeyError> {
+    pub(crate) fn parse_all(text: &str) -> Result<Vec<UnlockKey>, UnlockKeyError> {
         let keys = text.split_whitespace().take(KEYS_MAX);
         let keys: Vec<UnlockKey> = keys.map(UnlockKey::parse).collect::<Result<_, _>>()?;
         if keys.is_empty() {

@@ -89,7 +89,7 @@ pub enum CertError {
 
 impl CertError {
     /// Returns whether the error is an expired certificate.
-    pub fn is_expired(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         matches!(self, CertError::Expired { .. })
     }
 }
@@ -226,12 +226,12 @@ impl Certificate {
     }
 
     /// Returns whether the certificate is for this public key.
-    pub fn matches_key(&self, public_key_info: &[u8]) -> bool {
+    pub(crate) fn matches_key(&self, public_key_info: &[u8]) -> bool {
         self.public_key_info == public_key_info
     }
 
     /// Checks the validity period. `index` is the position in the bundle, for error messages.
-    pub fn check_validity(&self, index: usize, now: SystemTime) -> Result<(), CertError> {
+    pub(crate) fn check_validity(&self, index: usize, now: SystemTime) -> Result<(), CertError> {
         let now = unix_secs(now);
         let name = self.common_name.clone();
         if now < self.not_before {
@@ -256,7 +256,7 @@ impl Certificate {
     }
 
     /// Returns whether `signer` issued this certificate, by name and signature.
-    pub fn is_signed_by(&self, signer: &Certificate) -> bool {
+    pub(crate) fn is_signed_by(&self, signer: &Certificate) -> bool {
         if self.issuer != signer.subject {
             return false;
         }
@@ -271,7 +271,7 @@ impl Certificate {
     }
 
     /// Checks that the key and signature algorithms are supported for a CA.
-    pub fn check_ca_algorithms(&self) -> Result<(), CertError> {
+    pub(crate) fn check_ca_algorithms(&self) -> Result<(), CertError> {
         use algorithms::{
             ECDSA_SHA256, ECDSA_SHA384, ECDSA_SHA512, RSA_SHA256, RSA_SHA384, RSA_SHA512,
         };
@@ -380,7 +380,7 @@ impl Roots {
     /// Verifies that each certificate is valid and signed by the next, and that the leaf chains to
     /// a root. With `allow_expired`, an expired bundle is verified as of the last time all of it
     /// was valid. A bundle that is not yet valid always fails.
-    pub fn verify_bundle(
+    pub(crate) fn verify_bundle(
         &self,
         bundle: Vec<Certificate>,
         now: SystemTime,
@@ -472,7 +472,7 @@ impl Roots {
     }
 
     /// Returns whether `ca` is a root or chains to one through `intermediates`. Ignores dates.
-    pub fn reaches(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
+    pub(crate) fn reaches(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
         self.reaches_within(ca, intermediates, CA_DEPTH_MAX)
     }
 

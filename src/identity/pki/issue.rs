@@ -32,7 +32,7 @@ use crate::api::roles::Role;
 use crate::identity::clock::unix_secs;
 
 /// Common name of a generated root, and DNS name of every manager.
-pub const CA_NAME: &str = "swarm-ca";
+pub(crate) const CA_NAME: &str = "swarm-ca";
 
 /// PEM label of a CSR. The legacy label is also accepted.
 pub(super) const CSR_LABEL: &str = "CERTIFICATE REQUEST";
@@ -120,7 +120,10 @@ pub(super) struct Attribute {
 }
 
 /// Creates a self-signed root named `swarm-ca`, valid for 20 years.
-pub fn self_signed_root(key: &PrivateKey, now: SystemTime) -> Result<Certificate, IssueError> {
+pub(crate) fn self_signed_root(
+    key: &PrivateKey,
+    now: SystemTime,
+) -> Result<Certificate, IssueError> {
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
     let name = encode_name(&[(COMMON_NAME, CA_NAME)])?;
@@ -156,7 +159,7 @@ pub struct NodeNames<'a> {
 }
 
 /// Issues a node certificate for `public_key` (DER SubjectPublicKeyInfo).
-pub fn node_certificate(
+pub(crate) fn node_certificate(
     ca: &Certificate,
     ca_key: &SigningKey,
     public_key: &[u8],
@@ -227,7 +230,7 @@ pub fn signing_request(key: &PrivateKey) -> Result<Vec<u8>, IssueError> {
 }
 
 /// Verifies a PEM CSR and returns its DER SubjectPublicKeyInfo. Its other content is ignored.
-pub fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
+pub(crate) fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
     let block = pem::first(csr).ok_or(IssueError::Request("not a PEM block"))?;
     if block.label != CSR_LABEL && block.label != CSR_LABEL_OLD {
         return Err(IssueError::Request("not a certificate request"));

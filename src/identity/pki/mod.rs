@@ -1,8 +1,8 @@
 //! Certificates, private keys and certificate authorities.
 
 pub mod cert;
-pub mod cross_sign;
+pub(crate) mod cross_sign;
 pub mod issue;
 pub mod pem;
 pub mod private_key;
-pub mod root_ca;
+pub(crate) mod root_ca;

@@ -15,7 +15,7 @@ const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
 /// Label of a certificate.
-pub const CERTIFICATE: &str = "CERTIFICATE";
+pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
 
 /// The header that must come first.
 const PROC_TYPE: &str = "Proc-Type";
@@ -96,7 +96,7 @@ pub fn normalize_bundle(text: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes DER certificates as a PEM bundle.
-pub fn encode_certificates<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(crate) fn encode_certificates<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for der in ders {
         out.extend_from_slice(Block::new(CERTIFICATE, der).encode().as_bytes());

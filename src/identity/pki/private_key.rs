@@ -37,11 +37,11 @@ pub(super) const RSA_SHA512: ObjectIdentifier =
     ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.13");
 
 /// PEM label of a plain PKCS#8 key.
-pub const PKCS8_LABEL: &str = "PRIVATE KEY";
+pub(crate) const PKCS8_LABEL: &str = "PRIVATE KEY";
 /// PEM label of a SEC1 key.
-pub const SEC1_LABEL: &str = "EC PRIVATE KEY";
+pub(crate) const SEC1_LABEL: &str = "EC PRIVATE KEY";
 /// PEM label of a PKCS#1 key.
-pub const PKCS1_LABEL: &str = "RSA PRIVATE KEY";
+pub(crate) const PKCS1_LABEL: &str = "RSA PRIVATE KEY";
 /// Label of a redundant block that some tools write before a SEC1 key.
 pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
@@ -149,7 +149,7 @@ impl PrivateKey {
     }
 
     /// Parses an unencrypted PEM key.
-    pub fn from_pem(text: &[u8]) -> Result<PrivateKey, KeyError> {
+    pub(crate) fn from_pem(text: &[u8]) -> Result<PrivateKey, KeyError> {
         let block = pem::blocks(text)
             .find(|block| block.label != EC_PARAMETERS_LABEL)
             .ok_or(KeyError::NotPem)?;
@@ -165,7 +165,7 @@ impl PrivateKey {
     }
 
     /// Returns the key as a PEM block without headers.
-    pub fn to_block(&self) -> Block {
+    pub(crate) fn to_block(&self) -> Block {
         Block::new(self.form.label(), self.der.to_vec())
     }
 
@@ -189,7 +189,7 @@ impl PrivateKey {
     }
 
     /// Converts the key to SEC1, or PKCS#1 for RSA.
-    pub fn to_traditional(&self) -> Result<PrivateKey, KeyError> {
+    pub(crate) fn to_traditional(&self) -> Result<PrivateKey, KeyError> {
         if self.form != KeyForm::Pkcs8 {
             return Ok(self.clone());
         }
@@ -229,7 +229,7 @@ impl PrivateKey {
     }
 
     /// Prepares the key for signing. Fails for unsupported curves and key sizes.
-    pub fn signer(&self) -> Result<SigningKey, KeyError> {
+    pub(crate) fn signer(&self) -> Result<SigningKey, KeyError> {
         match self.material()? {
             Material::Ec {
                 curve,
@@ -375,7 +375,7 @@ impl SigningKey {
     }
 
     /// Returns the X.509 algorithm identifier: NULL parameters for RSA, none for ECDSA.
-    pub fn algorithm_identifier(&self) -> AlgorithmIdentifierRef<'static> {
+    pub(crate) fn algorithm_identifier(&self) -> AlgorithmIdentifierRef<'static> {
         AlgorithmIdentifierRef {
             oid: self.algorithm,
             parameters: match self.pair {

@@ -161,7 +161,7 @@ impl RootCa {
     }
 
     /// Returns the digest as `sha256:<hex>`, as stored in the cluster object.
-    pub fn digest_text(&self) -> String {
+    pub(crate) fn digest_text(&self) -> String {
         format!("sha256:{}", HEXLOWER.encode(&self.digest))
     }
 
@@ -172,16 +172,16 @@ impl RootCa {
     }
 
     /// Returns the PEM intermediates appended to issued certificates during a root rotation.
-    pub fn intermediates_pem(&self) -> &[u8] {
+    pub(crate) fn intermediates_pem(&self) -> &[u8] {
         &self.intermediates_pem
     }
 
-    pub fn can_sign(&self) -> bool {
+    pub(crate) fn can_sign(&self) -> bool {
         self.signer.is_some()
     }
 
     /// Returns a copy without the signing key.
-    pub fn without_signer(&self) -> RootCa {
+    pub(crate) fn without_signer(&self) -> RootCa {
         RootCa {
             signer: None,
             ..self.clone()
@@ -221,7 +221,7 @@ impl RootCa {
     }
 
     /// Cross-signs another root certificate. Input and output are PEM.
-    pub fn cross_sign(&self, new_root_pem: &[u8]) -> Result<Vec<u8>, RootCaError> {
+    pub(crate) fn cross_sign(&self, new_root_pem: &[u8]) -> Result<Vec<u8>, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
         let new_root = Certificate::parse_bundle(new_root_pem)
             .ok()
@@ -232,7 +232,7 @@ impl RootCa {
     }
 
     /// Builds the request with which an external CA can cross-sign this one.
-    pub fn ca_request(&self) -> Result<CaRequest, RootCaError> {
+    pub(crate) fn ca_request(&self) -> Result<CaRequest, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
         Ok(cross_sign::ca_request(&signer.certificate, &signer.key)?)
     }

@@ -29,9 +29,9 @@ use crate::identity::pki::cert::{CertError, Certificate, Subject};
 use crate::identity::tls;
 
 /// Timeout for connecting, including the TLS handshake.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default port of a manager's remote API.
-pub const DEFAULT_PORT: u16 = 2377;
+pub(crate) const DEFAULT_PORT: u16 = 2377;
 
 /// The address of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -132,12 +132,12 @@ impl ConnectError {
     }
 
     /// Returns whether the connection was refused, which means that the process is not running.
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         self.refused
     }
 
     /// Returns whether the server's certificate was rejected, for example as another cluster's.
-    pub fn is_untrusted(&self) -> bool {
+    pub(crate) fn is_untrusted(&self) -> bool {
         self.untrusted
     }
 }
@@ -155,7 +155,7 @@ pub async fn connect(
 }
 
 /// Connects to a manager over TCP with this node's certificate.
-pub async fn connect_manager(
+pub(crate) async fn connect_manager(
     security: &SecurityConfig,
     address: &str,
 ) -> Result<Channel, ConnectError> {
@@ -164,7 +164,7 @@ pub async fn connect_manager(
 
 /// Connects like [`connect_manager`] and calls `closed` whenever a connection ends. That is the
 /// earliest sign that the remote process has died.
-pub async fn connect_watched(
+pub(crate) async fn connect_watched(
     security: &SecurityConfig,
     address: &str,
     closed: OnClose,
@@ -184,7 +184,7 @@ pub async fn connect_watched(
 }
 
 /// Connects to a `swarmd` control socket.
-pub async fn connect_control(path: &Path) -> Result<Channel, ConnectError> {
+pub(crate) async fn connect_control(path: &Path) -> Result<Channel, ConnectError> {
     connect(&Address::Unix(path.to_owned()), TransportSecurity::Plain).await
 }
 
@@ -299,7 +299,7 @@ async fn wrap_tls(
 }
 
 /// Enables TCP keepalive: the first probe after 60 s, then every 15 s.
-pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;

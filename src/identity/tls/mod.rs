@@ -44,7 +44,7 @@ use crate::api::roles::Role;
 use crate::api::types::{NodeRole, NodeTlsInfo};
 
 /// The only protocol spoken over TLS between nodes: HTTP/2.
-pub const ALPN: &[u8] = b"h2";
+pub(crate) const ALPN: &[u8] = b"h2";
 /// The protocol for external CAs.
 const HTTP1: &[u8] = b"http/1.1";
 
@@ -120,7 +120,7 @@ impl Handshake {
     }
 
     /// Returns a copy that trusts `root` instead.
-    pub fn with_root(&self, root: &RootCa, own: &Verified) -> Result<Handshake, TlsError> {
+    pub(crate) fn with_root(&self, root: &RootCa, own: &Verified) -> Result<Handshake, TlsError> {
         let (clients, servers) = verifiers(root, own)?;
         Ok(Handshake {
             key: self.key.clone(),
@@ -288,7 +288,10 @@ pub(super) fn external_ca_client_config(
 }
 
 /// Builds a client configuration without a certificate, for a node that is joining.
-pub fn anonymous_client_config(root: &RootCa, clock: &Clock) -> Result<ClientConfig, TlsError> {
+pub(crate) fn anonymous_client_config(
+    root: &RootCa,
+    clock: &Clock,
+) -> Result<ClientConfig, TlsError> {
     let config = client_builder(clock)?
         .with_root_certificates(root.roots().to_store())
         .with_no_client_auth();
@@ -296,7 +299,7 @@ pub fn anonymous_client_config(root: &RootCa, clock: &Clock) -> Result<ClientCon
 }
 
 /// Builds a client configuration with a fixed certificate.
-pub fn client_config_with(
+pub(crate) fn client_config_with(
     root: &RootCa,
     certificates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -310,7 +313,7 @@ pub fn client_config_with(
 }
 
 /// Builds a client configuration without server verification or a certificate.
-pub fn unverified_client_config(clock: &Clock) -> Result<ClientConfig, TlsError> {
+pub(crate) fn unverified_client_config(clock: &Clock) -> Result<ClientConfig, TlsError> {
     let config = client_builder(clock)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyServer))
@@ -411,7 +414,7 @@ impl Credentials {
     }
 
     /// Returns the role as the protobuf enum.
-    pub fn node_role(&self) -> NodeRole {
+    pub(crate) fn node_role(&self) -> NodeRole {
         match self.role() {
             Role::Worker => NodeRole::Worker,
             Role::Manager => NodeRole::Manager,
@@ -420,7 +423,7 @@ impl Credentials {
 
     /// Appends the current intermediates to a renewed PEM certificate that has the same issuer but
     /// lacks them. Nodes that missed the end of a root rotation can then still verify this node.
-    pub fn with_intermediates(&self, renewed_pem: &[u8]) -> Vec<u8> {
+    pub(crate) fn with_intermediates(&self, renewed_pem: &[u8]) -> Vec<u8> {
         let mut bundle = pem::normalize_bundle(renewed_pem);
         if let Ok([leaf]) = Certificate::parse_bundle(&bundle).as_deref()
             && let Some(issuer) = self.verified.bundle.get(1)
@@ -442,7 +445,7 @@ impl Credentials {
     }
 
     /// Returns the trust root and issuer that the node reports in its description.
-    pub fn tls_info(&self) -> NodeTlsInfo {
+    pub(crate) fn tls_info(&self) -> NodeTlsInfo {
         NodeTlsInfo {
             trust_root: self.root.roots_pem().to_vec(),
             cert_issuer_subject: self.verified.issuer_subject.clone(),
@@ -510,7 +513,7 @@ impl SecurityConfig {
     }
 
     /// Sets the passphrases for the CA key in the cluster object.
-    pub fn with_ca_passphrases(self, ca_passphrases: Arc<CaPassphrases>) -> SecurityConfig {
+    pub(crate) fn with_ca_passphrases(self, ca_passphrases: Arc<CaPassphrases>) -> SecurityConfig {
         SecurityConfig {
             ca_passphrases,
             ..self
@@ -541,17 +544,17 @@ impl SecurityConfig {
     }
 
     /// Returns the TLS configuration for accepting connections.
-    pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
+    pub(crate) fn server_config(&self) -> Arc<rustls::ServerConfig> {
         self.server.clone()
     }
 
     /// Returns the TLS configuration for dialing managers.
-    pub fn client_config(&self) -> Arc<rustls::ClientConfig> {
+    pub(crate) fn client_config(&self) -> Arc<rustls::ClientConfig> {
         self.client.clone()
     }
 
     /// Returns a TLS configuration for dialing an external CA with these roots.
-    pub fn external_ca_client_config(
+    pub(crate) fn external_ca_client_config(
         &self,
         roots: &Roots,
     ) -> Result<rustls::ClientConfig, TlsError> {
@@ -559,7 +562,7 @@ impl SecurityConfig {
     }
 
     /// Persists and switches to new roots. Fails if they do not verify the node certificate.
-    pub fn replace_root(&self, root: RootCa) -> Result<(), SecurityError> {
+    pub(crate) fn replace_root(&self, root: RootCa) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let current = self.current();
         let verified = root
@@ -574,7 +577,7 @@ impl SecurityConfig {
     }
 
     /// Switches to a new certificate and key, which the caller has already persisted.
-    pub fn replace_certificate(&self, pair: &NodePair) -> Result<(), SecurityError> {
+    pub(crate) fn replace_certificate(&self, pair: &NodePair) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let root = self.current().root.clone();
         let next = Credentials::new(root, pair, &self.clock, false)?;

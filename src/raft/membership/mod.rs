@@ -71,7 +71,7 @@ impl Members {
     }
 
     /// Returns the form that the state machine stores.
-    pub fn to_membership(&self) -> Membership {
+    pub(crate) fn to_membership(&self) -> Membership {
         Membership {
             conf_state: raftpb::ConfState {
                 voters: self.voters().collect(),
@@ -121,20 +121,20 @@ impl Members {
         self.members.is_empty()
     }
 
-    pub fn is_voter(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_voter(&self, raft_id: u64) -> bool {
         self.members.contains_key(&raft_id) && !self.is_learner(raft_id)
     }
 
-    pub fn is_learner(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_learner(&self, raft_id: u64) -> bool {
         self.learners.contains(&raft_id)
     }
 
-    pub fn is_removed(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_removed(&self, raft_id: u64) -> bool {
         self.removed.contains(&raft_id)
     }
 
     /// Returns whether `raft_id` is the only voter. There may be learners.
-    pub fn is_sole_voter(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_sole_voter(&self, raft_id: u64) -> bool {
         self.voters().eq([raft_id])
     }
 

@@ -174,7 +174,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Returns the inbox events that the next iteration can process.
-    pub fn wake_on(&self) -> WakeOn {
+    pub(crate) fn wake_on(&self) -> WakeOn {
         if self.pending.is_some() {
             return WakeOn {
                 messages: false,

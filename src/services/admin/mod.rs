@@ -4,10 +4,10 @@
 //! thread, so it works during an outage.
 
 pub mod backups;
-pub mod checkpoints;
-pub mod consistency;
-pub mod diagnostics;
-pub mod reclaim;
+pub(crate) mod checkpoints;
+pub(crate) mod consistency;
+pub(crate) mod diagnostics;
+pub(crate) mod reclaim;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

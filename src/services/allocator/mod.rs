@@ -38,9 +38,10 @@ use tokio::time::Instant;
 use tracing::error;
 
 use self::deallocator::{Deallocator, Marked};
-pub use self::error::{AllocError, remedy};
-pub use self::ipam::parse_address;
-pub use self::networks::{AddressSpace, validate_ipam_config};
+pub(crate) use self::error::AllocError;
+pub use self::error::remedy;
+pub(crate) use self::ipam::parse_address;
+pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 use self::state::State;
 use self::update::{Applied, Update};
 use crate::api::admin::NetworkStatus;
@@ -65,7 +66,7 @@ pub struct Allocator {
 
 impl Allocator {
     /// Returns a network's address usage or allocation error, or `None` on a follower.
-    pub fn network_status(&self, id: &str) -> Option<NetworkStatus> {
+    pub(crate) fn network_status(&self, id: &str) -> Option<NetworkStatus> {
         let state = self.state.lock().upgrade()?;
         Some(state.lock().network_status(id))
     }

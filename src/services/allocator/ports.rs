@@ -62,7 +62,7 @@ impl Ports {
     }
 
     /// Fails if a service owns the ingress port.
-    pub fn check_free(&self, port: Port) -> Result<(), AllocError> {
+    pub(crate) fn check_free(&self, port: Port) -> Result<(), AllocError> {
         match self.owners.get(&port) {
             None => Ok(()),
             Some(owners) => Err(AllocError::PortInUse {
@@ -74,7 +74,7 @@ impl Ports {
     }
 
     /// Returns the next free dynamic port without marking it as used.
-    pub fn next_free(&mut self, protocol: Protocol) -> Result<u32, AllocError> {
+    pub(crate) fn next_free(&mut self, protocol: Protocol) -> Result<u32, AllocError> {
         let pool = &mut self.pools[protocol as usize];
         let port = pool.next_free().and_then(|port| port.try_into().ok());
         port.ok_or_else(|| AllocError::PortsExhausted {

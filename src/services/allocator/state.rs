@@ -63,15 +63,15 @@ impl State {
         Ok(state)
     }
 
-    pub fn ledger(&self) -> &Ledger {
+    pub(crate) fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    pub fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 
-    pub fn network_status(&self, id: &str) -> NetworkStatus {
+    pub(crate) fn network_status(&self, id: &str) -> NetworkStatus {
         let error = self
             .unallocated
             .get(id)
@@ -95,7 +95,7 @@ impl State {
         }
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.queue.has_ready() || self.available_capacity().next().is_some()
     }
 
@@ -132,7 +132,7 @@ impl State {
     }
 
     /// Requeues the objects that may have conflicted with an update that turned out to be stale.
-    pub fn retry_conflicts(&mut self) {
+    pub(crate) fn retry_conflicts(&mut self) {
         let waits = self.queue.conditions();
         let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
         for wait in waits.cloned().collect::<Vec<_>>() {

@@ -14,18 +14,18 @@
 //! services accept unauthenticated clients, so request size, failures per address and concurrent
 //! waiters are all bounded.
 
-pub mod attempts;
-pub mod change;
+mod attempts;
+pub(crate) mod change;
 pub mod history;
 mod issue;
 mod pairing;
 pub mod progress;
-pub mod rotation;
-pub mod signer;
-pub mod signing;
+pub(crate) mod rotation;
+pub(crate) mod signer;
+mod signing;
 #[cfg(test)]
 mod tests;
-pub mod tokens;
+pub(crate) mod tokens;
 
 use std::sync::Arc;
 use std::time::Duration;

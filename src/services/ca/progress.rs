@@ -42,7 +42,7 @@ impl Progress {
 
 /// Returns whether the node's Engine predates root rotation. Such a node never reports its issuer
 /// and loses access when a rotation ends.
-pub fn lacks_rotation_support(node: &Node) -> bool {
+pub(crate) fn lacks_rotation_support(node: &Node) -> bool {
     let description = node.description.as_ref();
     description.is_some_and(|description| description.tls_info.is_none())
 }

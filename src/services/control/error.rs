@@ -63,7 +63,7 @@ impl ControlError {
     }
 
     /// Returns the error for an unimplemented feature.
-    pub fn not_available(feature: &str) -> ControlError {
+    pub(crate) fn not_available(feature: &str) -> ControlError {
         ControlError::Unimplemented(format!("{feature}: not available yet"))
     }
 

@@ -44,12 +44,14 @@ use crate::identity::SecurityConfig;
 use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
-pub use super::members::{METADATA_READ, Member, MembershipView, ReadFrom, check_removal};
-pub use direct::DirectReader;
-pub use error::{ControlError, ControlResult};
+pub use super::members::{METADATA_READ, Member};
+pub(crate) use super::members::{MembershipView, ReadFrom};
+pub(crate) use direct::DirectReader;
+pub(crate) use error::{ControlError, ControlResult};
 pub(super) use node::check_engine_promotion;
-pub use node::gc::{DOWN_NODE_RETENTION_LABEL, NodeGc};
-pub use node::orphans::OrphanSweep;
+pub use node::gc::DOWN_NODE_RETENTION_LABEL;
+pub(crate) use node::gc::NodeGc;
+pub(crate) use node::orphans::OrphanSweep;
 pub use validate::limits::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: the log index that the response reflects.
@@ -65,7 +67,7 @@ pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
 /// Validates a service spec without consulting the store.
-pub fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
+pub(crate) fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
     validate::service::check(spec)
 }
 
@@ -123,12 +125,12 @@ impl ControlService {
     }
 
     /// Sets the allocator that reports the address usage of networks.
-    pub fn with_allocator(self, allocator: Allocator) -> ControlService {
+    pub(crate) fn with_allocator(self, allocator: Allocator) -> ControlService {
         ControlService { allocator, ..self }
     }
 
     /// Returns the gRPC service. Requests have tonic's 4 MiB limit; responses have none.
-    pub fn into_server(self) -> ControlServer<ControlService> {
+    pub(crate) fn into_server(self) -> ControlServer<ControlService> {
         ControlServer::new(self).max_encoding_message_size(usize::MAX)
     }
 

@@ -52,8 +52,7 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub use counters::Totals;
-pub use registry::NodeReport;
-pub use registry::session::{EndReason, SessionRecord};
+
 pub use settings::Settings;
 
 /// The weight of each manager in session messages.
@@ -103,7 +102,8 @@ impl Dispatcher {
     }
 
     /// Returns a node's session state and history.
-    pub fn node_report(&self, node_id: &str) -> Option<NodeReport> {
+    #[cfg(test)]
+    pub fn node_report(&self, node_id: &str) -> Option<registry::NodeReport> {
         let active = self.shared.active.load_full()?;
         active.registry.lock().report(node_id, Instant::now())
     }

@@ -126,7 +126,7 @@ impl Writer {
     }
 
     /// Queues a node update. The receiver completes when it is committed.
-    pub fn update_node_with_ack(
+    pub(crate) fn update_node_with_ack(
         &self,
         node_id: Arc<str>,
         mut update: NodeUpdate,
@@ -138,14 +138,17 @@ impl Writer {
     }
 
     /// Queues the orphaning of a node's tasks.
-    pub fn orphan_tasks_of(&self, node_id: Arc<str>) {
+    pub(crate) fn orphan_tasks_of(&self, node_id: Arc<str>) {
         self.queue(|queued| {
             queued.orphans.insert(node_id);
         });
     }
 
     /// Queues all of the reports or none, waiting up to [`Settings::write_wait_max`] for capacity.
-    pub async fn report_tasks(&self, reports: Vec<TaskReport>) -> Result<(), DispatcherError> {
+    pub(crate) async fn report_tasks(
+        &self,
+        reports: Vec<TaskReport>,
+    ) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + self.settings.write_wait_max;
         let mut waiting = Some(reports);
         loop {

@@ -8,7 +8,7 @@
 //! Most services are built on [`reconcile`].
 
 pub mod reconcile;
-pub mod role_manager;
+pub(crate) mod role_manager;
 #[cfg(test)]
 mod tests;
 
@@ -47,7 +47,7 @@ pub struct Ready(pub tokio::sync::oneshot::Sender<()>);
 
 impl Ready {
     /// Reports that the service has loaded its state and can serve.
-    pub fn loaded(self) {
+    pub(crate) fn loaded(self) {
         // The supervisor may have abandoned the term already.
         let _ = self.0.send(());
     }
@@ -83,7 +83,7 @@ struct Running {
 }
 
 /// Runs `services` until the term ends, and returns once all have stopped.
-pub async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -> TermEnd {
+pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -> TermEnd {
     let mut running = Vec::with_capacity(services.len());
     let end = match start_all(term, services, &mut running).await {
         Ok(()) => {

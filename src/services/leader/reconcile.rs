@@ -394,7 +394,7 @@ pub async fn read<R: Send + 'static>(
 
 /// Adds one change to a batch. An error specific to the object is logged and yields `Ok(None)`.
 /// Other errors fail the batch.
-pub async fn update_item<R: Send>(
+pub(crate) async fn update_item<R: Send>(
     batch: &mut Batch,
     what: &'static str,
     id: &str,
@@ -404,7 +404,7 @@ pub async fn update_item<R: Send>(
 }
 
 /// Applies [`update_item`] to many items with fewer acquisitions of the writer lock.
-pub async fn update_items<I, R>(
+pub(crate) async fn update_items<I, R>(
     batch: &mut Batch,
     what: &'static str,
     items: &[I],
@@ -443,7 +443,7 @@ const BATCHES_MAX: usize = 4;
 
 /// Runs one transaction per item in pipelined batches, to avoid waiting for an fsync after each
 /// batch. Returns each item with its result, or `None` if that item alone failed.
-pub async fn each_in_batches<I, R>(
+pub(crate) async fn each_in_batches<I, R>(
     store: &Store,
     items: Vec<I>,
     what: &'static str,

@@ -84,7 +84,7 @@ impl Subscription {
         (Arc::new(subscription), stream.boxed())
     }
 
-    pub fn follows(&self) -> bool {
+    pub(crate) fn follows(&self) -> bool {
         self.message
             .options
             .as_ref()
@@ -92,7 +92,7 @@ impl Subscription {
     }
 
     /// Adds a node. Returns false if it was already selected.
-    pub fn add_node(&self, node_id: &str) -> bool {
+    pub(crate) fn add_node(&self, node_id: &str) -> bool {
         let mut nodes = self.nodes.lock();
         !nodes.contains_key(node_id) && nodes.insert(node_id.to_owned(), Progress::Open).is_none()
     }
@@ -108,7 +108,7 @@ impl Subscription {
     }
 
     /// Records a node's outcome. Under `follow` the node stays open, because it may reconnect.
-    pub fn finish_node(&self, node_id: &str, outcome: Result<(), &str>) {
+    pub(crate) fn finish_node(&self, node_id: &str, outcome: Result<(), &str>) {
         if !self.follows()
             && let Some(progress @ Progress::Open) = self.nodes.lock().get_mut(node_id)
         {
@@ -134,7 +134,7 @@ impl Subscription {
     }
 
     /// Returns the time since the client last read a batch.
-    pub fn idle_time(&self) -> Duration {
+    pub(crate) fn idle_time(&self) -> Duration {
         self.read_at.lock().elapsed()
     }
 

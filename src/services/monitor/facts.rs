@@ -43,7 +43,7 @@ impl From<ManagerFacts> for Manager {
 
 impl Manager {
     /// Returns the seconds since the latest complete backup began.
-    pub fn backup_age(&self) -> Option<i64> {
+    pub(crate) fn backup_age(&self) -> Option<i64> {
         let last = self.status.backups.as_ref()?.last_unix_seconds;
         (last > 0).then(|| self.now.saturating_sub(last))
     }

@@ -67,18 +67,18 @@ impl NodeRequirements {
 }
 
 /// Returns true if the service may create tasks on the node.
-pub fn is_eligible(service: &Service, node: &Node) -> bool {
+pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
     NodeRequirements::of(service).place(node) == Eligibility::Eligible
 }
 
 /// Returns whether the spec needs the process executor.
-pub fn is_process(spec: &TaskSpec) -> bool {
+pub(crate) fn is_process(spec: &TaskSpec) -> bool {
     matches!(&spec.runtime, Some(Runtime::Container(container)) if container.image == PROCESS_IMAGE)
 }
 
 /// Returns whether the node can run this kind of task. A node that advertises no executor runs
 /// containers, `process` runs host processes, and `none` runs nothing.
-pub fn has_executor(node: &Node, is_process: bool) -> bool {
+pub(crate) fn has_executor(node: &Node, is_process: bool) -> bool {
     let engine = node.description().engine.as_ref();
     let advertised = engine.and_then(|engine| {
         let mut plugins = engine.plugins.iter();

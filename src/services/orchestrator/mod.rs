@@ -17,20 +17,20 @@
 //! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
 
 pub mod eligibility;
-pub mod enforcer;
-pub mod global;
-pub mod history;
-pub mod jobs;
-pub mod mode;
-pub mod pass;
+pub(crate) mod enforcer;
+pub(crate) mod global;
+pub(crate) mod history;
+pub(crate) mod jobs;
+pub(crate) mod mode;
+mod pass;
 pub mod reaper;
-pub mod rebalance;
-pub mod reconciler;
-pub mod repair;
-pub mod replicated;
-pub mod restart;
-pub mod slots;
-pub mod start;
-pub mod stop;
+pub(crate) mod rebalance;
+mod reconciler;
+mod repair;
+pub(crate) mod replicated;
+pub(crate) mod restart;
+pub(crate) mod slots;
+pub(crate) mod start;
+pub(crate) mod stop;
 pub mod task;
 pub mod updater;

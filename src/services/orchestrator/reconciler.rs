@@ -211,6 +211,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
 
 impl<F: ServiceMode> Orchestrator<F> {
     /// Creates an orchestrator that takes task IDs from `ids`.
+    #[cfg(test)]
     pub fn new(ids: IdSource) -> Orchestrator<F> {
         Orchestrator {
             ids,

@@ -23,16 +23,16 @@ use crate::api::{defaults, time};
 use crate::storage::{By, StoreError, Tx};
 
 pub const NEW: i32 = TaskState::New as i32;
-pub const PENDING: i32 = TaskState::Pending as i32;
-pub const ASSIGNED: i32 = TaskState::Assigned as i32;
-pub const READY: i32 = TaskState::Ready as i32;
-pub const RUNNING: i32 = TaskState::Running as i32;
-pub const COMPLETE: i32 = TaskState::Complete as i32;
-pub const SHUTDOWN: i32 = TaskState::Shutdown as i32;
-pub const FAILED: i32 = TaskState::Failed as i32;
-pub const REJECTED: i32 = TaskState::Rejected as i32;
+pub(crate) const PENDING: i32 = TaskState::Pending as i32;
+pub(crate) const ASSIGNED: i32 = TaskState::Assigned as i32;
+pub(crate) const READY: i32 = TaskState::Ready as i32;
+pub(crate) const RUNNING: i32 = TaskState::Running as i32;
+pub(crate) const COMPLETE: i32 = TaskState::Complete as i32;
+pub(crate) const SHUTDOWN: i32 = TaskState::Shutdown as i32;
+pub(crate) const FAILED: i32 = TaskState::Failed as i32;
+pub(crate) const REJECTED: i32 = TaskState::Rejected as i32;
 pub const REMOVE: i32 = TaskState::Remove as i32;
-pub const ORPHANED: i32 = TaskState::Orphaned as i32;
+pub(crate) const ORPHANED: i32 = TaskState::Orphaned as i32;
 
 /// Returns the last reported state.
 pub fn observed(task: &Task) -> i32 {
@@ -45,7 +45,7 @@ pub fn is_terminal(task: &Task) -> bool {
 }
 
 /// Status message of an evicted task, as in SwarmKit.
-pub const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
+pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
 /// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
 pub fn was_evicted(task: &Task) -> bool {
@@ -74,7 +74,7 @@ pub fn is_done(task: &Task) -> bool {
 }
 
 /// Returns true if a runnable task has terminated, or is `misplaced` and must leave its node.
-pub fn needs_repair(task: &Task, misplaced: bool) -> bool {
+pub(crate) fn needs_repair(task: &Task, misplaced: bool) -> bool {
     is_runnable(task) && !is_done(task) && (is_terminal(task) || misplaced)
 }
 
@@ -102,7 +102,7 @@ pub fn age(task: &Task) -> Option<(i64, i32)> {
 }
 
 /// Returns the time of the last status by the manager's clock, or else by the agent's.
-pub fn status_time(task: &Task) -> Option<Timestamp> {
+pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
     let status = task.status.as_ref()?;
     status.applied_at.or(status.timestamp)
 }
@@ -114,7 +114,7 @@ pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 }
 
 /// Returns the creation time as a sort key.
-pub fn creation(task: &Task) -> Option<(i64, i32)> {
+pub(crate) fn creation(task: &Task) -> Option<(i64, i32)> {
     let created = task.meta().created_at?;
     Some((created.seconds, created.nanos))
 }
@@ -131,7 +131,7 @@ pub fn mode(service: &Service) -> Option<&Mode> {
 }
 
 /// Returns true for a replicated service that is not a job.
-pub fn is_replicated(service: &Service) -> bool {
+pub(crate) fn is_replicated(service: &Service) -> bool {
     matches!(mode(service), Some(Mode::Replicated(_)))
 }
 
@@ -169,22 +169,22 @@ pub fn replicas(service: &Service) -> u64 {
 
 /// Returns true if the node is removed, down or drained. Paused, unknown and disconnected nodes
 /// keep their tasks.
-pub fn is_invalid_node(node: Option<&Node>) -> bool {
+pub(crate) fn is_invalid_node(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
 }
 
 /// Returns true if the task's node is invalid, or disconnected before accepting the task.
-pub fn must_leave(task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
     is_invalid_node(node) || is_unaccepted(task, node)
 }
 
 /// Returns true if the task is assigned to a disconnected node that has not accepted it.
-pub fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
     observed(task) == ASSIGNED && node.is_some_and(is_late)
 }
 
 /// Returns true if the node has missed a heartbeat but is not down yet.
-pub fn is_late(node: &Node) -> bool {
+pub(crate) fn is_late(node: &Node) -> bool {
     node.status().state == node_status::State::Disconnected as i32
 }
 
@@ -203,13 +203,13 @@ pub(crate) fn is_paused(node: &Node) -> bool {
 }
 
 /// Returns true if a node's state or scheduling attributes changed.
-pub fn eligibility_changed(old: &Node, new: &Node) -> bool {
+pub(crate) fn eligibility_changed(old: &Node, new: &Node) -> bool {
     let state = |node: &Node| node.status.as_ref().map(|status| status.state);
     state(old) != state(new) || attributes_changed(old, new)
 }
 
 /// Returns true if a field changed that constraints or reservations depend on.
-pub fn attributes_changed(old: &Node, new: &Node) -> bool {
+pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
     fn address(node: &Node) -> Option<&str> {
         node.status.as_ref().map(|status| status.addr.as_str())
     }
@@ -240,15 +240,15 @@ pub fn restart_delay(task: &Task) -> Duration {
 }
 
 /// Task label with the backoff that overrides the policy's restart delay.
-pub const DELAY_LABEL: &str = "swarmmanager.restart-delay";
+pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
 /// Returns the delay before this replacement task starts.
-pub fn own_delay(task: &Task) -> Duration {
+pub(crate) fn own_delay(task: &Task) -> Duration {
     backoff(task).unwrap_or_else(|| restart_delay(task))
 }
 
 /// Returns the value of [`DELAY_LABEL`].
-pub fn backoff(task: &Task) -> Option<Duration> {
+pub(crate) fn backoff(task: &Task) -> Option<Duration> {
     time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
 }
 
@@ -406,7 +406,7 @@ pub fn edit(
 }
 
 /// Raises a task's desired state to `desired` and records the reason.
-pub fn raise_desired(
+pub(crate) fn raise_desired(
     tx: &mut Tx,
     id: &str,
     desired: i32,
@@ -423,7 +423,7 @@ pub fn raise_desired(
 }
 
 /// Raises a prepared task's desired state to RUNNING, or COMPLETE for a job.
-pub fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
+pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
     edit(tx, id, |task| {
         if task.desired_state >= RUNNING {
             return false;
@@ -438,7 +438,7 @@ pub fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
 }
 
 /// Returns the stop reason for a runnable task that has terminated or must leave its node.
-pub fn loss_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
+pub(crate) fn loss_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
     let id = task.node_id.clone();
     if was_evicted(task) {
         return Ok(StopReason::Constraint(id));

@@ -51,7 +51,11 @@ impl Failures {
     }
 
     /// Returns the nodes at or above the threshold, with their failure counts.
-    pub fn faulty(&self, version: &ServiceVersion, now: Instant) -> HashMap<Arc<str>, usize> {
+    pub(crate) fn faulty(
+        &self,
+        version: &ServiceVersion,
+        now: Instant,
+    ) -> HashMap<Arc<str>, usize> {
         let nodes = self.versions.get(version).into_iter().flatten();
         let counts = nodes.map(|(node_id, failures)| {
             let recent = failures.iter().filter(|at| is_recent(**at, now));

@@ -17,17 +17,17 @@
 //! Cluster volumes are not supported.
 
 pub mod commit;
-pub mod debounce;
-pub mod failures;
-pub mod nodes;
-pub mod order;
-pub mod pass;
-pub mod placement;
-pub mod queue;
-pub mod rebalance;
+mod debounce;
+pub(crate) mod failures;
+pub(crate) mod nodes;
+pub(crate) mod order;
+pub(crate) mod pass;
+mod placement;
+pub(crate) mod queue;
+pub(crate) mod rebalance;
 pub mod requirements;
 pub mod state;
-pub mod survey;
+pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -68,7 +68,7 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Returns a view of the scheduler's model.
-    pub fn shared_view(&self) -> SchedulerView {
+    pub(crate) fn shared_view(&self) -> SchedulerView {
         self.view.clone()
     }
 }
@@ -113,7 +113,7 @@ pub struct Scheduling {
 
 impl Scheduling {
     /// Creates a reconciler whose model is visible through `view`.
-    pub fn sharing(view: SchedulerView) -> Scheduling {
+    pub(crate) fn sharing(view: SchedulerView) -> Scheduling {
         let scheduling = Scheduling::default();
         *view.0.lock() = Arc::downgrade(&scheduling.state);
         scheduling

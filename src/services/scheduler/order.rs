@@ -35,7 +35,7 @@ impl Order {
     }
 
     /// Spreads the numbers evenly and yields the new assignments.
-    pub fn renumber(&mut self) -> impl Iterator<Item = (&Arc<str>, u64)> {
+    pub(crate) fn renumber(&mut self) -> impl Iterator<Item = (&Arc<str>, u64)> {
         let numbers = self.numbers.iter_mut().zip(1..);
         numbers.map(|((id, number), place)| {
             *number = place * STEP;

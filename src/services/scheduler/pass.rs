@@ -200,7 +200,7 @@ impl State {
     }
 
     /// Returns the node ranking for a service version.
-    pub fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> Ranking {
+    pub(crate) fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> Ranking {
         let version = (Arc::clone(service), version);
         let faulty = self.failures.faulty(&version, now).into_iter();
         let faulty = faulty.filter_map(|(node_id, count)| {

@@ -78,7 +78,7 @@ impl Blocked {
     }
 
     /// Reevaluates the changed nodes. Returns false if one now fits or the cache was dropped.
-    pub fn still_blocked(
+    pub(crate) fn still_blocked(
         &mut self,
         nodes: &Nodes,
         touched: &BTreeSet<NodeIndex>,

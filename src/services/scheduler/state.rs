@@ -81,12 +81,12 @@ pub struct Preassigned {
 }
 
 impl Unconfirmed {
-    pub fn get_mut(&mut self, task_id: &str) -> Option<&mut Preassigned> {
+    pub(crate) fn get_mut(&mut self, task_id: &str) -> Option<&mut Preassigned> {
         self.tasks.get_mut(task_id)
     }
 
     /// Schedules the tasks of a changed node for reevaluation. Returns whether there are any.
-    pub fn touch(&mut self, node_id: &str) -> bool {
+    pub(crate) fn touch(&mut self, node_id: &str) -> bool {
         let Some(on_node) = self.by_node.get(node_id) else {
             return false;
         };
@@ -126,7 +126,7 @@ impl State {
     }
 
     /// Copies the node usage, without individual tasks, to simulate one service.
-    pub fn copy_for(&self, service: &str) -> State {
+    pub(crate) fn copy_for(&self, service: &str) -> State {
         State {
             nodes: self.nodes.copy_for(service),
             failures: self.failures.clone(),
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Applies a service change. Returns whether a pass is needed.
-    pub fn observe_service(&mut self, service: &Service, removed: bool) -> bool {
+    pub(crate) fn observe_service(&mut self, service: &Service, removed: bool) -> bool {
         let id: Arc<str> = service.id.as_str().into();
         let has_withdrawn = self.withdrawn.contains_key(&id);
         if removed {
@@ -248,7 +248,7 @@ impl State {
     }
 
     /// Checks node usage against a recount, for assertions. Skipped if there are many tasks.
-    pub fn is_balanced(&self) -> bool {
+    pub(crate) fn is_balanced(&self) -> bool {
         if self.tasks.len() > RECOUNT_MAX {
             return true;
         }
@@ -265,7 +265,7 @@ impl State {
     }
 
     /// Tentatively places a task on a node.
-    pub fn decide(
+    pub(crate) fn decide(
         &mut self,
         task_id: &Arc<str>,
         index: NodeIndex,
@@ -300,7 +300,7 @@ impl State {
     }
 
     /// Forgets a task of a removed service, after it was taken from its group.
-    pub fn drop_queued(&mut self, task_id: &str) {
+    pub(crate) fn drop_queued(&mut self, task_id: &str) {
         self.tasks.remove(task_id);
     }
 
@@ -368,7 +368,7 @@ impl State {
     }
 
     /// Returns whether the service has a newer spec version.
-    pub fn is_outdated(&self, service: &str, version: u64) -> bool {
+    pub(crate) fn is_outdated(&self, service: &str, version: u64) -> bool {
         let current = self.services.get(service).copied().flatten();
         current.is_some_and(|current| current > version)
     }

@@ -11,15 +11,15 @@
 //! - [`control_socket`]: the socket file and its permissions.
 //! - [`health`], [`metrics`]: health checks and RPC metrics.
 
-pub mod accept;
-pub mod control_socket;
+pub(crate) mod accept;
+pub(crate) mod control_socket;
 mod handshake_error;
-pub mod health;
+pub(crate) mod health;
 mod metrics;
 mod oversized;
 pub mod proxy;
-pub mod quota;
-pub mod stream;
+pub(crate) mod quota;
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -46,7 +46,7 @@ use proxy::{Proxy, ProxyLayer};
 /// Maximum size of a request message, for all services.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Time that shutdown waits for in-flight calls before closing connections.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time allowed for forcibly closed connections to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -120,7 +120,7 @@ impl Listener {
     }
 
     /// Duplicates a remote listener. Each connection is accepted by one of the two.
-    pub fn duplicate(&self) -> Result<Listener, ServeError> {
+    pub(crate) fn duplicate(&self) -> Result<Listener, ServeError> {
         let Listener::Remote(listener) = self else {
             return Err(ServeError::NotRemote);
         };

@@ -64,7 +64,7 @@ impl Filter {
     }
 
     /// Returns a store subscription that covers all matching changes.
-    pub fn interest(&self) -> Interest {
+    pub(crate) fn interest(&self) -> Interest {
         let narrow = self
             .conditions
             .iter()

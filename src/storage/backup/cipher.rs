@@ -151,7 +151,7 @@ impl Cipher {
     }
 
     /// Opens a chunk in place. Returns `None` if it was modified or moved.
-    pub fn unseal(&self, position: ChunkPosition<'_>, chunk: &mut Vec<u8>) -> Option<()> {
+    pub(crate) fn unseal(&self, position: ChunkPosition<'_>, chunk: &mut Vec<u8>) -> Option<()> {
         let plain = self
             .0
             .open_in_place(nonce(position), Aad::from(context(position)), chunk)

@@ -17,7 +17,7 @@
 //!
 //! Callers supply the data keys; this module does not parse key files.
 
-pub mod checkpoints;
+pub(crate) mod checkpoints;
 mod cipher;
 mod files;
 mod manifest;
@@ -39,18 +39,23 @@ use super::log::LogError;
 use super::state_dir::StateDirError;
 use super::{OpenError, StoreError};
 
-pub use super::state_dir::BACKUP_FILE;
-pub use cipher::{Passphrase, PassphraseError};
-pub use files::require_reserve;
-pub use manifest::{FileEntry, Label, Manifest, ManifestMember};
-pub use name::{BackupName, PARTIAL_SUFFIX};
-pub use read::{Backup, BackupStatus, ListedBackup, list};
-pub use restore::{Restored, restore};
-pub use retention::{Claim, Pruned, prune, remove_partials};
+pub(crate) use super::state_dir::BACKUP_FILE;
+pub(crate) use cipher::Passphrase;
+pub(crate) use files::require_reserve;
+pub use manifest::FileEntry;
+pub use manifest::{Label, Manifest};
+pub(crate) use name::{BackupName, PARTIAL_SUFFIX};
+pub use read::{Backup, list};
+pub(crate) use read::{BackupStatus, ListedBackup};
+pub use restore::Restored;
+pub use restore::restore;
+#[cfg(test)]
+pub(crate) use retention::Pruned;
+pub use retention::prune;
+pub(crate) use retention::{Claim, remove_partials};
 pub(super) use write::read_checkpoint_info;
-pub use write::{
-    CompletedBackup, Plan, SmallFile, SourceInfo, prepare_directory, read_small_files, write,
-};
+pub(crate) use write::{CompletedBackup, SmallFile, read_small_files};
+pub use write::{Plan, SourceInfo, prepare_directory, write};
 
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]

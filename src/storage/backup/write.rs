@@ -85,7 +85,7 @@ impl Store {
 }
 
 /// Reads the certificates, `state.json` and `raft/FORMAT`.
-pub fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
+pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
     let mut found = Vec::new();
     let certificates = state_dir.join("certificates");
     let listed = fs::read_dir(&certificates).map_err(BackupError::io("list", &certificates))?;

@@ -30,13 +30,13 @@ use ring::{hkdf, hmac};
 use zeroize::Zeroizing;
 
 /// Size of a DEK, the same as SwarmKit's `raft-dek`.
-pub const DEK_BYTES: usize = 32;
+pub(crate) const DEK_BYTES: usize = 32;
 /// Bytes of the random, public salt of one database or log.
-pub const SALT_BYTES: usize = 16;
+pub(crate) const SALT_BYTES: usize = 16;
 /// Size of the truncated HMAC-SHA-256 in an index key.
-pub const INDEX_HASH_BYTES: usize = 16;
+pub(crate) const INDEX_HASH_BYTES: usize = 16;
 /// Bytes that sealing adds to an uncompressed value, without the caller's header.
-pub const SEAL_OVERHEAD_BYTES: usize = FIXED_HEADER_BYTES + NONCE_LEN + MAX_TAG_LEN;
+pub(crate) const SEAL_OVERHEAD_BYTES: usize = FIXED_HEADER_BYTES + NONCE_LEN + MAX_TAG_LEN;
 
 /// Body is uncompressed.
 const FORMAT_PLAIN: u8 = 1;
@@ -116,7 +116,7 @@ impl Dek {
     }
 
     /// Returns the secret bytes, for the node key file.
-    pub fn expose(&self) -> &[u8; DEK_BYTES] {
+    pub(crate) fn expose(&self) -> &[u8; DEK_BYTES] {
         &self.0
     }
 
@@ -180,7 +180,7 @@ impl DekRing {
     }
 
     /// Returns the keys used only for reading.
-    pub fn older(&self) -> &[Dek] {
+    pub(crate) fn older(&self) -> &[Dek] {
         &self.older
     }
 
@@ -200,7 +200,7 @@ impl DekRing {
 }
 
 /// Generates a public salt for a new database or log.
-pub fn new_salt() -> Result<[u8; SALT_BYTES], SealError> {
+pub(crate) fn new_salt() -> Result<[u8; SALT_BYTES], SealError> {
     let mut salt = [0; SALT_BYTES];
     fill_random(&mut salt, "generate a salt")?;
     Ok(salt)
@@ -304,7 +304,7 @@ impl Sealer {
     }
 
     /// Replaces the key ring. New values are sealed with its current key.
-    pub fn set_keys(&self, ring: DekRing) -> Result<(), SealError> {
+    pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), SealError> {
         let active = new_generation(&ring.current, &self.salt, &self.label)?;
         self.ring.store(Arc::new(ring));
         self.active.store(Arc::new(active));
@@ -332,7 +332,7 @@ impl Sealer {
     }
 
     /// Returns the ID of the data key that seals new values.
-    pub fn current_key(&self) -> KeyId {
+    pub(crate) fn current_key(&self) -> KeyId {
         KeyId(self.active.load().name.0)
     }
 
@@ -577,10 +577,10 @@ pub struct IndexHasher(hmac::Key);
 
 impl IndexHasher {
     /// Bytes of the secret key, which is kept sealed in the database.
-    pub const KEY_BYTES: usize = 32;
+    pub(crate) const KEY_BYTES: usize = 32;
 
     /// Generates a random key.
-    pub fn generate_key() -> Result<Zeroizing<[u8; IndexHasher::KEY_BYTES]>, SealError> {
+    pub(crate) fn generate_key() -> Result<Zeroizing<[u8; IndexHasher::KEY_BYTES]>, SealError> {
         let mut key = Zeroizing::new([0; IndexHasher::KEY_BYTES]);
         fill_random(&mut key[..], "generate an index key")?;
         Ok(key)

@@ -33,24 +33,24 @@ use error::{ADVICE_CORRUPT, engine_error};
 use lease::PathLease;
 use options::{database_options, families, new_cache, range_options};
 
-pub use error::DbError;
+pub(crate) use error::DbError;
 pub use options::DbOptions;
 pub use view::{Row, Rows, View};
 
 /// Keys of the `meta` family.
 pub mod meta {
     /// [`super::Applied`]: the last applied entry.
-    pub const APPLIED: &[u8] = b"applied";
+    pub(crate) const APPLIED: &[u8] = b"applied";
     /// Members, removed raft IDs and the raft configuration at the applied index.
-    pub const MEMBERSHIP: &[u8] = b"membership";
+    pub(crate) const MEMBERSHIP: &[u8] = b"membership";
     /// [`super::Applied`] of a snapshot that is installed here but not yet in the raft log.
-    pub const INSTALLING: &[u8] = b"installing";
+    pub(crate) const INSTALLING: &[u8] = b"installing";
     /// [`super::Schema`]: how rows are laid out.
-    pub const SCHEMA: &[u8] = b"schema";
+    pub(crate) const SCHEMA: &[u8] = b"schema";
     /// Random public salt of this database, raw bytes.
-    pub const SALT: &[u8] = b"salt";
+    pub(crate) const SALT: &[u8] = b"salt";
     /// The sealed key for index hashes.
-    pub const INDEX_KEY: &[u8] = b"index-key";
+    pub(crate) const INDEX_KEY: &[u8] = b"index-key";
 }
 
 /// The row and index format version. Increment it on every incompatible change.
@@ -236,7 +236,7 @@ impl Db {
 
     /// Opens a database without modifying its directory, even on a read-only mount. RocksDB's info
     /// log goes to `log_dir`, which the caller must remove.
-    pub fn open_read_only(
+    pub(crate) fn open_read_only(
         path: &Path,
         ring: &DekRing,
         options: &DbOptions,
@@ -318,23 +318,23 @@ impl Db {
     }
 
     /// Schedules the files for removal once the last reference is dropped.
-    pub fn remove_when_closed(&self) {
+    pub(crate) fn remove_when_closed(&self) {
         self.cleanup.armed.store(true, Ordering::Release);
     }
 
     /// Returns the sealer for this database's rows.
-    pub fn sealer(&self) -> &Arc<Sealer> {
+    pub(crate) fn sealer(&self) -> &Arc<Sealer> {
         &self.sealer
     }
 
     /// Returns the hasher for this database's index keys.
-    pub fn hasher(&self) -> &Arc<IndexHasher> {
+    pub(crate) fn hasher(&self) -> &Arc<IndexHasher> {
         &self.hasher
     }
 
     /// Switches to the ring's current key and durably reseals the index key. The caller must reseal
     /// the rows.
-    pub fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
+    pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
         let path = &self.path;
         let sealed = self.required(meta::INDEX_KEY)?;
         let context: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
@@ -487,7 +487,7 @@ impl Db {
 
     /// Compacts the database if deleted or replaced rows take a large share of its files, and returns
     /// whether it did. Reads every row unless the database is small or `cancelled` returns true.
-    pub fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
+    pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
         let entries = std::fs::read_dir(&self.path)
             .into_iter()
@@ -571,7 +571,7 @@ impl Changes<'_> {
         }
     }
 
-    pub fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
+    pub(crate) fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.delete_cf(family, key),
             Err(error) => self.missing = Some(error),
@@ -579,7 +579,7 @@ impl Changes<'_> {
     }
 
     /// Puts a local record into `meta`.
-    pub fn put_record<R: Record>(&mut self, key: &[u8], record: &R) -> Result<(), DbError> {
+    pub(crate) fn put_record<R: Record>(&mut self, key: &[u8], record: &R) -> Result<(), DbError> {
         let bytes = codec::encode(record).map_err(|error| DbError::Record {
             record: String::from_utf8_lossy(key).into_owned(),
             path: self.db.path.display().to_string(),

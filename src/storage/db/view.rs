@@ -42,7 +42,7 @@ impl View {
     }
 
     /// Reads several keys, which must be sorted. Each block is read at most once.
-    pub fn get_many<'k>(
+    pub(crate) fn get_many<'k>(
         &self,
         family: ColumnFamily,
         keys: impl IntoIterator<Item = &'k [u8]>,
@@ -86,7 +86,7 @@ impl View {
     }
 
     /// Iterates over a column family without filling the block cache.
-    pub fn all_rows(&self, family: ColumnFamily) -> Result<Rows<'_>, DbError> {
+    pub(crate) fn all_rows(&self, family: ColumnFamily) -> Result<Rows<'_>, DbError> {
         let handle = self.db().family(family)?;
         let mut options = range_options(Bound::Unbounded, Bound::Unbounded);
         options.fill_cache(false);
@@ -152,7 +152,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Positions the cursor so that the next row is the first at or after `key`.
-    pub fn seek(&mut self, key: &[u8]) {
+    pub(crate) fn seek(&mut self, key: &[u8]) {
         self.iterator.seek(key);
         self.consumed = false;
     }

@@ -21,7 +21,7 @@ use crate::storage::tables::{records, rows};
 use crate::storage::{Store, StoreError};
 
 /// Maximum number of faults listed. Further ones are only counted.
-pub const LISTED_FAULTS_MAX: usize = 100;
+pub(crate) const LISTED_FAULTS_MAX: usize = 100;
 
 /// The result of a check.
 #[derive(Debug, Clone, Default)]

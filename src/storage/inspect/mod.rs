@@ -11,7 +11,7 @@ pub mod check;
 mod diff;
 mod entries;
 mod lookup;
-pub mod state_hash;
+pub(crate) mod state_hash;
 mod stats;
 #[cfg(test)]
 mod tests;
@@ -40,11 +40,9 @@ use crate::api::types::{NodeRole, TaskState};
 
 pub use super::tables::diff::{Difference, Side, Summary as DiffSummary};
 pub use diff::diff;
-pub use entries::{ActionLine, EntryKind, EntryLine, MemberChange};
-pub use lookup::{LookupError, check_lookup, index_of_name};
-pub use stats::{
-    FamilyStats, FileStats, LargeObject, LogStats, Reclaimable, Stats, TableChanges, TableStats,
-};
+pub use entries::{EntryLine, MemberChange};
+pub use lookup::{check_lookup, index_of_name};
+pub use stats::Stats;
 
 /// A state directory opened read-only.
 pub struct Inspection {
@@ -184,7 +182,7 @@ impl Inspection {
     }
 
     /// Returns the term of a log entry, if available.
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         self.engines.log.as_ref().ok()?.term(index).ok()
     }
 

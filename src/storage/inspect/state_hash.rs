@@ -77,7 +77,7 @@ impl MarkedState {
 
 impl Store {
     /// Proposes a marker entry at which every member hashes its state. Leader only.
-    pub fn propose_hash_marker(&self) -> Result<(), ProposeError> {
+    pub(crate) fn propose_hash_marker(&self) -> Result<(), ProposeError> {
         let proposer = self.inner.proposer.read().clone();
         let proposer = proposer.ok_or(ProposeError::Stopped)?;
         let term = self.inner.pipeline.lock().term;
@@ -90,7 +90,7 @@ impl Store {
 
     /// Subscribes to the state at each marker, replacing any previous subscriber. Markers are
     /// skipped while one is queued.
-    pub fn marked_states(&self) -> mpsc::Receiver<MarkedState> {
+    pub(crate) fn marked_states(&self) -> mpsc::Receiver<MarkedState> {
         let (sender, receiver) = mpsc::channel(1);
         *self.inner.marks.lock() = Some(sender);
         receiver

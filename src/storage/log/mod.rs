@@ -18,7 +18,7 @@ mod records;
 mod repair;
 mod reseal;
 mod restore;
-pub mod scan;
+pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
 mod watermark;
@@ -36,11 +36,12 @@ use block_cache::CacheScope;
 use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
 
-pub use error::LogError;
+pub(crate) use error::LogError;
 pub(super) use files::{Disk, Overlay};
 pub use records::{Identity, LogPosition};
 pub(super) use reseal::{RESEALED_MARKER, REWRITE_BYTES_MAX};
-pub use restore::{FORCED_MARKER, RESTORED_MARKER};
+pub use restore::FORCED_MARKER;
+pub(crate) use restore::RESTORED_MARKER;
 pub(super) use watermark::{Watermark, WatermarkError, WatermarkFile};
 
 /// raft-engine supports many raft groups; a manager has one.
@@ -109,7 +110,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     /// Returns the position of the last compacted entry.
-    pub fn truncated(&self) -> LogPosition {
+    pub(crate) fn truncated(&self) -> LogPosition {
         self.truncated
     }
 
@@ -246,7 +247,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     /// Returns the ID of the data key that sealed the last entry, if any.
-    pub fn key_of_last(&self) -> Option<KeyId> {
+    pub(crate) fn key_of_last(&self) -> Option<KeyId> {
         let entry = self
             .cache
             .run(|| self.engine.get_entry::<EntryFormat>(GROUP, self.last.index))
@@ -437,7 +438,7 @@ impl RaftLog {
     }
 
     /// Durably writes a commit index that is only in memory.
-    pub fn sync_commit(&mut self) -> Result<(), LogError> {
+    pub(crate) fn sync_commit(&mut self) -> Result<(), LogError> {
         if self.commit_unwritten {
             let mut batch = LogBatch::default();
             self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;

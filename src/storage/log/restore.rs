@@ -32,7 +32,7 @@ impl<F: FileSystem> RaftLog<F> {
 impl RaftLog {
     /// Atomically initializes the log of a restored backup, whose last entry is `at`, with a term of
     /// at least `term` and the [`RESTORED_MARKER`].
-    pub fn claim_restored(
+    pub(crate) fn claim_restored(
         &mut self,
         identity: Identity,
         at: LogPosition,
@@ -94,7 +94,7 @@ impl RaftLog {
     }
 
     /// Durably sets the epoch of a claimed log.
-    pub fn set_epoch(&mut self, epoch: &Epoch) -> Result<(), LogError> {
+    pub(crate) fn set_epoch(&mut self, epoch: &Epoch) -> Result<(), LogError> {
         let mut batch = LogBatch::default();
         self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;
         self.write(batch, "write the epoch of")
@@ -102,7 +102,7 @@ impl RaftLog {
 
     /// Starts a new epoch under a new identity at time `at`, as one durable batch. `entries` replace
     /// any entries from their first index on.
-    pub fn fork(
+    pub(crate) fn fork(
         &mut self,
         identity: Identity,
         epoch: &Epoch,

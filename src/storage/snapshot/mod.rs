@@ -112,7 +112,7 @@ enum Source {
 
 impl Store {
     /// Takes a snapshot of the current state.
-    pub fn outgoing_snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
+    pub(crate) fn outgoing_snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
         let state = self.inner.state.load_full();
         let membership = rows::read_membership(&state.view)?;
         Ok(OutgoingSnapshot {
@@ -128,7 +128,7 @@ impl Store {
 
 impl OutgoingSnapshot {
     /// Takes a snapshot of a database that has no store, such as one opened read-only.
-    pub fn from_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
+    pub(crate) fn from_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
         let view = db.view();
         Ok(OutgoingSnapshot {
             at: view.record(meta::APPLIED)?.unwrap_or_default(),

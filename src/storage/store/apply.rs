@@ -62,6 +62,7 @@ impl ApplyErrors {
     }
 
     /// Returns the index of the last discarded entry, or 0.
+    #[cfg(test)]
     pub fn last_index(&self) -> u64 {
         self.last_index.load(Ordering::Relaxed)
     }
@@ -358,7 +359,7 @@ impl Store {
     }
 
     /// Returns the counters of discarded entries.
-    pub fn apply_errors(&self) -> &ApplyErrors {
+    pub(crate) fn apply_errors(&self) -> &ApplyErrors {
         &self.inner.apply_errors
     }
 }

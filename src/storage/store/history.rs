@@ -63,7 +63,7 @@ enum Phase {
 impl Store {
     /// Subscribes to matching changes after index `version`. Fails if that index is compacted or
     /// not yet committed.
-    pub async fn watch_from(
+    pub(crate) async fn watch_from(
         &self,
         version: u64,
         interests: &[Interest],
@@ -108,6 +108,7 @@ impl Resumption {
     }
 
     /// Returns true once all history has been delivered.
+    #[cfg(test)]
     pub fn is_live(&self) -> bool {
         self.replayed.is_empty() && matches!(self.phase, Phase::Live(_))
     }

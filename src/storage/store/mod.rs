@@ -5,7 +5,7 @@
 //! proposal is queued. The next transaction runs on top of the uncommitted ones (see
 //! `pipeline.rs`), so many transactions share one log sync.
 
-pub mod apply;
+pub(crate) mod apply;
 pub(super) mod batch;
 mod cache;
 pub(super) mod history;
@@ -13,7 +13,7 @@ mod overlay;
 mod pipeline;
 pub mod proposal;
 pub(super) mod read;
-pub mod summary;
+pub(crate) mod summary;
 mod tx;
 
 use std::ops::ControlFlow;
@@ -40,8 +40,8 @@ use pipeline::{Outcome, Pipeline};
 use proposal::Proposer;
 use read::{Reader, State};
 
-pub use batch::Batch;
-pub use tx::Tx;
+pub(crate) use batch::Batch;
+pub(crate) use tx::Tx;
 
 /// The store's memory limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -160,17 +160,17 @@ impl ReadTx {
     }
 
     /// Returns the IDs and digests of the matching tasks without reading their rows.
-    pub fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
+    pub(crate) fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
         self.reader().task_digests(&by)
     }
 
     /// Returns a service's task counts by state.
-    pub fn tasks_of_service(&self, service_id: &str) -> TaskCounts {
+    pub(crate) fn tasks_of_service(&self, service_id: &str) -> TaskCounts {
         self.state.summary.tasks_of(service_id)
     }
 
     /// Returns the service IDs that tasks refer to, including those of removed services.
-    pub fn task_service_ids(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
         self.state.summary.task_service_ids()
     }
 
@@ -273,7 +273,7 @@ impl Store {
     }
 
     /// Runs `f` on a view and subscribes to exactly the changes that follow it.
-    pub fn view_and_watch<R>(
+    pub(crate) fn view_and_watch<R>(
         &self,
         interests: &[Interest],
         f: impl FnOnce(&ReadTx) -> R,
@@ -306,7 +306,7 @@ impl Store {
     }
 
     /// Frees the disk space of deleted objects; see [`Db::reclaim_space`]. Blocks.
-    pub fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
+    pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         // A view would keep the deleted rows alive.
         let db = self.inner.state.load().view.db().clone();
         Ok(db.reclaim_space(cancelled)?)
@@ -319,7 +319,7 @@ impl Store {
 
     /// Sets the proposer. Without one, as in offline tools, transactions are applied directly and
     /// object versions are neither set nor checked.
-    pub fn set_proposer(&self, proposer: Arc<dyn Proposer>) {
+    pub(crate) fn set_proposer(&self, proposer: Arc<dyn Proposer>) {
         *self.inner.proposer.write() = Some(proposer);
     }
 

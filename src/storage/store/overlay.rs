@@ -76,7 +76,7 @@ impl Overlay {
         }
     }
 
-    pub fn apply_all(&mut self, changes: &[TxChange], writer: u64) {
+    pub(crate) fn apply_all(&mut self, changes: &[TxChange], writer: u64) {
         for change in changes {
             self.apply(change, writer);
         }
@@ -101,12 +101,12 @@ impl Overlay {
         }
     }
 
-    pub fn rows_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &RowState)> {
+    pub(crate) fn rows_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &RowState)> {
         self.rows
             .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
     }
 
-    pub fn index_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
+    pub(crate) fn index_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
         self.index
             .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
     }

@@ -321,7 +321,7 @@ impl Store {
     }
 
     /// Waits until the writer lock is free.
-    pub async fn writer_free(&self) {
+    pub(crate) async fn writer_free(&self) {
         while self.inner.writer.try_lock_for(BLOCK_MAX).is_none() {
             tokio::time::sleep(BLOCK_MAX * 10).await;
         }
@@ -457,13 +457,13 @@ impl Store {
     }
 
     /// Starts accepting transactions in `term`. Called by the applier, in log order.
-    pub fn begin_term(&self, term: u64) {
+    pub(crate) fn begin_term(&self, term: u64) {
         self.fail_pending(ProposeError::LostLeadership, Some(term));
     }
 
     /// Stops accepting transactions and fails the pending ones with `reason`; they may still
     /// commit. Called by the applier, in log order.
-    pub fn end_term(&self, reason: ProposeError) {
+    pub(crate) fn end_term(&self, reason: ProposeError) {
         self.fail_pending(reason, None);
     }
 

@@ -16,7 +16,7 @@ use prost::encoding::{
 
 use crate::api::types::StoreActionKind;
 use crate::storage::ProposeError;
-pub use crate::storage::error::MAX_REQUEST_BYTES;
+pub(crate) use crate::storage::error::MAX_REQUEST_BYTES;
 use crate::storage::tables::object::{Action, Table};
 
 /// An encoded transaction to append to the log.
@@ -78,7 +78,7 @@ const FIELD_KIND: u32 = 1;
 
 /// Encoded size of the ID field. IDs have their top bit set, so the size is constant and a
 /// request's size is known before its ID is assigned.
-pub const REQUEST_ID_BYTES: usize = 11;
+pub(crate) const REQUEST_ID_BYTES: usize = 11;
 
 /// A request decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -144,7 +144,7 @@ fn action_bytes(table: Table, payload_bytes: usize) -> usize {
 }
 
 /// Returns the encoded size of one change.
-pub fn change_bytes(table: Table, payload_bytes: usize) -> usize {
+pub(crate) fn change_bytes(table: Table, payload_bytes: usize) -> usize {
     let action = action_bytes(table, payload_bytes);
     key_len(FIELD_ACTION) + encoded_len_varint(action as u64) + action
 }

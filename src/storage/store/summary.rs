@@ -60,7 +60,7 @@ impl Summary {
     }
 
     /// Returns false if the row is definitely absent.
-    pub fn may_contain(&self, table: Table, row: &[u8]) -> bool {
+    pub(crate) fn may_contain(&self, table: Table, row: &[u8]) -> bool {
         tables::names(table) != NameRule::Unique || self.id_filter.may_contain(row)
     }
 
@@ -70,7 +70,7 @@ impl Summary {
     }
 
     /// Returns the service IDs that tasks refer to.
-    pub fn task_service_ids(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
         self.service_tasks.keys().map(|id| &**id)
     }
 
@@ -227,7 +227,7 @@ impl Summary {
 
     /// Returns the services whose tasks may have a derived name starting with the lower-case
     /// `prefix`.
-    pub fn services_named(&self, prefix: &str) -> Vec<Id> {
+    pub(crate) fn services_named(&self, prefix: &str) -> Vec<Id> {
         let mut found: Vec<Id> = self.any_name.iter().cloned().collect();
         // The service's name is at least as long as the prefix ...
         let from = |name: &str| Bound::Included((Id::from(name), Id::from("")));

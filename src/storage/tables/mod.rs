@@ -248,7 +248,7 @@ impl AnyObject {
     }
 
     /// Computes all index entries of this object.
-    pub fn index_keys(&self) -> Result<KeyList, StoreError> {
+    pub(crate) fn index_keys(&self) -> Result<KeyList, StoreError> {
         with_object!(self, object => index_keys(object.as_ref()))
     }
 
@@ -258,7 +258,7 @@ impl AnyObject {
     }
 
     /// Returns the lower-cased name used for comparison.
-    pub fn lower_name(&self) -> Option<String> {
+    pub(crate) fn lower_name(&self) -> Option<String> {
         self.name().map(|name| lower(&name))
     }
 

@@ -96,7 +96,7 @@ macro_rules! store_objects {
                 match self { $(AnyObject::$kind(object) => object.meta.as_ref()),+ }
             }
             /// Returns the size of the struct, excluding heap allocations.
-            pub fn inline_bytes(&self) -> usize {
+            pub(crate) fn inline_bytes(&self) -> usize {
                 match self { $(AnyObject::$kind(_) => size_of::<$kind>()),+ }
             }
         }

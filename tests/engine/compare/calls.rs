@@ -145,12 +145,12 @@ requests! {
         |response, known| summary::nodes(response.nodes, known);
     ControlClient update_node: UpdateNodeRequest => UpdateNodeResponse,
         |response, known| summary::node(response.node, known);
-    ControlClient remove_node: RemoveNodeRequest => RemoveNodeResponse, nothing;
+    ControlClient remove_node: RemoveNodeRequest => RemoveNodeResponse, ignore_response;
     ControlClient get_task: GetTaskRequest => GetTaskResponse,
         |response, known| summary::tasks(response.task.into_iter().collect(), known);
     ControlClient list_tasks: ListTasksRequest => ListTasksResponse,
         |response, known| summary::tasks(response.tasks, known);
-    ControlClient remove_task: RemoveTaskRequest => RemoveTaskResponse, nothing;
+    ControlClient remove_task: RemoveTaskRequest => RemoveTaskResponse, ignore_response;
     ControlClient get_service: GetServiceRequest => GetServiceResponse,
         |response, known| summary::service(response.service, known);
     ControlClient list_services: ListServicesRequest => ListServicesResponse,
@@ -159,7 +159,7 @@ requests! {
         |response, known| summary::service(response.service, known);
     ControlClient update_service: UpdateServiceRequest => UpdateServiceResponse,
         |response, known| summary::service(response.service, known);
-    ControlClient remove_service: RemoveServiceRequest => RemoveServiceResponse, nothing;
+    ControlClient remove_service: RemoveServiceRequest => RemoveServiceResponse, ignore_response;
     ControlClient list_service_statuses: ListServiceStatusesRequest => ListServiceStatusesResponse,
         |response, _| summary::statuses(&response.statuses);
     ControlClient get_network: GetNetworkRequest => GetNetworkResponse,
@@ -168,7 +168,7 @@ requests! {
         |response, known| summary::networks(response.networks, known);
     ControlClient create_network: CreateNetworkRequest => CreateNetworkResponse,
         |response, known| summary::networks(response.network.into_iter().collect(), known);
-    ControlClient remove_network: RemoveNetworkRequest => RemoveNetworkResponse, nothing;
+    ControlClient remove_network: RemoveNetworkRequest => RemoveNetworkResponse, ignore_response;
     ControlClient get_cluster: GetClusterRequest => GetClusterResponse,
         |response, known| summary::clusters(response.cluster.into_iter().collect(), known);
     ControlClient list_clusters: ListClustersRequest => ListClustersResponse,
@@ -183,7 +183,7 @@ requests! {
         |response, known| summary::secrets(response.secret.into_iter().collect(), known);
     ControlClient update_secret: UpdateSecretRequest => UpdateSecretResponse,
         |response, known| summary::secrets(response.secret.into_iter().collect(), known);
-    ControlClient remove_secret: RemoveSecretRequest => RemoveSecretResponse, nothing;
+    ControlClient remove_secret: RemoveSecretRequest => RemoveSecretResponse, ignore_response;
     ControlClient get_config: GetConfigRequest => GetConfigResponse,
         |response, known| summary::configs(response.config.into_iter().collect(), known);
     ControlClient list_configs: ListConfigsRequest => ListConfigsResponse,
@@ -192,17 +192,17 @@ requests! {
         |response, known| summary::configs(response.config.into_iter().collect(), known);
     ControlClient update_config: UpdateConfigRequest => UpdateConfigResponse,
         |response, known| summary::configs(response.config.into_iter().collect(), known);
-    ControlClient remove_config: RemoveConfigRequest => RemoveConfigResponse, nothing;
-    ControlClient get_extension: GetExtensionRequest => GetExtensionResponse, nothing;
+    ControlClient remove_config: RemoveConfigRequest => RemoveConfigResponse, ignore_response;
+    ControlClient get_extension: GetExtensionRequest => GetExtensionResponse, ignore_response;
     ControlClient create_extension: CreateExtensionRequest => CreateExtensionResponse,
         |response, known| summary::extension(response.extension, known);
-    ControlClient remove_extension: RemoveExtensionRequest => RemoveExtensionResponse, nothing;
-    ControlClient get_resource: GetResourceRequest => GetResourceResponse, nothing;
-    ControlClient create_resource: CreateResourceRequest => CreateResourceResponse, nothing;
+    ControlClient remove_extension: RemoveExtensionRequest => RemoveExtensionResponse, ignore_response;
+    ControlClient get_resource: GetResourceRequest => GetResourceResponse, ignore_response;
+    ControlClient create_resource: CreateResourceRequest => CreateResourceResponse, ignore_response;
     ControlClient list_resources: ListResourcesRequest => ListResourcesResponse,
         |response, _| response.resources.len().to_string();
-    ControlClient create_volume: CreateVolumeRequest => CreateVolumeResponse, nothing;
-    ControlClient list_volumes: ListVolumesRequest => ListVolumesResponse, nothing;
+    ControlClient create_volume: CreateVolumeRequest => CreateVolumeResponse, ignore_response;
+    ControlClient list_volumes: ListVolumesRequest => ListVolumesResponse, ignore_response;
     HealthClient check: HealthCheckRequest => HealthCheckResponse,
         |response, _| format!("{:?}", response.status());
 }

@@ -22,7 +22,7 @@ mod log;
 mod payload;
 mod plan;
 mod record;
-pub mod shim;
+mod shim;
 pub mod spawn;
 #[cfg(test)]
 mod tests;
@@ -49,12 +49,14 @@ use crate::storage::files;
 use controller::ProcessController;
 use workspace::Roots;
 
-pub use plan::{HOST_IMAGE, Strictness};
+#[cfg(test)]
+pub(crate) use plan::HOST_IMAGE;
+pub(crate) use plan::Strictness;
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
 /// Default rotation size and number of log files.
-pub const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
-pub const LOG_FILES_MAX: u64 = 3;
+pub(crate) const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
+pub(crate) const LOG_FILES_MAX: u64 = 3;
 /// Default parent of the task directories when running as root.
 const RUN_DIR: &str = "/run/swarmd";
 /// `statfs` types of the in-memory file systems.

@@ -82,7 +82,7 @@ pub struct ResourceLimit {
 
 impl ResourceLimit {
     /// Returns whether `resource` is a supported ulimit name.
-    pub fn is_supported(resource: &str) -> bool {
+    pub(crate) fn is_supported(resource: &str) -> bool {
         RESOURCES.iter().any(|(name, _)| *name == resource)
     }
 

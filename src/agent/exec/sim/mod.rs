@@ -26,7 +26,8 @@ use crate::api::types::{
 };
 use controller::SimController;
 
-pub use plan::{Plan, PlanError, Time};
+pub use plan::Plan;
+pub(crate) use plan::PlanError;
 
 /// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";

@@ -59,6 +59,7 @@ struct Entry {
 
 /// A node's session state, for inspection. Omits session IDs, which are secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg(test)]
 pub struct NodeReport {
     pub registered: bool,
     /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
@@ -397,6 +398,7 @@ impl Registry {
     }
 
     /// Returns a node's session state and history.
+    #[cfg(test)]
     pub fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
         let entry = self.entries.get(node_id)?;
         Some(NodeReport {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_of;
 use super::mode::{Pass, ServiceMode};
-use super::reconciler::{Orchestrator, OrchestratorService};
+use super::reconciler::OrchestratorService;
 use super::restart::{RestartContext, restart};
 use super::slots;
 use super::start::DelayedStart;
@@ -31,7 +31,8 @@ use place::create_missing;
 pub type GlobalOrchestrator = OrchestratorService<PerNode>;
 
 /// The state machine of [`GlobalOrchestrator`].
-pub type Global = Orchestrator<PerNode>;
+#[cfg(test)]
+pub type Global = super::reconciler::Orchestrator<PerNode>;
 
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@ use tracing::{error, info};
 
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
-use super::reconciler::{Orchestrator, OrchestratorService};
+use super::reconciler::OrchestratorService;
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
@@ -31,7 +31,8 @@ pub use progress::{JobProgress, Slot, slot_of};
 pub type JobOrchestrator = OrchestratorService<Jobs>;
 
 /// The state machine of [`JobOrchestrator`].
-pub type ReplicatedJobs = Orchestrator<Jobs>;
+#[cfg(test)]
+pub type ReplicatedJobs = super::reconciler::Orchestrator<Jobs>;
 
 /// The replicated job mode, with the progress of each job.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 mod pass;
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::reconciler::{Orchestrator, OrchestratorService};
+use super::reconciler::OrchestratorService;
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};
@@ -15,7 +15,8 @@ use crate::storage::{Action, Store, StoreError};
 pub type ReplicatedOrchestrator = OrchestratorService<Services>;
 
 /// The state machine of [`ReplicatedOrchestrator`].
-pub type Replicated = Orchestrator<Services>;
+#[cfg(test)]
+pub type Replicated = super::reconciler::Orchestrator<Services>;
 
 /// The replicated service mode.
 #[derive(Debug, Default)]

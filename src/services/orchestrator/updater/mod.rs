@@ -19,9 +19,9 @@ mod dirty;
 mod metrics;
 mod monitor;
 mod policy;
-pub mod records;
+pub(crate) mod records;
 mod run;
-pub mod slot;
+pub(crate) mod slot;
 mod status;
 mod survey;
 
@@ -43,7 +43,8 @@ use status::StatusChange;
 use survey::Survey;
 
 pub use dirty::is_dirty;
-pub use policy::{Policy, is_busy, is_in_progress, is_paused, is_rolling_back};
+pub use policy::is_paused;
+pub(crate) use policy::{Policy, is_busy, is_in_progress, is_rolling_back};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
@@ -53,7 +54,7 @@ const SKIPPED_NODES_MAX: usize = 10;
 
 /// Returns true if the service has an update that is about to start, in progress or paused, and
 /// may therefore return to its previous spec.
-pub fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
+pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreError> {
     if let Some(state) = policy::state(service) {
         return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
     }
@@ -80,7 +81,7 @@ pub struct Updates {
 impl Updates {
     /// Rereads all tracked tasks after events or write results may have been lost. The caller must
     /// then survey every service again.
-    pub fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+    pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.buffered = None;
         self.taking_over = true;
         let service_ids: Vec<String> = self.runs.keys().cloned().collect();

@@ -136,7 +136,7 @@ impl Run {
 
     /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
     /// created by a restart or by a previous leader.
-    pub fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
+    pub(crate) fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
         if !self.reports {
             return;
         }
@@ -173,18 +173,18 @@ impl Run {
     }
 
     /// Returns true if the run's target is the service's current spec.
-    pub fn is_for(&self, service: &Service) -> bool {
+    pub(crate) fn is_for(&self, service: &Service) -> bool {
         policy::same_target(&self.service, service)
     }
 
     /// Rewrites the status after an update with an identical spec has cleared it.
-    pub fn announce_again(&mut self) {
+    pub(crate) fn announce_again(&mut self) {
         self.unannounced = true;
         self.reports = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+    pub(crate) fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
         let known = self.awaited.values().chain(self.unscheduled.values());
         let known = known.chain(self.ended.values()).chain(&self.followed);
         let known = known.chain(&self.recheck).chain(&self.unplaced);
@@ -201,7 +201,7 @@ impl Run {
     }
 
     /// Ends the run without a status, because the service was changed or removed.
-    pub fn supersede(&mut self) {
+    pub(crate) fn supersede(&mut self) {
         self.finished = true;
     }
 
@@ -261,7 +261,7 @@ impl Run {
     }
 
     /// Handles the completion of a status step.
-    pub fn status_written(&mut self, change: &StatusChange) {
+    pub(crate) fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
             self.unannounced = false;
         } else {
@@ -270,7 +270,7 @@ impl Run {
     }
 
     /// Handles the completion of a slot step.
-    pub fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
+    pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
         let (slot, is_in_progress) = match step {
             Step::Slot(slot) => (slot, true),
             Step::Unplaced(slot) | Step::Followed(slot) => (slot, false),
@@ -300,12 +300,12 @@ impl Run {
     }
 
     /// Marks all issued steps as completed.
-    pub fn clear_in_flight(&mut self) {
+    pub(crate) fn clear_in_flight(&mut self) {
         self.in_flight = Vec::new();
     }
 
     /// Requeues the issued steps, whose outcome is unknown.
-    pub fn requeue_in_flight(&mut self) {
+    pub(crate) fn requeue_in_flight(&mut self) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
                 Step::Slot(slot) => self.recheck.push_back(slot),

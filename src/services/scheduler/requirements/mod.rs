@@ -188,7 +188,7 @@ impl Requirements {
     }
 
     /// Runs the filters on a known node. Returns the node and the first filter that rejects it.
-    pub fn run_filters<'a>(
+    pub(crate) fn run_filters<'a>(
         &self,
         nodes: &'a Nodes,
         index: NodeIndex,
@@ -202,7 +202,12 @@ impl Requirements {
 
     /// Returns the first filter that rejects the node, which runs `of_service` active tasks of the
     /// service.
-    pub fn rejected_by(&self, node: &Node, info: &NodeInfo, of_service: u32) -> Option<Filter> {
+    pub(crate) fn rejected_by(
+        &self,
+        node: &Node,
+        info: &NodeInfo,
+        of_service: u32,
+    ) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| !match filter {
             Filter::Resource => self.has_resources(info),
             Filter::HostPort => self.has_host_ports(info),
@@ -214,7 +219,7 @@ impl Requirements {
     }
 
     /// Returns the first rejecting filter among those that do not depend on the node's load.
-    pub fn rejected_by_node(&self, node: &Node) -> Option<Filter> {
+    pub(crate) fn rejected_by_node(&self, node: &Node) -> Option<Filter> {
         Filter::ALL
             .into_iter()
             .find(|filter| !self.passes_fixed(*filter, node))

@@ -49,7 +49,7 @@ pub enum Reason {
 
 impl Requirements {
     /// Explains why `filter` rejected the node, with the amounts of any shortages.
-    pub fn rejection_reason(
+    pub(crate) fn rejection_reason(
         &self,
         filter: Filter,
         node: &Node,

@@ -41,7 +41,8 @@ use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::Relayed;
 use link::{LeaderLink, Sent};
 
-pub use lookup::{Group, LeaderLookup, NO_LEADER, Route, quorum_loss};
+pub use lookup::{Group, NO_LEADER};
+pub(crate) use lookup::{LeaderLookup, Route};
 
 /// Total time a call may wait for a leader. Quorum loss fails sooner; this covers a slow takeover.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -91,7 +92,7 @@ impl Proxy {
     }
 
     /// Ends forwarded streams, such as agent sessions, which would otherwise delay shutdown.
-    pub fn end_streams(&self) {
+    pub(crate) fn end_streams(&self) {
         self.streams.cancel();
     }
 

@@ -26,7 +26,7 @@ use crate::storage::{OpenError, StoreError, recovery};
 use table_file::CorruptRegion;
 
 /// Maximum number of faults listed. Further ones are only counted.
-pub const LISTED_FAULTS_MAX: usize = 1000;
+pub(crate) const LISTED_FAULTS_MAX: usize = 1000;
 /// Rows between two calls of the progress function.
 const PROGRESS_ROWS: u64 = 4096;
 
