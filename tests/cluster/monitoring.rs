@@ -237,7 +237,8 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
     let node = start(&[]);
     ctl(
         &node,
-        "service create -d --name loop --restart-delay 100ms --env KEY=hunter2 --label key=hunter2 host false hunter2",
+        "service create -d --name loop --restart-delay 100ms --env KEY=hunter2 \
+         --label key=hunter2 host false hunter2",
     );
     let findings = wait_findings(&node, 4, &["crash_loop"]);
     assert_ne!(findings[0]["task_error"], "");
@@ -303,7 +304,8 @@ fn status_page_requires_loopback() {
 fn exported_metrics_match_the_documentation() {
     let node = start(IDLE);
     ctl(&node, "secret ls");
-    let labels = "grpc_method=\"ListSecrets\",grpc_service=\"docker.swarmkit.v1.Control\",grpc_type=\"unary\"";
+    let labels = "grpc_method=\"ListSecrets\",grpc_service=\"docker.swarmkit.v1.Control\",\
+                  grpc_type=\"unary\"";
     wait_metric(
         &node,
         &format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels}}} 1\n"),
@@ -348,5 +350,6 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
         .iter()
         .filter(|line| line.contains(" INFO ") && !line.contains("::agent::"));
     assert!(info.count() <= 7, "{:#?}", node.seen);
+    ctl(&node, "cluster update --dispatcher-heartbeat 5s");
     node.wait_line("resets the heartbeat period previous=30s");
 }
