@@ -140,13 +140,18 @@ impl Run {
         if !self.reports {
             return;
         }
-        for task in tasks.iter().filter(|task| !task::is_terminal(task)) {
+        for task in tasks {
+            let slot = SlotKey::of(task, &self.service);
+            if task::is_terminal(task) {
+                // Wait for its restart, which is then monitored.
+                self.ended.insert(task.id.clone(), slot);
+                continue;
+            }
             let runs = task::observed(task) == RUNNING;
             let remaining = self
                 .policy
                 .monitor
                 .saturating_sub(task::time_in_state(task, now.wall));
-            let slot = SlotKey::of(task, &self.service);
             if runs && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
                 continue;
             }
