@@ -130,7 +130,7 @@ pub fn convert(
         object_bytes += chunk.len() as u64;
         converter
             .progress
-            .show("verifying", object_bytes, total_bytes);
+            .show("verifying", object_bytes.min(total_bytes), total_bytes);
         unknown.scan("Snapshot", &chunk);
         result = found.add_snapshot(chunk.into());
         result.is_ok()

@@ -1,10 +1,11 @@
-//! Property tests of the readers. `PROPTEST_CASES` sets the length of a run.
+//! Property tests of the readers. `PROPTEST_CASES` sets the length of a run and makes it random.
 
 use std::fs;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
 use prost::Message as _;
 use raft::eraftpb::Entry;
 
@@ -73,8 +74,14 @@ fn append_committed(writer: &mut Writer, indexes: std::ops::Range<u64>) {
     }
 }
 
-fn fewer_cases() -> ProptestConfig {
-    ProptestConfig::with_cases(ProptestConfig::default().cases / 10)
+/// Returns a configuration with the number of cases divided by their relative `cost`.
+fn cases(cost: u32) -> ProptestConfig {
+    let mut config = ProptestConfig::default();
+    config.cases /= cost;
+    if std::env::var_os("PROPTEST_CASES").is_none() {
+        config.rng_seed = RngSeed::Fixed(1);
+    }
+    config
 }
 
 #[test]
@@ -94,7 +101,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
         anyhow::Ok((log, source.snapshot.map(|snapshot| snapshot.data)))
     };
     let expected = read().unwrap();
-    proptest!(|(file in 0..files.len(), mutation in Mutation::any())| {
+    proptest!(cases(1), |(file in 0..files.len(), mutation in Mutation::any())| {
         let intact = fs::read(&files[file])?;
         fs::write(&files[file], mutation.apply(intact.clone(), synced))?;
         let result = read();
@@ -120,7 +127,7 @@ fn torn_write_keeps_all_earlier_entries() {
         fs::read(path).unwrap(),
         entries(&open(&writer).unwrap()).unwrap(),
     );
-    proptest!(|(lost in vec(0..intact.len() / 512, 1..6))| {
+    proptest!(cases(1), |(lost in vec(0..intact.len() / 512, 1..6))| {
         let mut torn = intact.clone();
         for sector in lost {
             torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
@@ -134,7 +141,7 @@ fn torn_write_keeps_all_earlier_entries() {
 }
 
 proptest! {
-    #![proptest_config(fewer_cases())]
+    #![proptest_config(cases(10))]
 
     #[test]
     fn overwritten_entries_are_dropped(writes in vec((0..4usize, any::<bool>()), 0..20)) {
