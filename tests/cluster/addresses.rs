@@ -97,9 +97,9 @@ async fn worker_behind_forwarded_port_reconnects() {
     let network = Network::new();
     let worker_number = 1;
     let target = manager.remote().parse().expect("an address");
-    let passed_on = network.add(&manager.state_dir(), target).to_string();
+    let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     let token = manager.token("worker");
-    let flags = ["--join-addr", &passed_on, "--join-token", &token];
+    let flags = ["--join-addr", &proxy_addr, "--join-token", &token];
     let mut worker = Swarmd::prepare(&[&flags[..], IDLE].concat());
     let own = worker.remote().parse().expect("an address");
     network.add(&worker.state_dir(), own);

@@ -25,7 +25,7 @@ fn is_locked(node: &Swarmd) -> bool {
         .is_locked()
 }
 
-fn opens(node: &Swarmd, key: &UnlockKey) -> bool {
+fn is_locked_with(node: &Swarmd, key: &UnlockKey) -> bool {
     let text = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
     text.is_locked() && text.find_kek(std::slice::from_ref(key)).is_ok()
 }
@@ -46,13 +46,13 @@ fn shown_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
 pub fn lock(nodes: &[Swarmd]) -> UnlockKey {
     nodes[0].ctl(&["cluster", "update", "--autolock=true"]);
     let key = shown_key(&nodes[0], &[]);
-    wait_opened_by(nodes, &key);
+    wait_locked_with(nodes, &key);
     key
 }
 
-fn wait_opened_by(nodes: &[Swarmd], key: &UnlockKey) {
+fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
     wait_for("the managers follow the unlock key", SOON, || {
-        if nodes.iter().all(|node| opens(node, key)) {
+        if nodes.iter().all(|node| is_locked_with(node, key)) {
             Ok(())
         } else {
             Err("not all".to_owned())
@@ -143,7 +143,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let key = shown_key(&node, &[]);
     needles.add("the unlock key", key.as_bytes());
     wait_for("a locked manager with another data key", SOON, || {
-        let is_done = opens(&node, &key) && {
+        let is_done = is_locked_with(&node, &key) && {
             let deks = data_keys(&node, Some(&key));
             !deks.rotation_due() && deks.current.as_ref() != Some(&plain)
         };
@@ -266,15 +266,15 @@ async fn locked_cluster_rotates_key_and_recovers() {
     nodes[2].kill();
     let second = shown_key(&nodes[0], &["--rotate"]);
     assert_ne!(first, second);
-    wait_opened_by(&nodes[..2], &second);
-    assert!(opens(&nodes[2], &first));
+    wait_locked_with(&nodes[..2], &second);
+    assert!(is_locked_with(&nodes[2], &first));
     // It rejoins and adopts the current key.
     let flags = key_flags(&nodes[2], &first);
     nodes[2].extra.extend(flags);
     nodes[2].extra.push("--rejoin".to_owned());
     nodes[2].restart();
     nodes[2].extra.pop();
-    wait_opened_by(&nodes, &second);
+    wait_locked_with(&nodes, &second);
     wait_converged(&nodes);
 
     // A manager that is down when autolock is disabled needs its key one last time.
@@ -334,7 +334,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         "{alone}"
     );
     assert_eq!(shown_key(&survivor, &[]), second);
-    assert!(opens(&survivor, &second));
+    assert!(is_locked_with(&survivor, &second));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
     // Restoring and starting a backup needs the manager's unlock key.
@@ -362,14 +362,14 @@ async fn locked_cluster_rotates_key_and_recovers() {
     restored.spawn();
     restored.wait_ready();
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
-    assert!(opens(&restored, &second));
+    assert!(is_locked_with(&restored, &second));
 
     // A locked manager can leave without its key. Its data is kept, still encrypted.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let left = leave(&survivor, &["--force"]);
     assert!(left.status.success(), "{left:?}");
-    assert!(survivor.wait_end().success());
+    assert!(survivor.wait_exit().success());
     assert!(!survivor.state_dir().join("certificates").exists());
     let aside = std::fs::read_dir(survivor.state_dir().join("quarantine")).expect("a directory");
     assert_eq!(aside.count(), 1);
@@ -411,12 +411,16 @@ async fn crash_during_unlock_key_rotation() {
         let new = shown_key(node, &["--rotate"]);
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
         node.kill();
-        assert_ne!(opens(node, &old), opens(node, &new), "round {round}");
+        assert_ne!(
+            is_locked_with(node, &old),
+            is_locked_with(node, &new),
+            "round {round}"
+        );
         // The file may hold both keys, so the operator need not know which one applies.
         let both = format!("{}\n{}\n", old.text().as_str(), new.text().as_str());
         std::fs::write(node.dir.path().join("unlock.key"), both).expect("a file");
         node.restart();
-        wait_opened_by(std::slice::from_ref(node), &new);
+        wait_locked_with(std::slice::from_ref(node), &new);
         old = new;
     }
 }

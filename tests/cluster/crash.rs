@@ -35,7 +35,7 @@ fn spec(name: &str) -> ServiceSpec {
 }
 
 /// Creates services until the first error, recording each acknowledged one.
-async fn create_until_cut_off(
+async fn create_until_error(
     mut client: ControlClient<Channel>,
     round: usize,
     caller: usize,
@@ -64,7 +64,7 @@ async fn acknowledged_creates_survive_a_kill() {
         let client = node.control().await;
         let callers: Vec<_> = (0..CALLERS)
             .map(|caller| {
-                tokio::spawn(create_until_cut_off(
+                tokio::spawn(create_until_error(
                     client.clone(),
                     round,
                     caller,

@@ -115,7 +115,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
         if !node.is_running() {
             return Ok(false);
         }
-        if swarm_manager_ready(&mut node) {
+        if has_logged_ready(&mut node) {
             Ok(true)
         } else {
             Err("neither".to_owned())
@@ -144,7 +144,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     drop(disk);
 }
 
-fn swarm_manager_ready(node: &mut Swarmd) -> bool {
+fn has_logged_ready(node: &mut Swarmd) -> bool {
     node.drain()
         .iter()
         .any(|line| line.contains("node is ready"))

@@ -2,7 +2,7 @@
 
 use super::autolock::{key_flags, lock};
 use super::forced::refused;
-use super::handbook::follow;
+use super::handbook::run_recipe;
 use super::leave::error_of;
 use super::nodes::{join, wait_state};
 use crate::harness::group::Group;
@@ -101,7 +101,7 @@ fn removed_worker_is_readmitted() {
         (&removed["id"], &removed["removed_by"]),
         (&id.as_str().into(), &id_of(&manager).into())
     );
-    follow("restore-node", &manager, &[("NODE", id.clone())]);
+    run_recipe("restore-node", &manager, &[("NODE", id.clone())]);
     wait_state(&manager, &id, "READY");
     let node = manager.ctl_json(&["node", "inspect", "--raw", &id]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
@@ -147,7 +147,7 @@ async fn cluster_restarts_after_a_year() {
     assert!(error_of(&renew_certs(&workers[0], &[])).contains("is a worker"));
     assert!(refused(&mut group.nodes[0]).contains("swarm-db renew-certs"));
     for node in &group.nodes {
-        follow("expired", node, &[]);
+        run_recipe("expired", node, &[]);
     }
     for node in &mut group.nodes {
         node.spawn();
@@ -161,7 +161,7 @@ async fn cluster_restarts_after_a_year() {
     let again = [1, 2].map(|at| worker(&group.nodes[at], &before.1, OFF));
     let new = id_of(&again[0]);
     let both = [("FORMER", old.clone()), ("NODE", new.clone())];
-    follow("replace-worker", &group.nodes[1], &both);
+    run_recipe("replace-worker", &group.nodes[1], &both);
     let node = group.nodes[0].ctl_json(&["node", "inspect", "--raw", &new]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
     assert!(!group.nodes[0].ctl(&["node", "ls", "-q"]).contains(&old));

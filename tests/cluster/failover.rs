@@ -1,7 +1,7 @@
 //! Killing, freezing or stopping managers under load loses no acknowledged write, and the cluster
 //! recovers.
 
-use super::nodes::{join, sleepers, wait_state};
+use super::nodes::{create_sleep_service, join, wait_state};
 use crate::harness::members::{id_of, kill_together, leader_of, wait_acknowledged, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, assert_within, eventually, pace_writer, scaled, wait_for};
@@ -162,7 +162,7 @@ async fn killed_members_lose_nothing() {
         let killed = Instant::now();
         nodes[victim].kill();
         waits.push(next_write(&writers[witness], begin, killed).await);
-        nodes[victim].revive();
+        nodes[victim].restart_manager();
         wait_for("it is a member again", SOON, || {
             match nodes.iter().map(reachable).collect::<Vec<_>>() {
                 up if up == [3, 3, 3] => Ok(()),
@@ -263,7 +263,7 @@ fn quorum_loss_error_lists_missing_members() {
             .contains("must come back")
     );
     for node in &mut nodes {
-        node.revive();
+        node.restart_manager();
     }
     wait_for("the group has converged again", SOON, || {
         match reachable(&survivor) {
@@ -285,7 +285,7 @@ async fn last_survivor_forces_new_cluster() {
             .expect("a write");
     }
     let worker = join(&nodes[leader], &[]);
-    sleepers(&nodes[leader], "3");
+    create_sleep_service(&nodes[leader], "3");
     let tasks = ["service", "ps", "web", "--quiet"];
     let before = nodes[leader].ctl(&tasks);
     // The other two form a quorum, so the survivor may lag.
@@ -328,7 +328,7 @@ async fn last_survivor_forces_new_cluster() {
         up => Err(up.to_string()),
     });
     // A lost manager returns. It was removed, so it rejoins as if its disk were empty.
-    nodes[0].revive();
+    nodes[0].restart_manager();
     wait_for("three managers", SOON, || match reachable(&survivor) {
         3 => Ok(()),
         up => Err(up.to_string()),

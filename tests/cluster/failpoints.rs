@@ -66,7 +66,7 @@ pub fn arm(node: &mut Swarmd, point: &str, pass: usize) {
     node.variables.push(("SWARM_TEST_KILL_AT".into(), value));
 }
 
-async fn create_until_cut_off(
+async fn create_until_error(
     mut client: ControlClient<Channel>,
     creates: usize,
     prefix: String,
@@ -166,7 +166,7 @@ impl CrashTarget {
         arm(&mut self.node, point, pass);
         self.node.spawn();
         // The failpoint may fire during startup, or just after it.
-        if self.node.ready_or_ended()
+        if self.node.wait_ready_or_exit()
             && let Ok(channel) = self.node.try_channel().await
         {
             let load = self.load(round, ControlClient::new(channel));
@@ -175,7 +175,7 @@ impl CrashTarget {
                 caller.await.unwrap();
             }
         }
-        let status = self.node.wait_end();
+        let status = self.node.wait_exit();
         assert_eq!(status.signal(), Some(9), "{when}: {:#?}", self.node.drain());
         check(&self.node, &when);
         self.node.variables.clear();
@@ -188,7 +188,7 @@ impl CrashTarget {
 
     fn load(&self, round: usize, client: ControlClient<Channel>) -> Vec<JoinHandle<()>> {
         let callers = (0..CALLERS).map(|caller| {
-            tokio::spawn(create_until_cut_off(
+            tokio::spawn(create_until_error(
                 client.clone(),
                 CREATES_MAX,
                 format!("{round}-{caller}"),
@@ -222,8 +222,7 @@ async fn crash_during_snapshot_install_recovers() {
         let first = Swarmd::start(&["--executor", "none"]);
         first.compact_often().await;
         let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let load =
-            create_until_cut_off(first.control().await, 200, "c".into(), acknowledged.clone());
+        let load = create_until_error(first.control().await, 200, "c".into(), acknowledged.clone());
         load.await;
         wait_compacted(&first, point);
         let (remote, token) = (first.remote(), first.token("manager"));
@@ -238,7 +237,7 @@ async fn crash_during_snapshot_install_recovers() {
         let mut joiner = Swarmd::prepare(&flags);
         arm(&mut joiner, point, 1);
         joiner.spawn();
-        let status = joiner.wait_end();
+        let status = joiner.wait_exit();
         assert_eq!(status.signal(), Some(9), "{point}: {:#?}", joiner.drain());
         joiner.variables.clear();
         joiner.restart();

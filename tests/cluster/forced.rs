@@ -203,7 +203,7 @@ fn demotion_that_costs_the_quorum_needs_force() {
         Some(3)
     );
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
-    nodes[3].revive();
+    nodes[3].restart_manager();
     let (first, second) = (nodes.remove(0), nodes.remove(2));
     wait_converged(&[first, second]);
 }
@@ -211,8 +211,8 @@ fn demotion_that_costs_the_quorum_needs_force() {
 /// Starts a node, asserts that it fails, and returns its log.
 pub fn refused(node: &mut Swarmd) -> String {
     node.spawn();
-    assert!(!node.ready_or_ended(), "it started");
-    assert!(!node.wait_end().success());
+    assert!(!node.wait_ready_or_exit(), "it started");
+    assert!(!node.wait_exit().success());
     node.drain().join("\n")
 }
 
@@ -260,9 +260,9 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
     for node in &mut nodes {
         node.extra.push(FORCE.to_owned());
     }
-    nodes[0].revive();
+    nodes[0].restart_manager();
     nodes[0].freeze();
-    nodes[1].revive();
+    nodes[1].restart_manager();
     create(&nodes[1], "elsewhere").await;
     nodes[0].thaw();
     for node in &mut nodes[..2] {
@@ -287,7 +287,7 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
     let rejoin = ["--rejoin", "--join-addr", &address];
     let flags = rejoin.iter().chain(IDLE).map(|flag| flag.to_string());
     nodes[1].extra = flags.collect();
-    nodes[1].revive();
+    nodes[1].restart_manager();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
     assert_eq!(config_count(&nodes[1]).await, 2);
@@ -303,7 +303,7 @@ async fn covered_members_rejoin_by_themselves() {
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
     nodes[0].extra.push(FORCE.to_owned());
-    nodes[0].revive();
+    nodes[0].restart_manager();
     wait_converged(&nodes[..1]);
     create(&nodes[0], "after").await;
     for node in &mut nodes[1..] {

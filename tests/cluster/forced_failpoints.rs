@@ -36,11 +36,11 @@ async fn recovery_is_atomic() {
             copy.extra.push(FORCE.to_owned());
             arm(&mut copy, point, pass);
             copy.spawn();
-            let was_ready = copy.ready_or_ended();
+            let was_ready = copy.wait_ready_or_exit();
             if was_ready {
                 copy.kill();
             } else {
-                let status = copy.wait_end();
+                let status = copy.wait_exit();
                 assert_eq!(status.signal(), Some(9), "{when}: {:#?}", copy.drain());
             }
             check(&copy, &when);

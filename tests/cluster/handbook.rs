@@ -6,7 +6,7 @@ use crate::harness::members::{
 };
 use crate::harness::recipe::{self, BackgroundJobs};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, free_port, leftovers, wait_for};
+use crate::harness::{SOON, assert_within, cleanup, free_port, wait_for};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +37,7 @@ fn flags(node: &Swarmd, with_address: bool) -> String {
 }
 
 /// Runs a recipe with the paths and flags of `node`.
-pub fn follow(name: &str, node: &Swarmd, more: &[(&str, String)]) -> BackgroundJobs {
+pub fn run_recipe(name: &str, node: &Swarmd, more: &[(&str, String)]) -> BackgroundJobs {
     let mut variables = vec![
         ("STATE", node.state_dir().display().to_string()),
         ("SWARM_SOCKET", node.socket().display().to_string()),
@@ -54,10 +54,10 @@ fn restart_in_harness(node: &mut Swarmd, ran: BackgroundJobs) {
     drop(ran);
     wait_for("the directory is free", SOON, || {
         node.spawn();
-        if node.ready_or_ended() {
+        if node.wait_ready_or_exit() {
             Ok(())
         } else {
-            Err(format!("{}", node.wait_end()))
+            Err(format!("{}", node.wait_exit()))
         }
     });
 }
@@ -83,7 +83,7 @@ fn every_recipe_is_tested() {
     assert_eq!(names.len(), blocks, "a block of commands without a name");
     let source = [include_str!("handbook.rs"), include_str!("expired.rs")].concat();
     for name in names {
-        assert!(source.contains(&format!("follow(\"{name}\"")), "{name}");
+        assert!(source.contains(&format!("run_recipe(\"{name}\"")), "{name}");
     }
 }
 
@@ -97,7 +97,7 @@ async fn recover_from_a_lost_majority() {
     lost.kill();
     late.kill();
     wait_for("the loss is noticed", SOON, || {
-        let seen = follow("look", &survivor, &[]);
+        let seen = run_recipe("look", &survivor, &[]);
         if seen.output.contains("have no quorum") {
             Ok(())
         } else {
@@ -105,7 +105,7 @@ async fn recover_from_a_lost_majority() {
         }
     });
     survivor.stop();
-    let ran = follow("lost-majority", &survivor, &[]);
+    let ran = run_recipe("lost-majority", &survivor, &[]);
     assert!(
         ran.output.contains("Managers to remove: 2"),
         "{}",
@@ -121,7 +121,7 @@ async fn recover_from_a_lost_majority() {
         ("MANAGER", survivor.remote()),
         ("TOKEN", survivor.token("manager")),
     ];
-    let joined = follow("new-manager", &new, &join);
+    let joined = run_recipe("new-manager", &new, &join);
     late.spawn();
     let all = [survivor, new, late];
     wait_converged(&all);
@@ -148,7 +148,7 @@ async fn replace_lost_and_corrupt_disks() {
     lost.kill();
     let id = id_of(&lost);
     drop(lost);
-    let after = follow("lost-disk", &nodes[0], &[("NODE", id.clone())]);
+    let after = run_recipe("lost-disk", &nodes[0], &[("NODE", id.clone())]);
     assert!(
         after.output.contains("2 of 2 reachable"),
         "{}",
@@ -159,7 +159,7 @@ async fn replace_lost_and_corrupt_disks() {
         ("MANAGER", nodes[1].remote()),
         ("TOKEN", nodes[0].token("manager")),
     ];
-    let _joined = follow("new-manager", &new, &join);
+    let _joined = run_recipe("new-manager", &new, &join);
     nodes.push(new);
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
@@ -169,13 +169,13 @@ async fn replace_lost_and_corrupt_disks() {
     let id = id_of(&nodes[1]);
     nodes[1].kill();
     corrupt_log(&nodes[1]);
-    let _rejoined = follow("corrupt-data", &nodes[1], &[]);
+    let _rejoined = run_recipe("corrupt-data", &nodes[1], &[]);
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[1]).await, 1);
     assert_ne!(raft_ids(&nodes[0])[&id], before[&id]);
 
     let old = nodes[0].token("worker");
-    follow("new-root", &nodes[0], &[]);
+    run_recipe("new-root", &nodes[0], &[]);
     assert_ne!(nodes[1].token("worker"), old);
 }
 
@@ -192,7 +192,7 @@ async fn change_addresses() {
         node.port = free_port();
         let variables = [("FLAGS", flags(node, false)), ("ADDRESS", node.remote())];
         let begin = std::time::Instant::now();
-        let ran = follow("new-address", node, &variables);
+        let ran = run_recipe("new-address", node, &variables);
         wait_converged(&nodes);
         wait_addresses(&nodes);
         assert_within(begin.elapsed(), std::time::Duration::from_secs(30));
@@ -208,11 +208,11 @@ async fn change_addresses() {
         node.port = free_port();
     }
     let mut survivor = nodes.remove(0);
-    let ran = follow("lost-majority", &survivor, &[]);
+    let ran = run_recipe("lost-majority", &survivor, &[]);
     let manager = [("MANAGER", survivor.remote())];
     let mut rejoined = Vec::new();
     for node in &nodes {
-        rejoined.push(follow("split-brain", node, &manager));
+        rejoined.push(run_recipe("split-brain", node, &manager));
     }
     restart_in_harness(&mut survivor, ran);
     nodes.push(survivor);
@@ -246,13 +246,13 @@ async fn restore_a_backup_at_a_new_address() {
     wait_applied(&nodes);
     let backups = nodes[1].dir.path().join("backups");
     let dir = ("BACKUPS", backups.display().to_string());
-    follow("prepare", &nodes[1], std::slice::from_ref(&dir));
+    run_recipe("prepare", &nodes[1], std::slice::from_ref(&dir));
     create(&nodes[0], "later").await;
     kill_together(&mut nodes);
     let machine = Swarmd::prepare(&[]);
     let backup = only_entry(&backups);
     let variables = [("BACKUP", backup.display().to_string())];
-    let _running = follow("restore", &machine, &variables);
+    let _running = run_recipe("restore", &machine, &variables);
     assert_eq!(config_count(&machine).await, 1);
     let status = status(&machine);
     assert_eq!(status["members"].as_array().map(Vec::len), Some(1));
@@ -261,7 +261,7 @@ async fn restore_a_backup_at_a_new_address() {
     let join = ("MANAGER", machine.remote());
     let token = ("TOKEN", machine.token("manager"));
     let new = Swarmd::prepare(&[]);
-    let _joined = follow("new-manager", &new, &[join, token]);
+    let _joined = run_recipe("new-manager", &new, &[join, token]);
     wait_converged(&[machine, new]);
 }
 
@@ -286,19 +286,19 @@ fn change_passphrase_and_show_unlock_key() {
         ("NEW", "two".to_owned()),
         ("SECRETS", secrets.display().to_string()),
     ];
-    follow("passphrase-files", &node, &new);
-    let output = follow("passphrase", &node, &[]).output.clone();
+    run_recipe("passphrase-files", &node, &new);
+    let output = run_recipe("passphrase", &node, &[]).output.clone();
     assert!(
         output.contains("re-encrypted") && output.contains("under the passphrase"),
         "{output}"
     );
     std::fs::write(secrets.join("previous"), "").expect("a file");
-    let output = follow("passphrase", &node, &[]).output.clone();
+    let output = run_recipe("passphrase", &node, &[]).output.clone();
     assert!(output.contains("is unchanged"), "{output}");
     assert_eq!(state()["protection"], "current");
 
     node.ctl(&["cluster", "update", "--autolock"]);
-    let output = follow("lost-key", &node, &[]).output.clone();
+    let output = run_recipe("lost-key", &node, &[]).output.clone();
     assert!(output.contains("Unlock key: SWMKEY-1-"), "{output}");
 }
 
@@ -326,7 +326,7 @@ fn three_managers_on_one_machine_as_typed() {
     }
     // Enable job control, as in an interactive shell.
     let commands = format!("set -m\n{commands}");
-    let dir = leftovers::directory();
+    let dir = cleanup::directory();
     let _cleanup = Cleanup(dir.path());
     let ran = recipe::run(&commands, dir.path(), &[]);
     assert!(ran.output.contains("5/5 running"), "{}", ran.output);
@@ -338,6 +338,6 @@ struct Cleanup<'a>(&'a Path);
 
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
-        leftovers::kill_users(self.0);
+        cleanup::kill_processes_using(self.0);
     }
 }

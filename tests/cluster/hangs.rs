@@ -12,14 +12,14 @@ use swarm_manager::api::types::health_check_response::ServingStatus;
 use swarm_manager::api::types::health_client::HealthClient;
 
 /// The stall threshold for these tests. The default is 30 seconds.
-const HANGS_AFTER: Duration = Duration::from_secs(2);
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// The deadline for another manager to take over.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn manager(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(IDLE);
     node.extra.extend(flags.iter().map(|flag| flag.to_string()));
-    let after = HANGS_AFTER.as_millis().to_string();
+    let after = STALL_THRESHOLD.as_millis().to_string();
     node.variables
         .push(("SWARM_TEST_WEDGED_AFTER_MS".into(), after));
     node
@@ -57,7 +57,7 @@ async fn serves(node: &Swarmd) -> ServingStatus {
 }
 
 /// Blocks the leader at a failpoint. `part` is the component it should report as stalled.
-async fn hangs(point: &str, part: &str) {
+async fn check_stalled_leader(point: &str, part: &str) {
     let pages = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes: Vec<Swarmd> = Vec::new();
     for page in &pages {
@@ -107,7 +107,7 @@ async fn hangs(point: &str, part: &str) {
         }
     });
     println!("{part}: taken over after {:?}", begin.elapsed());
-    assert_within(begin.elapsed(), HANGS_AFTER + FAILOVER_TIMEOUT);
+    assert_within(begin.elapsed(), STALL_THRESHOLD + FAILOVER_TIMEOUT);
     create(&nodes[1], "meanwhile").await;
     stuck.abort();
 
@@ -127,10 +127,10 @@ async fn hangs(point: &str, part: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_stalled_in_apply_is_replaced() {
-    hangs("db::before_write", "apply").await;
+    check_stalled_leader("db::before_write", "apply").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_stalled_on_writer_lock_is_replaced() {
-    hangs("store::writing", "store").await;
+    check_stalled_leader("store::writing", "store").await;
 }

@@ -1,8 +1,8 @@
 //! Tests of the linearizability checker, including a comparison with brute-force search.
 
 use crate::harness::assert_within;
+use crate::harness::checker::{Effect, effect, is_linearizable};
 use crate::harness::history::{Call, Observed, Op, OpResult};
-use crate::harness::order::{Effect, effect, is_linearizable};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::time::{Duration, Instant};

@@ -32,12 +32,12 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
     let mut nodes = STAGES.map(|(point, _)| joiner(&group, point));
     for (at, (_, stage)) in STAGES.iter().enumerate() {
         nodes[at].wait_line(&format!("joining, stage {stage}: waiting for"));
-        group.network().between(0, at + 1, Link::Cut);
+        group.network().set_both_ways(0, at + 1, Link::Cut);
         nodes[at].release();
     }
     for (node, (_, stage)) in nodes.iter_mut().zip(STAGES) {
-        assert!(!node.ready_or_ended(), "{stage}");
-        assert!(!node.wait_end().success(), "{stage}");
+        assert!(!node.wait_ready_or_exit(), "{stage}");
+        assert!(!node.wait_exit().success(), "{stage}");
         let output = node.drain().join("\n");
         let error = format!("joining failed at stage {stage}: ");
         assert!(output.contains(&error), "{output}");
@@ -54,7 +54,7 @@ async fn stalled_join_names_its_stage_and_resumes() {
         let mut group = Group::start_with_proxies(1).await;
         let mut node = joiner(&group, point);
         node.wait_line(&format!("joining, stage {stage}: waiting for"));
-        group.network().between(0, 1, Link::Cut);
+        group.network().set_both_ways(0, 1, Link::Cut);
         node.release();
         node.wait_line(&format!("joining hangs at stage {stage}: "));
         group.network().heal();
@@ -88,7 +88,7 @@ async fn learner_joins_again_after_a_forced_recovery() {
     let first = &mut group.nodes[0];
     first.kill();
     first.extra.push("--force-new-cluster".to_owned());
-    first.revive();
+    first.restart_manager();
     node.spawn();
     node.wait_line("join completed");
     group.nodes.push(node);
@@ -100,14 +100,14 @@ async fn rejoin_killed_after_admission_completes_on_restart() {
     let mut nodes = group(2);
     kill_together(&mut nodes);
     nodes[0].extra.push("--force-new-cluster".to_owned());
-    nodes[0].revive();
+    nodes[0].restart_manager();
     let address = nodes[0].remote();
     let flags = ["--rejoin", "--join-addr", &address];
     nodes[1].extra.extend(flags.map(str::to_owned));
     arm(&mut nodes[1], "join::admitted", 1);
     nodes[1].spawn();
-    assert!(!nodes[1].ready_or_ended());
-    nodes[1].wait_end();
+    assert!(!nodes[1].wait_ready_or_exit());
+    nodes[1].wait_exit();
     create(&nodes[0], "written-without-the-learner").await;
     nodes[1].variables.clear();
     nodes[1].spawn();
@@ -155,23 +155,23 @@ async fn corrupt_snapshot_is_sent_again() {
 fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
     let mut nodes = group(3);
     wait_applied(&nodes);
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     // The chosen side moves, so that only the abandoned one is among the known managers.
     let mut chosen = nodes.remove(0);
     chosen.port = free_port();
     chosen.extra.push("--force-new-cluster".to_owned());
-    chosen.revive();
+    chosen.restart_manager();
 
     let mut node = nodes.remove(0);
     node.extra
         .extend(["--rejoin", "--join-addr", &chosen.remote()].map(str::to_owned));
     arm(&mut node, "join::quarantined", 1);
     node.spawn();
-    assert!(!node.ready_or_ended());
-    node.wait_end();
+    assert!(!node.wait_ready_or_exit());
+    node.wait_exit();
     chosen.kill();
 
-    nodes.iter_mut().for_each(Swarmd::revive);
+    nodes.iter_mut().for_each(Swarmd::restart_manager);
     node.variables.clear();
     node.extra.truncate(IDLE.len());
     node.extra
@@ -181,7 +181,7 @@ fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
     node.kill();
     drop(nodes);
 
-    chosen.revive();
-    node.revive();
+    chosen.restart_manager();
+    node.restart_manager();
     wait_converged(&[chosen, node]);
 }

@@ -149,7 +149,7 @@ async fn rolling_restart_fails_no_write() {
         let (status, took) = tokio::task::block_in_place(|| node.stop());
         assert!(status.success(), "{status}");
         assert_within(took, Duration::from_secs(10));
-        tokio::task::block_in_place(|| node.revive());
+        tokio::task::block_in_place(|| node.restart_manager());
         group.wait_converged().await;
         for writer in others {
             let (done, failures) = writer.end().await;

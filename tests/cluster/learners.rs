@@ -103,7 +103,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
 
     nodes[0].kill();
-    nodes[0].revive();
+    nodes[0].restart_manager();
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[0]).await, 10);
 }
@@ -123,7 +123,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     joiner.spawn();
     wait_for_status(leader, "received 1 MiB of a snapshot");
 
-    group.network().between(0, 1, Link::Cut);
+    group.network().set_both_ways(0, 1, Link::Cut);
     group.nodes[0].wait_line("snapshot transfer interrupted");
     create(&group.nodes[0], "during-transfer").await;
     // The joiner stores the second chunk, but its acknowledgement is lost.

@@ -2,7 +2,7 @@
 
 use crate::harness::members::{IDLE, create, group, wait_applied};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for, written};
+use crate::harness::{SOON, wait_for, wait_for_file};
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -48,7 +48,7 @@ fn a_worker_leaves_with_its_tasks() {
     ];
     let command = ["host", "sh", "-c", &script];
     manager.ctl(&[&create[..], &["--replicas", "1"], &command].concat());
-    let pid = written(&pid_file);
+    let pid = wait_for_file(&pid_file);
 
     let output = leave(&worker, &[]);
     assert!(output.status.success(), "{}", error_of(&output));
@@ -106,7 +106,7 @@ async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
         String::from_utf8_lossy(&output.stdout).contains("quarantine"),
         "{output:?}"
     );
-    nodes[0].wait_end();
+    nodes[0].wait_exit();
 
     let mut copies = std::fs::read_dir(nodes[0].state_dir().join("quarantine")).unwrap();
     let mut recovered = Swarmd::prepare(&[IDLE, &["--force-new-cluster"]].concat());

@@ -1,9 +1,9 @@
 //! Client histories stay linearizable while managers are killed, frozen and partitioned.
 
+use crate::harness::checker::is_linearizable;
 use crate::harness::group::Group;
 use crate::harness::history::{History, Load, OpResult};
 use crate::harness::network::Link;
-use crate::harness::order::is_linearizable;
 use crate::harness::short_or_full;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
@@ -73,7 +73,7 @@ async fn inject_fault(group: &mut Group) {
             group.network().set_links_of(victim, slow);
             group
                 .network()
-                .between(other, (victim + 2) % members, Link::Lost);
+                .set_both_ways(other, (victim + 2) % members, Link::Lost);
             tokio::time::sleep(long).await;
         }
     }

@@ -75,8 +75,8 @@ fn manager_with_broken_executor_does_not_join() {
     // A file blocks the run directory.
     std::fs::write(worker.join("run"), "").expect("a file");
     node.spawn();
-    assert!(!node.ready_or_ended());
-    assert!(!node.wait_end().success());
+    assert!(!node.wait_ready_or_exit());
+    assert!(!node.wait_exit().success());
     let output = node.drain().join("\n");
     assert!(
         output.contains("cannot create the task executor"),
@@ -116,7 +116,7 @@ fn node_objects_converge_with_raft_membership() {
                 nodes[at].stop();
                 rearm(&nodes[at], "rejoin");
                 nodes[at].extra.push("--rejoin".to_owned());
-                nodes[at].revive();
+                nodes[at].restart_manager();
                 nodes[at].extra.pop();
                 "rejoined"
             }
@@ -221,7 +221,7 @@ async fn rolled_back_disk_causes_no_disruption() {
         assert!(copied.expect("cp runs").success());
     };
     copy(&nodes[2].state_dir(), &snapshot);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
@@ -266,8 +266,8 @@ fn join_and_recovery_never_bootstrap_a_cluster() {
         node.extra
             .extend(flags.iter().map(|flag| (*flag).to_owned()));
         node.spawn();
-        assert!(!node.ready_or_ended(), "{flags:?} founded a cluster");
-        assert!(!node.wait_end().success());
+        assert!(!node.wait_ready_or_exit(), "{flags:?} founded a cluster");
+        assert!(!node.wait_exit().success());
         let output = node.drain().join("\n");
         let reason = ["cannot connect", "nothing to recover"];
         assert!(

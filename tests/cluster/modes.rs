@@ -2,7 +2,7 @@
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, wait_for};
-use crate::nodes::{join, sleepers};
+use crate::nodes::{create_sleep_service, join};
 use std::collections::BTreeSet;
 
 /// Takes about six seconds.
@@ -73,7 +73,7 @@ fn global_services_and_jobs_from_the_command_line() {
 #[test]
 fn rebalance_moves_tasks_to_new_node() {
     let manager = Swarmd::start(&[]);
-    sleepers(&manager, "4");
+    create_sleep_service(&manager, "4");
     let _worker = join(&manager, &[]);
     let plan = wait_for("both nodes are known", SOON, || {
         let plan = manager.ctl_json(&["service", "rebalance", "--dry-run"]);

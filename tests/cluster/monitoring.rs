@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use serde_json::Value;
 
 use super::autolock::{key_flags, lock};
-use crate::harness::members::{IDLE, id_of, wait_converged};
+use crate::harness::members::{IDLE, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, free_port, wait_for};
@@ -18,7 +18,7 @@ const DAY: i64 = 86_400;
 fn prepare(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(flags);
     // A small /dev/shm would be reported as a low disk.
-    node.dir = crate::harness::leftovers::directory_on_disk();
+    node.dir = crate::harness::cleanup::directory_on_disk();
     node.with_clock();
     for port in ["metrics", "ui"] {
         node.extra
@@ -116,7 +116,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
 
     // After a cold start, the first manager names the one that it waits for.
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     nodes[0].spawn();
     let findings = wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
     assert!(

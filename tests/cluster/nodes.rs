@@ -3,7 +3,7 @@
 use crate::harness::members::{IDLE, group, id_of, leader_of, status, wait_converged};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, leftovers, scaled, short_or_full, wait_for};
+use crate::harness::{SOON, assert_within, cleanup, scaled, short_or_full, wait_for};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ pub fn join(manager: &Swarmd, extra: &[&str]) -> Swarmd {
 }
 
 /// Creates a service of sleeping processes.
-pub fn sleepers(manager: &Swarmd, replicas: &str) {
+pub fn create_sleep_service(manager: &Swarmd, replicas: &str) {
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
     let command = ["host", "sleep", "100000"];
     manager.ctl(&[&create[..], &["--replicas", replicas], &command].concat());
@@ -113,7 +113,7 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
     let mut managers = group(3);
-    let dir = leftovers::directory();
+    let dir = cleanup::directory();
     let count = scaled(100).max(10);
     let workers = workers(&managers[0], count, dir.path()).await;
     let ids: Vec<String> = workers
@@ -193,7 +193,7 @@ fn frozen_leader_marks_no_node_down() {
     let cluster = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
     managers[0].ctl(&cluster);
     let workers = [join(&managers[1], &[]), join(&managers[2], IDLE)];
-    sleepers(&managers[0], "5");
+    create_sleep_service(&managers[0], "5");
     let all = ["service", "ps", "web", "--quiet"];
     let before = managers[0].ctl(&all);
     let ids: Vec<String> = workers.iter().map(id_of).collect();
@@ -226,8 +226,8 @@ fn frozen_leader_marks_no_node_down() {
             let third = 3 - old - leader;
             managers[third].stop();
             managers[leader].stop();
-            managers[third].revive();
-            managers[leader].revive();
+            managers[third].restart_manager();
+            managers[leader].restart_manager();
             wait_converged(&managers);
         }
         assert_eq!(leader_of(&managers), old);
@@ -252,7 +252,7 @@ fn down_node_is_flagged_and_pruned() {
     let host = ["--hostname", "duplicate"];
     let mut dead = join(&manager, &host);
     let id = id_of(&dead);
-    sleepers(&manager, "3");
+    create_sleep_service(&manager, "3");
     dead.kill();
     let alive = join(&manager, &host);
     let alive_id = id_of(&alive);
@@ -351,22 +351,22 @@ async fn short_outage_replaces_no_task() {
     let network = Network::new();
     let mut manager = Swarmd::prepare(IDLE);
     let target = manager.remote().parse().expect("an address");
-    let passed_on = network.add(&manager.state_dir(), target).to_string();
+    let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     manager
         .extra
-        .extend(["--advertise-remote-api".to_owned(), passed_on.clone()]);
+        .extend(["--advertise-remote-api".to_owned(), proxy_addr.clone()]);
     tokio::task::block_in_place(|| manager.restart());
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
-    let mut worker = Swarmd::prepare(&["--join-addr", &passed_on, "--join-token", &token]);
+    let mut worker = Swarmd::prepare(&["--join-addr", &proxy_addr, "--join-token", &token]);
     let own = worker.remote().parse().expect("an address");
     network.add(&worker.state_dir(), own);
     tokio::task::block_in_place(|| worker.restart());
-    sleepers(&manager, "3");
+    create_sleep_service(&manager, "3");
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);
     for _ in 0..short_or_full(1, 20) {
-        network.between(0, 1, Link::Lost);
+        network.set_both_ways(0, 1, Link::Lost);
         tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
         network.heal();
         // Wait until three periods have passed since the outage began. The node must stay up.

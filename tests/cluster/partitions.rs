@@ -166,11 +166,11 @@ async fn network_stalls_cause_no_election() {
 async fn degraded_links_cause_no_election() {
     let group = Group::start_with_proxies(3).await;
     let leader = group.wait_leader().await;
-    a_follower_has_a_one_way_link(&group, leader).await;
-    all_links_of_the_leader_are_slow(&group, leader).await;
+    check_one_way_links(&group, leader).await;
+    check_slow_links(&group, leader).await;
 }
 
-async fn a_follower_has_a_one_way_link(group: &Group, leader: usize) {
+async fn check_one_way_links(group: &Group, leader: usize) {
     let [follower, _] = others(leader);
     let before = term(group, leader).await;
     for (at, (from, to)) in [(leader, follower), (follower, leader)]
@@ -192,7 +192,7 @@ async fn a_follower_has_a_one_way_link(group: &Group, leader: usize) {
     assert_eq!(term(group, leader).await, before);
 }
 
-async fn all_links_of_the_leader_are_slow(group: &Group, leader: usize) {
+async fn check_slow_links(group: &Group, leader: usize) {
     let before = term(group, leader).await;
     let slow = Link::Slow(Duration::from_millis(100));
     group.network().set_links_of(leader, slow);

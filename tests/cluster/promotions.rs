@@ -106,7 +106,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
             break;
         }
         nodes[leader].stop();
-        nodes[leader].revive();
+        nodes[leader].restart_manager();
         wait_for("all three are up", SOON, || {
             let up = nodes.iter().map(|node| {
                 let members = status(node)["members"]
@@ -126,7 +126,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     }
     assert_eq!(status(&nodes[2])["isLeader"], true);
     create(&nodes[2], "meanwhile").await;
-    away.revive();
+    away.restart_manager();
     nodes.push(away);
     wait_converged(&nodes);
     wait_for("it has everything", SOON, || {

@@ -102,7 +102,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     create(&nodes[0], "acked").await;
     nodes[..2].iter().for_each(Swarmd::freeze);
     set_flags(&mut nodes[2], &[FORCE]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     create(&nodes[2], "minority").await;
     // A removal in the new epoch must not affect the old one either.
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
@@ -115,7 +115,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     // Each member restarts without a quorum, in sight of the forced manager.
     kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
-        node.revive();
+        node.restart_manager();
         assert!(!wait_status(node, "split brain").contains(FORCE));
         assert!(quarantined(node).is_empty());
     }
@@ -123,7 +123,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
 
     nodes[2].kill();
     set_flags(&mut nodes[2], &["--rejoin"]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     for node in &nodes {
@@ -160,20 +160,20 @@ async fn force_flag_stays_used_after_demotion() {
     create(&nodes[0], "acked").await;
     kill_together(&mut nodes);
 
-    nodes.iter_mut().rev().for_each(Swarmd::revive);
+    nodes.iter_mut().rev().for_each(Swarmd::restart_manager);
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 
     // A start by hand, without the flag, does not rearm the one in the unit file.
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     set_flags(&mut nodes[2], &[]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     nodes[2].kill();
     set_flags(&mut nodes[2], &[FORCE]);
     assert_contains(&refused(&mut nodes[2]), "swarm-db rearm");
     rearm(&nodes[2], "force-new-cluster");
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
 }
 
@@ -184,10 +184,10 @@ async fn running_member_follows_a_recovery_that_covers_its_log() {
     create(&nodes[0], "acked").await;
     kill_together(&mut nodes);
     nodes.remove(1);
-    nodes[1].revive();
+    nodes[1].restart_manager();
     set_flags(&mut nodes[0], &[FORCE]);
     nodes[0].port = free_port();
-    nodes[0].revive();
+    nodes[0].restart_manager();
     wait_converged(&nodes);
     wait_config(&nodes[1], "acked");
 }
@@ -204,7 +204,7 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
     nodes[0].kill();
     nodes[2].kill();
     wait_status(&nodes[3], "no quorum");
-    nodes[1].revive();
+    nodes[1].restart_manager();
     wait_config(&nodes[1], "acked");
 }
 
@@ -220,7 +220,7 @@ async fn one_known_address_is_enough_after_all_managers_move() {
     for node in &mut nodes[1..] {
         set_flags(node, &["--join-addr", &first]);
     }
-    nodes.iter_mut().for_each(Swarmd::revive);
+    nodes.iter_mut().for_each(Swarmd::restart_manager);
     for node in &nodes {
         wait_status(&nodes[1], &node.remote());
     }
@@ -271,7 +271,7 @@ async fn restore_beside_a_live_majority_is_refused() {
     assert_contains(&log, "--rejoin");
 
     set_flags(&mut nodes[2], &["--rejoin"]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
 }
@@ -305,8 +305,8 @@ async fn recovery_beside_a_longer_log_is_refused() {
     let mut nodes = group(3);
     nodes[2].kill();
     create(&nodes[0], "acked").await;
-    nodes.iter_mut().for_each(Swarmd::kill);
-    nodes[1].revive();
+    kill_together(&mut nodes);
+    nodes[1].restart_manager();
     set_flags(&mut nodes[2], &[FORCE]);
     assert_contains(&refused(&mut nodes[2]), "has entries that this one lacks");
 }

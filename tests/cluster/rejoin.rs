@@ -1,8 +1,8 @@
 //! Managers whose raft data is lost, corrupt, rolled back or copied.
 
 use crate::harness::members::{
-    IDLE, clone_node, config_count, content, create, group, id_of, raft_ids, rearm, status,
-    wait_acknowledged, wait_converged,
+    IDLE, clone_node, config_count, content, create, group, id_of, kill_together, raft_ids, rearm,
+    status, wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
@@ -38,7 +38,7 @@ async fn copy_of_a_running_manager_is_refused() {
     create(&nodes[0], "kept").await;
     nodes[2].stop();
     let mut copy = clone_node(&nodes[2]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = refused(&copy, &[]);
@@ -50,7 +50,7 @@ async fn copy_of_a_running_manager_is_refused() {
     wait_acknowledged(&nodes);
 
     nodes[2].kill();
-    copy.revive();
+    copy.restart_manager();
     nodes[2] = copy;
     nodes[2].wait_line("joined the raft group");
     wait_converged(&nodes);
@@ -67,24 +67,24 @@ async fn copy_of_a_running_manager_is_refused() {
 async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = group(3);
     let before = raft_ids(&nodes[0]);
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     let (lagging, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
-    nodes.iter_mut().for_each(Swarmd::revive);
+    nodes.iter_mut().for_each(Swarmd::restart_manager);
     wait_converged(&nodes);
     create(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
 
     nodes[2] = copy;
-    nodes.iter_mut().for_each(Swarmd::revive);
+    nodes.iter_mut().for_each(Swarmd::restart_manager);
     wait_status(&nodes[0], &nodes[2].remote());
     wait_converged(&nodes);
     wait_acknowledged(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
 
-    nodes.iter_mut().for_each(Swarmd::kill);
+    kill_together(&mut nodes);
     roll_back(&nodes[1], &lagging);
-    nodes[1..].iter_mut().for_each(Swarmd::revive);
+    nodes[1..].iter_mut().for_each(Swarmd::restart_manager);
     wait_config(&nodes[2], "kept");
 }
 
@@ -121,7 +121,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     assert!(!text.contains("panicked"), "{text}");
 
     nodes[2].extra.push("--rejoin".to_owned());
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
     assert_eq!(
@@ -158,7 +158,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
         if flag {
             nodes[2].extra.push("--rejoin".to_owned());
         }
-        nodes[2].revive();
+        nodes[2].restart_manager();
         wait_converged(&nodes);
         let after = &raft_ids(&nodes[0])[&id];
         assert_eq!(*after != before, raft_id_changes, "with the flag: {flag}");
@@ -172,7 +172,7 @@ async fn rolled_back_disk_is_reported() {
     let mut nodes = group(3);
     nodes[2].stop();
     let earlier = clone_node(&nodes[2]);
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     create(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
@@ -193,7 +193,7 @@ async fn rolled_back_disk_is_reported() {
     assert!(nodes[2].is_running());
     nodes[2].kill();
     nodes[2].extra.push("--rejoin".to_owned());
-    nodes[2].revive();
+    nodes[2].restart_manager();
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
@@ -207,7 +207,7 @@ async fn member_without_raft_data_joins_again() {
         let before = raft_ids(&nodes[1])[&id].clone();
         nodes[at].kill();
         std::fs::remove_dir_all(nodes[at].state_dir().join("raft")).expect("an emptied disk");
-        nodes[at].revive();
+        nodes[at].restart_manager();
         wait_converged(&nodes);
         assert_ne!(raft_ids(&nodes[1])[&id], before);
         assert_eq!(config_count(&nodes[at]).await, 1);
@@ -269,7 +269,7 @@ async fn rejoin_survives_kills() {
             tokio::time::sleep(Duration::from_millis(delay)).await;
             nodes[2].kill();
         }
-        nodes[2].revive();
+        nodes[2].restart_manager();
         wait_converged(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
         assert!(quarantined(&nodes[2]).len() <= 3);
@@ -277,7 +277,7 @@ async fn rejoin_survives_kills() {
         nodes[2].extra.retain(|known| known != "--rejoin");
         let before = raft_ids(&nodes[0]);
         nodes[2].kill();
-        nodes[2].revive();
+        nodes[2].restart_manager();
         wait_converged(&nodes);
         assert_eq!(raft_ids(&nodes[0]), before);
     }

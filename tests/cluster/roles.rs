@@ -3,7 +3,7 @@
 use crate::harness::authority::Authority;
 use crate::harness::members::{leader_of, raft_ids};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for, written};
+use crate::harness::{SOON, wait_for, wait_for_file};
 use serde_json::Value;
 use std::path::Path;
 use swarm_manager::api::roles::Role;
@@ -193,7 +193,7 @@ fn promotion_and_demotion_leave_tasks_alone() {
     let command = ["host", "sh", "-c", &script];
     first.ctl(&[&create[..], &["--replicas", "1"], &command].concat());
     let task = first.ctl(&["service", "ps", "task", "--quiet"]);
-    let pid = written(&pid_file);
+    let pid = wait_for_file(&pid_file);
     assert!(is_alive(&pid_file));
     for _ in 0..2 {
         second.ctl(&["node", "promote", "--wait", &id]);
@@ -233,7 +233,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_ready(&second, &first_id);
 
     // Promote the first manager again, so that a stopped one can be demoted without losing quorum.
-    first_promoted(&second, &first, &first_id);
+    promote(&second, &first, &first_id);
     third.kill();
     wait_manager_status(&second, &third_id, "UNREACHABLE");
     // Demoting the other live manager is rejected with a reason.
@@ -252,7 +252,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_managers(&second, 2);
 }
 
-fn first_promoted(by: &Swarmd, node: &Swarmd, id: &str) {
+fn promote(by: &Swarmd, node: &Swarmd, id: &str) {
     by.ctl(&["node", "promote", "--wait", id]);
     wait_managers(node, 3);
 }
@@ -277,7 +277,7 @@ fn manager_is_found_at_new_address() {
     let (term, before) = seen();
     second.kill();
     second.port = crate::harness::free_port();
-    second.revive();
+    second.restart_manager();
     for node in [&first, &third, &second] {
         wait_managers(node, 3);
         wait_address(node, &second);
@@ -286,13 +286,13 @@ fn manager_is_found_at_new_address() {
     let (term_now, after) = seen();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
-    third.revive();
+    third.restart_manager();
     wait_address(&third, &second);
     // A single manager updates its own address.
     let mut alone = Swarmd::start(IDLE);
     alone.kill();
     alone.port = crate::harness::free_port();
-    alone.revive();
+    alone.restart_manager();
     wait_address(&alone, &alone);
 }
 
@@ -308,7 +308,7 @@ fn worker_fails_over_to_another_manager() {
     // A token from any manager works at any other.
     let late = join(&third, "worker", IDLE);
     wait_ready(&second, &id_of(&late));
-    first.revive();
+    first.restart_manager();
     wait_managers(&third, 3);
 }
 

@@ -129,7 +129,7 @@ fn secret(name: String) -> CreateSecretRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_network_thread_waits_for_the_disk() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
-    node.dir = crate::harness::leftovers::directory_on_disk();
+    node.dir = crate::harness::cleanup::directory_on_disk();
     node.restart();
     let control = node.control().await;
     let done = Arc::new(AtomicBool::new(false));

@@ -83,6 +83,6 @@ fn failures_that_must_not_be_retried_exit_with_2() {
         node.extra.push(format!("--config={}", path.display()));
         node.spawn();
         node.wait_line(error);
-        assert_eq!(node.wait_end().code(), Some(2));
+        assert_eq!(node.wait_exit().code(), Some(2));
     }
 }

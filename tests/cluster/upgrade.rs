@@ -21,7 +21,7 @@ fn start_as(group: &mut Group, at: usize, release: &str) {
     node.stop();
     node.variables.retain(|(name, _)| name != VARIABLE);
     node.variables.push((VARIABLE.into(), release.into()));
-    node.revive();
+    node.restart_manager();
 }
 
 /// A manager's view: the leader, each member's release, and the active feature level.

@@ -209,7 +209,7 @@ fn pairing_completes_after_a_crash() {
         leader.remote()
     );
     pair.try_sh(&join).unwrap_err();
-    pair.swarmd.wait_end();
+    pair.swarmd.wait_exit();
 
     spawn(&mut pair.swarmd);
     pair.wait_output(

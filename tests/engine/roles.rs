@@ -38,7 +38,7 @@ fn joining_engine_managers_requires_the_flag() {
     );
     node.spawn();
     node.wait_line("--allow-engine-managers");
-    assert!(!node.wait_end().success());
+    assert!(!node.wait_exit().success());
     assert_eq!(managers(), "1");
 
     node.extra.push("--allow-engine-managers".into());

@@ -16,7 +16,7 @@ fn images(engine: &Engine) -> Vec<String> {
 }
 
 /// Returns the minimum and maximum number of running containers during `f`.
-fn watched(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
+fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
@@ -36,7 +36,7 @@ fn watched(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
 }
 
 /// Waits until the replaced containers have stopped.
-fn only_two_run(engine: &Engine) {
+fn wait_two_running(engine: &Engine) {
     wait_for("the old containers stop", SOON, || {
         let images = images(engine);
         if images == [IMAGE, IMAGE] {
@@ -130,16 +130,16 @@ fn containers_are_updated_and_rolled_back() {
         args.extend_from_slice(flags);
         manager.ctl(&args);
     };
-    let (fewest, most) = watched(&engine, || update(&["--image", NEXT_IMAGE]));
+    let (fewest, most) = running_range_during(&engine, || update(&["--image", NEXT_IMAGE]));
     assert!(fewest >= 1 && most == 2, "{fewest} to {most} ran");
     assert_eq!(images(&engine), [NEXT_IMAGE, NEXT_IMAGE]);
 
     // The new container runs before the old one stops.
-    let (fewest, most) = watched(&engine, || {
+    let (fewest, most) = running_range_during(&engine, || {
         update(&["--image", IMAGE, "--update-order=start-first"]);
     });
     assert!(fewest == 2 && most >= 3, "{fewest} to {most} ran");
-    only_two_run(&engine);
+    wait_two_running(&engine);
 
     // An image that cannot be pulled triggers a rollback, and the reason is reported.
     let before = engine.running();
@@ -174,5 +174,5 @@ fn containers_are_updated_and_rolled_back() {
         "{reason}"
     );
     manager.ctl(&["service", "rollback", "web"]);
-    only_two_run(&engine);
+    wait_two_running(&engine);
 }

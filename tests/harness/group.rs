@@ -103,7 +103,7 @@ impl Group {
     /// Kills and restarts a manager, and waits until it is back.
     pub async fn kill_and_restart(&mut self, at: usize) {
         self.nodes[at].kill();
-        tokio::task::block_in_place(|| self.nodes[at].revive());
+        tokio::task::block_in_place(|| self.nodes[at].restart_manager());
     }
 
     pub fn network(&self) -> &Network {

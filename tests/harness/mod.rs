@@ -3,16 +3,16 @@
 #![allow(dead_code)]
 
 pub mod authority;
+pub mod checker;
+pub mod cleanup;
 pub mod engine;
 pub mod group;
 pub mod history;
 pub mod image;
 pub mod lan;
-pub mod leftovers;
 pub mod members;
 pub mod mounts;
 pub mod network;
-pub mod order;
 pub mod pair;
 pub mod recipe;
 pub mod swarmd;
@@ -113,7 +113,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
 }
 
 /// Waits for a task to write a file and returns its contents.
-pub fn written(path: &std::path::Path) -> String {
+pub fn wait_for_file(path: &std::path::Path) -> String {
     wait_for("a line of the task", SOON, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         if text.ends_with('\n') {

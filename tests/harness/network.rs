@@ -89,7 +89,7 @@ impl Network {
     }
 
     /// Sets both directions between two members.
-    pub fn between(&self, one: usize, other: usize, link: Link) {
+    pub fn set_both_ways(&self, one: usize, other: usize, link: Link) {
         self.set(one, other, link);
         self.set(other, one, link);
     }
@@ -97,7 +97,7 @@ impl Network {
     /// Sets all links to and from a member.
     pub fn set_links_of(&self, member: usize, link: Link) {
         for other in (0..MEMBERS_MAX).filter(|other| *other != member) {
-            self.between(member, other, link);
+            self.set_both_ways(member, other, link);
         }
     }
 

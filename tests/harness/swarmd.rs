@@ -1,7 +1,7 @@
 //! One `swarmd` process and the tools pointed at it.
 
 use super::lan::{Host, command_on};
-use super::{SOON, bounded_command, eventually, free_port, leftovers};
+use super::{SOON, bounded_command, cleanup, eventually, free_port};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ impl Swarmd {
     /// Prepares a node with an empty state directory, without starting it.
     pub fn prepare(extra: &[&str]) -> Swarmd {
         Swarmd {
-            dir: leftovers::directory(),
+            dir: cleanup::directory(),
             port: free_port(),
             extra: extra.iter().map(|flag| flag.to_string()).collect(),
             variables: Vec::new(),
@@ -256,7 +256,7 @@ impl Swarmd {
 
     /// Restarts a manager and waits until it responds. Its agent may take longer, because
     /// registration is limited to three times in eight seconds.
-    pub fn revive(&mut self) {
+    pub fn restart_manager(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", SOON, || {
             let output = self.ctl_output(&["cluster", "status"]);
@@ -273,7 +273,7 @@ impl Swarmd {
     }
 
     /// Waits until the node is ready (true) or exits (false).
-    pub fn ready_or_ended(&mut self) -> bool {
+    pub fn wait_ready_or_exit(&mut self) -> bool {
         let deadline = std::time::Instant::now() + SOON;
         let log = self.log.as_ref().expect("a started node");
         loop {
@@ -295,7 +295,7 @@ impl Swarmd {
     }
 
     /// Waits for the process to exit.
-    pub fn wait_end(&mut self) -> ExitStatus {
+    pub fn wait_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("a running node");
         super::wait_for("swarmd ends", SOON, || {
             child
@@ -428,11 +428,11 @@ impl Drop for Swarmd {
         // Tasks would outlive the node. Freeze it first so that it starts no more.
         if self.is_running() {
             self.freeze();
-            let tasks = leftovers::children(self.pid());
+            let tasks = cleanup::children(self.pid());
             self.kill();
-            leftovers::kill_all(tasks);
+            cleanup::kill_all(tasks);
         }
-        leftovers::kill_users(&self.state_dir());
+        cleanup::kill_processes_using(&self.state_dir());
     }
 }
 

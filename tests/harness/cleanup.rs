@@ -51,7 +51,7 @@ fn remove_abandoned(parent: &str) {
             .and_then(|rest| rest.split('-').next());
         let number = number.and_then(|number| number.parse::<u32>().ok());
         if number.is_some_and(|number| !Path::new("/proc").join(number.to_string()).exists()) {
-            kill_users(&entry.path());
+            kill_processes_using(&entry.path());
             // Another test may do the same.
             let _ = std::fs::remove_dir_all(entry.path());
         }
@@ -87,7 +87,7 @@ pub fn kill_all(processes: Vec<Pid>) {
 
 /// Kills the processes whose arguments or environment mention `dir`, and shims with files open
 /// there.
-pub fn kill_users(dir: &Path) {
+pub fn kill_processes_using(dir: &Path) {
     let marker = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {
         let own = Path::new("/proc").join(process.as_raw_nonzero().to_string());
