@@ -68,7 +68,7 @@ struct RunArgs {
     /// Stop after one step
     #[arg(long)]
     step: bool,
-    /// Accept the risks that the plan lists, and demote Engines whose host has no swarmd
+    /// Accept the listed risks, disconnected workers, and Engines whose host has no swarmd
     #[arg(long)]
     force: bool,
     /// Time limit for each step
@@ -219,7 +219,7 @@ impl Migration<'_> {
         if let Some(step) = expected
             && next.as_ref() == expected
         {
-            state.ensure_settled()?;
+            state.ensure_settled(force)?;
             client.perform(step, &state).await?;
         }
         Ok(next)

@@ -147,9 +147,10 @@ impl State {
             .then_some(Step::Lead)
     }
 
-    /// Fails while a change could cost the quorum, or leave a node without a known manager.
-    pub fn ensure_settled(&self) -> anyhow::Result<()> {
-        for node in &self.nodes {
+    /// Fails while a change could cost the quorum, or leave a node without a known manager. `force`
+    /// skips the workers.
+    pub fn ensure_settled(&self, force: bool) -> anyhow::Result<()> {
+        for node in self.nodes.iter().filter(|node| !force || is_manager(node)) {
             let name = node_name(node);
             ensure!(!is_unreachable(node), "manager {name} is unreachable");
             ensure!(

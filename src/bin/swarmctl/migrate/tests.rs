@@ -98,18 +98,18 @@ fn swarmd_is_demoted_only_when_all_engines_have_joined() {
 #[test]
 fn steps_wait_for_lagging_members_and_disconnected_nodes() {
     let mut state = mixed();
-    state.ensure_settled().unwrap();
+    state.ensure_settled(false).unwrap();
     state
         .local
         .as_mut()
         .unwrap()
         .members
         .push(MemberStatus::default());
-    assert!(state.ensure_settled().is_err());
+    assert!(state.ensure_settled(false).is_err());
 
     let mut state = mixed();
     node(&mut state, "e2").status = None;
-    assert!(state.ensure_settled().is_err());
+    assert!(state.ensure_settled(false).is_err());
 }
 
 #[test]
