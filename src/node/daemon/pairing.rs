@@ -29,9 +29,9 @@ use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
 use crate::docker_api::proxy::Engine;
 use crate::identity::SecurityConfig;
-use crate::identity::tls::connect::connect_manager;
 use crate::identity::UnlockKey;
 use crate::identity::enroll::join::request_kek;
+use crate::identity::tls::connect::connect_manager;
 use crate::node::NodeConfig;
 use crate::storage::state_dir::StateDir;
 
@@ -127,8 +127,8 @@ impl Pairing {
             let (addr, ip) = (advertise.to_string(), advertise.ip().to_string());
             membership = self.join(config, &addr, &ip, &token, "pause").await?;
         } else if membership.local_node_state == "locked" && config.allow_engine_managers {
-membership = self.unlock(manager.clone()).await?;
-}
+            membership = self.unlock(manager.clone()).await?;
+        }
 
         ensure!(
             !membership.node_id.is_empty(),
@@ -305,18 +305,20 @@ membership = self.unlock(manager.clone()).await?;
     }
 
     /// Unlocks an Engine that was paired before. A promoted Engine first dials the address that it
-/// once joined through. If no manager is there, it restarts its node and forgets the unlock key.
-async fn unlock(&self, manager: Channel) -> anyhow::Result<Membership> {
-let kek = request_kek(manager, RPC_TIMEOUT).await?;
-if Settings::load(&self.state_dir)?.engine_id.is_some() && let Some(key) = kek.key().and_then(UnlockKey::from_bytes) {
-let request = json!({ "UnlockKey": key.text().as_str() });
-self.engine.post("/swarm/unlock", Some(request)).await?;
-tracing::info!("unlocked the Docker Engine");
-}
-self.membership().await
-}
+    /// once joined through. If no manager is there, it restarts its node and forgets the unlock key.
+    async fn unlock(&self, manager: Channel) -> anyhow::Result<Membership> {
+        let kek = request_kek(manager, RPC_TIMEOUT).await?;
+        if Settings::load(&self.state_dir)?.engine_id.is_some()
+            && let Some(key) = kek.key().and_then(UnlockKey::from_bytes)
+        {
+            let request = json!({ "UnlockKey": key.text().as_str() });
+            self.engine.post("/swarm/unlock", Some(request)).await?;
+            tracing::info!("unlocked the Docker Engine");
+        }
+        self.membership().await
+    }
 
-fn remember(&self, engine_id: String) -> anyhow::Result<String> {
+    fn remember(&self, engine_id: String) -> anyhow::Result<String> {
         let mut settings = Settings::load(&self.state_dir)?;
         (settings.engine_id, settings.engine_joining) = (Some(engine_id.clone()), false);
         settings.save(&self.state_dir)?;

@@ -207,7 +207,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             pair::engine_id(node).is_some_and(is_promoted)
                 && raft_addr(node).is_some_and(|addr| addr.port() == ENGINE_PORT)
         }),
-        "Move swarmd to another port, one manager at a time.",
+        "On one manager at a time, move swarmd to another port and then restart dockerd.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines will dial the address that they joined through",
+        state.paired_workers().map(node_name),
+        "If that manager has moved or left since dockerd started, restart dockerd first.",
     );
     findings.add(
         Severity::Blocker,

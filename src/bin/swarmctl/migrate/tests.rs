@@ -163,7 +163,10 @@ fn revert_needs_engines_with_a_free_port() {
     demote(node(&mut state, "e1"));
     assert_eq!(
         findings(ToEngines, &state, &inventory),
-        ["Risk: swarmd occupies port 2377, which its Engine will need: s1"]
+        [
+            "Risk: swarmd occupies port 2377, which its Engine will need: s1",
+            "Note: Engines will dial the address that they joined through: e1"
+        ]
     );
     state.nodes.retain(|node| node.id.starts_with('s'));
     assert_eq!(
