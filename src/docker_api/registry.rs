@@ -65,11 +65,13 @@ impl Repository {
     async fn open(reference: &Reference, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+        let (host, name) = (reference.resolve_registry(), reference.repository());
+        // A token realm or a redirect must not send credentials in plaintext.
+        let builder = Client::builder().https_only(!is_loopback(host));
         // Building a client reads the system's roots from disk.
-        let build = blocking(|| Client::builder().user_agent("swarmd").build());
+        let build = blocking(|| builder.user_agent("swarmd").build());
         let client = build.await.map_err(failure)?;
 
-        let (host, name) = (reference.resolve_registry(), reference.repository());
         let mut base = format!("https://{host}/v2/");
         let mut ping = client.get(&base).send().await;
         if ping.is_err() && is_loopback(host) {

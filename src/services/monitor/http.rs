@@ -12,9 +12,13 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::ListenerExt as _;
+use axum::serve::Listener;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use prometheus::{IntGauge, TextEncoder};
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::gauges::Gauges;
@@ -24,8 +28,10 @@ use crate::runtime::blocking;
 use crate::storage::files::disk_usage;
 use crate::storage::metrics::registered;
 
-/// Grace period for open requests at shutdown. It delays the start of an unlocked node.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Clients are not authenticated, so they must not use up the file descriptors that raft needs.
+const CONNECTIONS_MAX: usize = 64;
+/// Time allowed for the one request and response of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between walks of the state directory.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -105,22 +111,20 @@ async fn bind(
         })
 }
 
-async fn serve(listener: TcpListener, router: Router, cancel: &CancellationToken) {
-    let listener = listener.tap_io(|stream| {
-        if let Err(error) = keep_alive(stream) {
-            tracing::debug!(%error, "failed to enable keepalive on HTTP connection");
+async fn serve(mut listener: TcpListener, router: Router, cancel: &CancellationToken) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            () = cancel.cancelled() => return connections.shutdown().await,
+            Some(_) = connections.join_next() => {}
+            (stream, _) = Listener::accept(&mut listener), if connections.len() < CONNECTIONS_MAX => {
+                let service = TowerToHyperService::new(router.clone());
+                let connection = http1::Builder::new()
+                    .keep_alive(false)
+                    .serve_connection(TokioIo::new(stream), service);
+                connections.spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+            }
         }
-    });
-    let serving =
-        axum::serve(listener, router).with_graceful_shutdown(cancel.clone().cancelled_owned());
-    let deadline = async {
-        cancel.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
-    tokio::select! {
-        // Never an error: axum retries failed accepts.
-        _ = serving.into_future() => {}
-        () = deadline => {}
     }
 }
 
