@@ -31,7 +31,7 @@ use swarm_manager::storage::backup::throttle::IoThrottle;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::db::{ColumnFamily, Db};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{By, EngineOptions, Engines, Store, StoreError};
+use swarm_manager::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError};
 
 const TASKS_PER_NODE: u64 = 100;
 const TASKS_PER_SERVICE: u64 = 1000;
@@ -113,8 +113,8 @@ fn service(number: u64) -> Service {
 async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
     let state_dir = StateDir::open(dir).expect("the directory");
     let ring = ring(&state_dir.certificates());
-    let Engines { db, mut log, .. } =
-        Engines::open(&state_dir, &ring, &EngineOptions::default()).expect("engines");
+    let RaftStores { db, mut log, .. } =
+        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("engines");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
         None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377").expect("a log"),
@@ -188,7 +188,8 @@ async fn open(dir: &Path, tasks: u64) {
     let begin = Instant::now();
     let state_dir = StateDir::open(dir).expect("the directory");
     let ring = ring(&state_dir.certificates());
-    let engines = Engines::open(&state_dir, &ring, &EngineOptions::default()).expect("engines");
+    let engines =
+        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("engines");
     let engines_ms = begin.elapsed().as_secs_f64() * 1e3;
     let store = Store::open(engines.db.clone()).expect("a store");
     if tasks > 0 {

@@ -28,7 +28,7 @@ use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::snapshot::Incoming;
-use crate::storage::{EngineOptions, Engines, Store};
+use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// The longest that silent peers delay an ordinary start.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -141,14 +141,14 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
     let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
     let credentials = config.security.current();
     let dir = config.state_dir.clone();
-    let options = EngineOptions {
+    let options = RaftStoreOptions {
         cluster_id: Some(credentials.cluster_id().to_owned()),
         accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_used(&dir)?,
         ..Default::default()
     };
     blocking(move || {
         quarantine::resume(&dir)?;
-        let Engines { db, log, loss, .. } = Engines::open(&dir, &ring, &options)?;
+        let RaftStores { db, log, loss, .. } = RaftStores::open(&dir, &ring, &options)?;
         if let Some(loss) = loss {
             tracing::warn!(%loss, "accepted raft log loss");
         } else if options.accept_log_loss {

@@ -13,7 +13,7 @@ use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::enroll::join::download_root;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
-use crate::storage::EngineOptions;
+use crate::storage::RaftStoreOptions;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::recovery::ReadOnlyEngines;
 use crate::storage::safety::{FlagState, OneShotFlag};
@@ -180,7 +180,7 @@ fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Option<u64> {
         return None;
     }
     let ring = security.key_file().deks().ring().ok()?;
-    let engines = ReadOnlyEngines::open(dir, &ring, &EngineOptions::default()).ok()?;
+    let engines = ReadOnlyEngines::open(dir, &ring, &RaftStoreOptions::default()).ok()?;
     let log = engines
         .log
         .as_ref()

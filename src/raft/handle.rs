@@ -12,7 +12,7 @@ use super::storage::HistoryPart;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::rotation::{LogKeys, RotationError};
+use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use arc_swap::ArcSwap;

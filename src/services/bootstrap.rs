@@ -16,7 +16,7 @@ use crate::api::types::*;
 use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
-use crate::services::keys::{autolock, network};
+use crate::services::keys::{kek_rotation, network};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Name of the one cluster object.
@@ -105,7 +105,7 @@ impl BootstrapConfig {
                 .collect(),
             subnet_size: self.network.prefix_len(),
             vxlanudp_port: self.network.data_path_port,
-            unlock_keys: self.unlock_key.iter().map(autolock::entry).collect(),
+            unlock_keys: self.unlock_key.iter().map(kek_rotation::entry).collect(),
             ..Default::default()
         };
         network::ensure_network_keys(&mut cluster);
@@ -294,7 +294,7 @@ mod tests {
         };
         assert_eq!(entry.subsystem, "swarm-manager");
         assert_eq!(entry.key, key.as_bytes());
-        assert_eq!(autolock::current(&clusters[0]), Some(key.clone()));
+        assert_eq!(kek_rotation::current(&clusters[0]), Some(key.clone()));
 
         // A later term changes nothing, except that another leader adds its own node.
         assert!(

@@ -22,7 +22,7 @@
 //! * [`db`], [`log`]: wrappers for RocksDB and raft-engine.
 //! * [`tables`]: object schemas and the row and index formats.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
-//! * [`recovery`], [`snapshot`], [`rotation`], [`backup`], [`inspect`]: operations on all data.
+//! * [`recovery`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on all data.
 //!
 //! See `docs/design/storage.md` for the design and its rationale.
 
@@ -30,6 +30,7 @@ pub mod backup;
 pub(crate) mod codec;
 pub mod crypto;
 pub mod db;
+pub mod dek_rotation;
 pub(crate) mod error;
 pub mod files;
 pub mod inspect;
@@ -38,7 +39,6 @@ mod membership;
 pub(crate) mod metrics;
 pub(crate) mod quarantine;
 pub(crate) mod recovery;
-pub mod rotation;
 pub mod safety;
 pub mod snapshot;
 pub mod state_dir;
@@ -53,7 +53,7 @@ pub(crate) mod watch;
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;
-pub use recovery::{EngineOptions, Engines, OpenError};
+pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
 pub(crate) use store::history::{ResumeError, Resumption};

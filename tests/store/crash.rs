@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use swarm_manager::api::types::Service;
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{EngineOptions, Table};
+use swarm_manager::storage::{RaftStoreOptions, Table};
 
 /// Environment variable with the child process's state directory.
 const CHILD_DIR: &str = "SWARM_TEST_CRASH_DIR";
@@ -17,8 +17,8 @@ const ENTRIES_MAX: u64 = 10_000;
 const COMPACT_EVERY: u64 = 50;
 
 /// Uses log files small enough that every compaction purges some.
-fn options() -> EngineOptions {
-    let mut options = EngineOptions::default();
+fn options() -> RaftStoreOptions {
+    let mut options = RaftStoreOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (4 << 10, 8 << 10);
     options
 }

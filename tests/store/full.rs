@@ -16,10 +16,10 @@ use swarm_manager::api::types::{
 };
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::rotation::{Phase, rotate};
+use swarm_manager::storage::dek_rotation::{Phase, rotate};
 use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Payload, Table};
+use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, RaftStores, Table};
 
 /// Bytes of an object that does not compress.
 const OBJECT_BYTES: usize = 20_000;
@@ -80,7 +80,7 @@ fn write(member: &mut Member) -> Result<u64, String> {
 
 fn member(path: &Path, ring: &DekRing) -> Member {
     let dir = StateDir::open(path).expect("the directory");
-    let mut options = EngineOptions::default();
+    let mut options = RaftStoreOptions::default();
     // Small sizes force frequent rotations, flushes and purges.
     (options.log.file_bytes, options.log.purge_bytes) = (1 << 20, 2 << 20);
     options.db.write_buffer_bytes = 8 << 20;
@@ -298,7 +298,7 @@ fn startup_install_fails_until_space_is_freed() {
     disk.fill(20 << 20);
     let start = || {
         let dir = StateDir::open(&path).expect("the directory");
-        Engines::open(&dir, &ring, &EngineOptions::default())
+        RaftStores::open(&dir, &ring, &RaftStoreOptions::default())
     };
     for _ in 0..2 {
         let error = start().err().expect("an error").to_string();

@@ -18,7 +18,9 @@ use swarm_manager::identity::{Kek, KeyFile, RootCa, tls};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::log::{Identity, RaftLog};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{CommittedEntry, EngineOptions, Engines, Membership, Payload, Store};
+use swarm_manager::storage::{
+    CommittedEntry, Membership, Payload, RaftStoreOptions, RaftStores, Store,
+};
 
 /// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
 pub fn scaled(full: u64) -> u64 {
@@ -87,7 +89,7 @@ pub fn request(index: u64) -> Vec<u8> {
 
 /// An open member.
 pub struct Member {
-    pub engines: Engines,
+    pub engines: RaftStores,
     pub store: Store,
     pub dir: StateDir,
 }
@@ -95,11 +97,11 @@ pub struct Member {
 impl Member {
     /// Opens the member, creates it if the directory is empty.
     pub fn open(dir: StateDir, ring: &DekRing) -> Member {
-        Member::open_with(dir, ring, &EngineOptions::default())
+        Member::open_with(dir, ring, &RaftStoreOptions::default())
     }
 
-    pub fn open_with(dir: StateDir, ring: &DekRing, options: &EngineOptions) -> Member {
-        let mut engines = Engines::open(&dir, ring, options).expect("engines open");
+    pub fn open_with(dir: StateDir, ring: &DekRing, options: &RaftStoreOptions) -> Member {
+        let mut engines = RaftStores::open(&dir, ring, options).expect("engines open");
         let store = Store::open(engines.db.clone()).expect("the store opens");
         if engines.log.identity().is_none() {
             let identity = Identity {

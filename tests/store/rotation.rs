@@ -10,10 +10,12 @@ use std::sync::{Arc, Mutex};
 use swarm_manager::api::types::Service;
 use swarm_manager::identity::{Kek, KeyFile};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing, KeyId};
+use swarm_manager::storage::dek_rotation::{
+    LogKeys, Phase, RotationError, RotationProgress, rotate,
+};
 use swarm_manager::storage::log::RaftLog;
-use swarm_manager::storage::rotation::{LogKeys, Phase, RotationError, RotationProgress, rotate};
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{EngineOptions, Engines, Store};
+use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// Environment variables for the child's directory and the progress callback at which it dies.
 const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
@@ -162,9 +164,9 @@ fn check_services(store: &Store, last: u64, context: &str) {
     assert!(report.is_clean(), "{context}: {report:?}");
 }
 
-fn engines(path: &Path, ring: &DekRing) -> Result<Engines, swarm_manager::storage::OpenError> {
+fn engines(path: &Path, ring: &DekRing) -> Result<RaftStores, swarm_manager::storage::OpenError> {
     let dir = StateDir::open(path).expect("the directory");
-    Engines::open(&dir, ring, &EngineOptions::default())
+    RaftStores::open(&dir, ring, &RaftStoreOptions::default())
 }
 
 /// Asserts that the rotation is complete and nothing on disk uses the old key.

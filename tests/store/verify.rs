@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use swarm_manager::storage::EngineOptions;
+use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::db::ColumnFamily;
 use swarm_manager::storage::inspect::Inspection;
@@ -38,7 +38,7 @@ fn member(dir: &Path) -> DekRing {
 
 fn verify(dir: &Path, ring: &DekRing) -> Result<Verification, String> {
     let dir = StateDir::open_shared(dir).map_err(|error| error.to_string())?;
-    let inspection = Inspection::open(dir, ring, &EngineOptions::default());
+    let inspection = Inspection::open(dir, ring, &RaftStoreOptions::default());
     let inspection = inspection.map_err(|error| error.to_string())?;
     inspection
         .verify(&mut |_| {})

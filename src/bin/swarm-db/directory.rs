@@ -8,7 +8,7 @@ use anyhow::ensure;
 use crate::docker::{Mode, OnCorruption, Scratch, Source, is_swarm_directory};
 use crate::keys::node_keys;
 use swarm_manager::identity::UnlockKey;
-use swarm_manager::storage::EngineOptions;
+use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
 
@@ -34,7 +34,7 @@ impl Directory {
         }
         let dir = StateDir::open_shared(path)?;
         let ring = node_keys(&dir, keys)?.ring;
-        let inspection = Inspection::open(dir, &ring, &EngineOptions::default())?;
+        let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
         Ok(Directory {
             inspection,
             docker: None,

@@ -37,7 +37,7 @@ use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 
-/// Every backup is verified, which takes time.
+/// The shortest backup interval; each backup must also be verified.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.

@@ -24,7 +24,7 @@ use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::pem::{self, Block};
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
 use crate::storage::crypto::seal::{self, DekRing, SealError};
-use crate::storage::rotation::{KeyHolder, RotationError};
+use crate::storage::dek_rotation::{KeyHolder, RotationError};
 
 const KEY_NAME: &str = "swarm-node.key";
 const CERT_NAME: &str = "swarm-node.crt";

@@ -189,10 +189,10 @@ mod tests {
 
     use super::*;
     use crate::storage::state_dir::StateDir;
-    use crate::storage::{EngineOptions, Engines, testutil};
+    use crate::storage::{RaftStoreOptions, RaftStores, testutil};
 
     fn open(dir: &StateDir) -> RaftLog {
-        Engines::open(dir, &testutil::ring(), &EngineOptions::default())
+        RaftStores::open(dir, &testutil::ring(), &RaftStoreOptions::default())
             .unwrap()
             .log
     }

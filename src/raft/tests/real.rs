@@ -19,7 +19,7 @@ use crate::raft::bootstrap;
 use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::state_dir::StateDir;
 use crate::storage::store::proposal::HistoryError;
-use crate::storage::{EngineOptions, Engines, Store, StoreError, Table};
+use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError, Table};
 
 /// A member with its store, in a directory that outlives it.
 struct Manager {
@@ -30,17 +30,17 @@ struct Manager {
 
 impl Manager {
     fn start(path: &Path) -> Manager {
-        Manager::start_with(path, &EngineOptions::default(), |_| {})
+        Manager::start_with(path, &RaftStoreOptions::default(), |_| {})
     }
 
     fn start_with(
         path: &Path,
-        options: &EngineOptions,
+        options: &RaftStoreOptions,
         configure: impl FnOnce(&mut Config),
     ) -> Manager {
         let dir = StateDir::open(path).unwrap();
         let ring = DekRing::single(Dek::from_bytes(&[7; 32]).unwrap());
-        let engines = Engines::open(&dir, &ring, options).unwrap();
+        let engines = RaftStores::open(&dir, &ring, options).unwrap();
         let mut log = engines.log;
         let claimed = log.identity().map(|identity| identity.raft_id);
         let raft_id = match claimed {
@@ -193,7 +193,7 @@ async fn the_state_directory_stays_small() {
     const UPDATES: u32 = 1_000_000;
     const ALLOWANCE_BYTES: u64 = 256 << 20;
     let part = |full: u64| full * u64::from(scaled(UPDATES)) / u64::from(UPDATES);
-    let mut options = EngineOptions::default();
+    let mut options = RaftStoreOptions::default();
     options.log.file_bytes = part(options.log.file_bytes);
     options.log.purge_bytes = part(options.log.purge_bytes);
     options.db.write_buffer_bytes = part(options.db.write_buffer_bytes as u64) as usize;
@@ -250,7 +250,7 @@ async fn the_state_directory_stays_small() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_reads_race_safely_with_purges() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = EngineOptions::default();
+    let mut options = RaftStoreOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
     let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
     manager.leads().await;

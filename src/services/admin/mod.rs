@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::keys::rekey::Rekey;
+use super::keys::dek_rotation::Rekey;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
 use super::server::proxy::{Group, LeaderLookup};
@@ -37,8 +37,8 @@ use crate::runtime::blocking;
 use crate::storage::backup::{
     BackupError, BackupStatus, Label, ListedBackup, Manifest, Passphrase,
 };
+use crate::storage::dek_rotation::RotationProgress;
 use crate::storage::files::disk_usage;
-use crate::storage::rotation::RotationProgress;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;

@@ -37,7 +37,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::keys::autolock;
+use super::keys::kek_rotation;
 use super::leader::reconcile::drive;
 use super::leader::{LeaderService, Ready, Term};
 use super::server::{MESSAGE_BYTES_MAX, store_status};
@@ -180,7 +180,7 @@ impl Ca for CaService {
             .shared
             .cluster()?
             .ok_or_else(|| Status::unavailable("cluster is not initialized yet; retry shortly"))?;
-        let key = autolock::current(&cluster);
+        let key = kek_rotation::current(&cluster);
         Ok(Response::new(GetUnlockKeyResponse {
             unlock_key: key.map_or_else(Vec::new, |key| key.as_bytes().to_vec()),
             version: Some(Version {

@@ -27,7 +27,7 @@ use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
-use crate::services::keys::autolock;
+use crate::services::keys::kek_rotation;
 use crate::services::keys::root_key::keys_of;
 use crate::services::members::engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
@@ -123,7 +123,7 @@ impl ControlService {
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
                     rotate_tokens(tx, &mut cluster, &root_ca, &rotation)?;
-                    autolock::update(&mut cluster, rotation.manager_unlock_key)
+                    kek_rotation::update(&mut cluster, rotation.manager_unlock_key)
                         .map_err(|error| ControlError::Internal(error.to_string()))?;
                     Ok(tx.update(cluster)?)
                 };

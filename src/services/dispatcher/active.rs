@@ -386,7 +386,7 @@ impl ActiveTerm {
             match fired {
                 Expiry::HeartbeatTimeout { node_id, message } => {
                     info!(node = %node_id, message, "node is down");
-                    add(&self.counters.expiries, 1);
+                    add(&self.counters.heartbeat_timeouts, 1);
                 }
                 Expiry::DownTooLong { node_id } => {
                     info!(node = %node_id, "node was down too long; orphaning its tasks");

@@ -38,9 +38,9 @@ counters!(
     /// Registrations rejected by the rate limit.
     registrations_refused,
     /// Nodes marked down after a heartbeat timeout.
-    expiries,
+    heartbeat_timeouts,
     /// Accepted heartbeats.
-    beats,
+    heartbeats,
     /// Accepted task status reports.
     task_reports,
     /// Written batches, with their total objects and duration in microseconds.

@@ -159,7 +159,7 @@ impl DispatcherApi for Dispatcher {
         if let Some(node_id) = active.with_registry(heartbeat)? {
             active.writer.update_node(node_id, NodeUpdate::ready());
         }
-        add(&active.counters.beats, 1);
+        add(&active.counters.heartbeats, 1);
         Ok(Response::new(HeartbeatResponse {
             period: Some(time::from_std(period)),
         }))

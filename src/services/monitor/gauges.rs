@@ -255,7 +255,11 @@ impl Gauges {
         let totals = dispatcher.totals();
         for (name, help, value) in [
             ("registrations", "Sessions opened", totals.registrations),
-            ("heartbeat_timeouts", "Nodes marked down", totals.expiries),
+            (
+                "heartbeat_timeouts",
+                "Nodes marked down",
+                totals.heartbeat_timeouts,
+            ),
             (
                 "assignment_bytes",
                 "Size of the assignments sent",

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
     use crate::api::types::Service;
     use crate::storage::Table;
-    use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
+    use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
     use crate::storage::tests::support::{create, service};
     use crate::storage::testutil::{TestStore, ring};
 
@@ -245,7 +245,7 @@ mod tests {
     /// Returns the service IDs in a checkpoint.
     fn read(path: &Path) -> Vec<String> {
         let dir = StateDir::open_shared(path).unwrap();
-        let engines = ReadOnlyEngines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = ReadOnlyEngines::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert!(engines.status.is_ok());
         let store = Store::open(engines.db.unwrap()).unwrap();
         crate::storage::tests::support::ids::<Service>(&store, crate::storage::By::All)

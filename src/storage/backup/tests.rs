@@ -8,7 +8,7 @@ use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::Table;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::RESTORED_MARKER;
-use crate::storage::recovery::{EngineOptions, Engines};
+use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::state_dir::StateDir;
 use crate::storage::testutil::{TestStore, ring};
 
@@ -139,7 +139,7 @@ async fn backup_round_trips() {
         assert_eq!(names.len(), 3, "{names:?}");
         assert_eq!(mode(&target.join("certificates/swarm-node.crt")), 0o644);
         let dir = StateDir::open(&target).unwrap();
-        let engines = Engines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert_eq!(engines.applied.index, at);
         let hard_state = engines.log.hard_state();
         assert_eq!((hard_state.term, hard_state.vote), (9, 0));
@@ -180,7 +180,7 @@ async fn the_largest_object_is_restored() {
     let target = temp.path().join("state");
     restore_to(&written.path, None, &target).unwrap();
     let dir = StateDir::open(&target).unwrap();
-    let engines = Engines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let found = crate::storage::Store::open(engines.db.clone()).unwrap();
     let found = found.view(|tx| tx.get::<Node>("large")).unwrap();
     assert_eq!(found, Some(created));
@@ -324,7 +324,7 @@ async fn concurrent_restore_is_rejected_harmlessly() {
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("is not empty"), "{refused}");
     let dir = StateDir::open(&target).unwrap();
-    let engines = Engines::open(&dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, other.unwrap().applied);
 }
 

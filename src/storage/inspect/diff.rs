@@ -19,7 +19,7 @@ pub fn diff(
     let mut summaries = Vec::new();
     for table in Table::ALL {
         match diff_table(table, &first, &second, &mut f)
-            .map_err(|error| OpenError::Part(error.to_string()))?
+            .map_err(|error| OpenError::Other(error.to_string()))?
         {
             Some(summary) => summaries.push(summary),
             None => break,
@@ -31,6 +31,6 @@ pub fn diff(
 impl Inspection {
     fn require_database(&self) -> Result<&Arc<Db>, OpenError> {
         let db = self.engines.db.as_ref();
-        db.map_err(|error| OpenError::Part(error.to_string()))
+        db.map_err(|error| OpenError::Other(error.to_string()))
     }
 }

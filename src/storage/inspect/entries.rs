@@ -127,7 +127,7 @@ impl Inspection {
 
     fn log(&self) -> Result<&RaftLog<Overlay>, OpenError> {
         let log = self.engines.log.as_ref();
-        log.map_err(|error| OpenError::Part(error.to_string()))
+        log.map_err(|error| OpenError::Other(error.to_string()))
     }
 
     /// Returns the applied index, or 0 if the database is unreadable.

@@ -29,7 +29,7 @@ use super::crypto::seal::DekRing;
 use super::db::{Applied, Db};
 use super::log::scan::{self, Queue};
 use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
-use super::recovery::{self, EngineOptions, OpenError, ReadOnlyEngines};
+use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyEngines};
 use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
 use super::state_dir::{StateDir, StateDirError};
@@ -160,7 +160,7 @@ impl Inspection {
     pub fn open(
         dir: StateDir,
         ring: &DekRing,
-        options: &EngineOptions,
+        options: &RaftStoreOptions,
     ) -> Result<Inspection, OpenError> {
         let engines = ReadOnlyEngines::open(&dir, ring, options)?;
         Ok(Inspection { dir, engines })

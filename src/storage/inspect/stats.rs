@@ -120,7 +120,7 @@ impl Inspection {
             unreadable_rows: 0,
         };
         if let Some(db) = self.opened_database() {
-            let part = |error: StoreError| OpenError::Part(error.to_string());
+            let part = |error: StoreError| OpenError::Other(error.to_string());
             for table in Table::ALL {
                 let rows = table_stats(db, table, &mut stats).map_err(part)?;
                 stats.tables.push(rows);

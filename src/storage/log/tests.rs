@@ -1,7 +1,7 @@
 use super::*;
 use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::db::{Applied, Db, meta};
-use crate::storage::recovery::{EngineOptions, Engines};
+use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::state_dir::StateDir;
 use crate::storage::tests::support::scaled;
 
@@ -46,14 +46,14 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
 /// A state directory that tests can open repeatedly.
 struct Fixture {
     temp: tempfile::TempDir,
-    options: EngineOptions,
+    options: RaftStoreOptions,
 }
 
 impl Fixture {
     fn new() -> Fixture {
         Fixture {
             temp: tempfile::tempdir().unwrap(),
-            options: EngineOptions::default(),
+            options: RaftStoreOptions::default(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     fn open(&self) -> RaftLog {
-        Engines::open(&self.dir(), &ring(), &self.options)
+        RaftStores::open(&self.dir(), &ring(), &self.options)
             .unwrap()
             .log
     }

@@ -1,6 +1,6 @@
 //! Startup recovery: opens the database and the raft log and checks them against each other.
 //!
-//! Either engine can lose data and still open cleanly. [`Engines::open`] therefore scans the log
+//! Either engine can lose data and still open cleanly. [`RaftStores::open`] therefore scans the log
 //! files, compares the database, log and watermark, and verifies every unapplied entry before raft
 //! starts. A mismatch is reported with the file, index and remedy; it never causes a panic.
 //!
@@ -45,9 +45,9 @@ const FORMAT_VERSION: u32 = 1;
 /// Bound on repair iterations. Each kind of loss occurs at most once.
 const LOSS_ROUNDS_MAX: usize = 8;
 
-/// Options for [`Engines::open`].
+/// Options for [`RaftStores::open`].
 #[derive(Debug, Clone, Default)]
-pub struct EngineOptions {
+pub struct RaftStoreOptions {
     pub db: DbOptions,
     pub log: LogOptions,
     /// The cluster ID from the node's certificate. Data from another cluster is rejected.
@@ -57,7 +57,7 @@ pub struct EngineOptions {
 }
 
 /// A validated database and raft log.
-pub struct Engines {
+pub struct RaftStores {
     pub db: Arc<Db>,
     pub log: RaftLog,
     /// The last applied entry. Raft resumes after it.
@@ -94,17 +94,17 @@ pub enum OpenError {
     },
     /// A preformatted error from one of the engines.
     #[error("{0}")]
-    Part(String),
+    Other(String),
 }
 
-impl Engines {
+impl RaftStores {
     /// Opens or creates `raft/`, in time proportional to the log size. A new log has no identity
     /// until [`RaftLog::claim`].
     pub fn open(
         dir: &StateDir,
         ring: &DekRing,
-        options: &EngineOptions,
-    ) -> Result<Engines, OpenError> {
+        options: &RaftStoreOptions,
+    ) -> Result<RaftStores, OpenError> {
         debug_assert_eq!(dir.access(), Access::Exclusive);
         require_space(dir)?;
         prepare(dir)?;
@@ -142,7 +142,7 @@ impl Engines {
             None => Applied::default(),
         };
         let log = rewrite_files(dir, log, ring, options)?;
-        Ok(Engines {
+        Ok(RaftStores {
             db,
             log,
             applied,
@@ -157,7 +157,7 @@ fn open_log(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     loss: &mut LogLoss,
 ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
@@ -216,7 +216,7 @@ fn rewrite_files(
     dir: &StateDir,
     mut log: RaftLog,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<RaftLog, OpenError> {
     let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older().is_empty();
     if !is_due || dir.free_bytes()? < REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
@@ -250,7 +250,7 @@ fn reconcile(
     db: &Arc<Db>,
     log: &mut RaftLog,
     mark: Result<Watermark, String>,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     loss: &mut LogLoss,
 ) -> Result<Applied, OpenError> {
     let mut disk = read_disk_state(db, log, mark, options)?;
@@ -277,7 +277,7 @@ fn reconcile(
             .map_err(|error| error.to_string());
         disk = read_disk_state(db, log, mark, options)?;
     }
-    Err(OpenError::Part(format!(
+    Err(OpenError::Other(format!(
         "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
          restore`",
         dir.raft().display()
@@ -290,7 +290,7 @@ fn verify(
     db: &Arc<Db>,
     log: &mut RaftLog,
     applied: Applied,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     loss: &mut LogLoss,
 ) -> Result<(), OpenError> {
     match log.verify(applied.index + 1) {
@@ -307,7 +307,7 @@ fn verify(
 fn check_loss_allowed(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     rejection: &ValidationError,
 ) -> Result<(), OpenError> {
     if !options.accept_log_loss || !rejection.is_log_loss() {
@@ -323,7 +323,7 @@ fn check_loss_allowed(
 /// the group lose committed writes.
 fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
     let membership =
-        rows::read_membership(&db.view()).map_err(|error| OpenError::Part(error.to_string()))?;
+        rows::read_membership(&db.view()).map_err(|error| OpenError::Other(error.to_string()))?;
     match membership.conf_state.voters.len() {
         0 | 1 => Ok(()),
         voters => Err(refused(dir, ValidationError::NotSingleVoter { voters })),
@@ -345,7 +345,7 @@ fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
     mark: Result<Watermark, String>,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<DiskState, OpenError> {
     let applied = db.applied()?;
     let term_at = |index: u64| {
@@ -381,7 +381,7 @@ fn check_owner<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
     mark: &Result<Watermark, String>,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<(), OpenError> {
     let Some(identity) = log.identity() else {
         let marked = mark.as_ref().is_ok_and(|mark| mark.last.index > 0);
@@ -481,7 +481,7 @@ fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
 fn install_snapshot(
     dir: &StateDir,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<(), OpenError> {
     let active = || {
         let part = |error: OpenError| SnapshotError::Corrupt(error.to_string());
@@ -500,7 +500,7 @@ fn open_db(
     dir: &StateDir,
     path: &Path,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<Db, OpenError> {
     let db = Db::open(path, ring, &options.db)?;
     remove_databases_except(dir, Some(path))?;
@@ -511,7 +511,7 @@ fn open_db(
 fn create_db(
     dir: &StateDir,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     is_used: bool,
 ) -> Result<Db, OpenError> {
     if is_used {

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::validate::{RecoveryAction, validate};
 use super::{
-    EngineOptions, OpenError, ValidationError, active_database, read_disk_state, read_format,
+    OpenError, RaftStoreOptions, ValidationError, active_database, read_disk_state, read_format,
     refused,
 };
 use crate::storage::crypto::seal::DekRing;
@@ -36,7 +36,7 @@ impl ReadOnlyEngines {
     pub fn open(
         dir: &StateDir,
         ring: &DekRing,
-        options: &EngineOptions,
+        options: &RaftStoreOptions,
     ) -> Result<ReadOnlyEngines, OpenError> {
         if !dir.raft().is_dir() {
             return Err(OpenError::Files(StateDirError::Missing {
@@ -69,7 +69,7 @@ impl ReadOnlyEngines {
 fn open_db(
     dir: &StateDir,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     scratch: &TempDir,
 ) -> Result<Arc<Db>, OpenError> {
     let path = active_database(dir)?
@@ -81,7 +81,7 @@ fn open_db(
 fn open_log(
     dir: &StateDir,
     ring: &DekRing,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
     scratch: &TempDir,
 ) -> Result<RaftLog<Overlay>, OpenError> {
     let links = scratch.path().join("log");
@@ -130,9 +130,9 @@ fn check_without_log(
 ) {
     let startup = match db {
         Ok(db) => db.applied().map_err(OpenError::Db),
-        Err(error) => Err(OpenError::Part(error.to_string())),
+        Err(error) => Err(OpenError::Other(error.to_string())),
     };
-    (Err(OpenError::Part(no_log.into())), startup)
+    (Err(OpenError::Other(no_log.into())), startup)
 }
 
 /// Runs the startup checks and applies any resulting log reset in memory.
@@ -140,13 +140,13 @@ fn check_startup(
     dir: &StateDir,
     db: &Result<Arc<Db>, OpenError>,
     log: &mut Result<RaftLog<Overlay>, OpenError>,
-    options: &EngineOptions,
+    options: &RaftStoreOptions,
 ) -> Result<Applied, OpenError> {
     let found = super::scan_log(dir)?;
     if let Some(corruption) = found.corruption {
         return Err(refused(dir, ValidationError::Corruption(corruption)));
     }
-    let part = |error: &OpenError| OpenError::Part(error.to_string());
+    let part = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| part(error))?;
     let db = db.as_ref().map_err(part)?;
     let mark = WatermarkFile::open(&dir.raft_mark(), false)

@@ -7,7 +7,7 @@ use crate::api::types::{
     Annotations, Config, ConfigSpec, Extension, Meta, RaftMember, Resource, Task, Version,
 };
 use crate::storage::log::Identity;
-use crate::storage::recovery::{EngineOptions, Engines};
+use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::watch::events::QUEUE_CHANGES_MAX;
 use crate::storage::{By, Interest, RecvError, Tx};
@@ -58,7 +58,7 @@ async fn source() -> TestStore {
 fn member() -> (TempDir, Arc<StateDir>) {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = Arc::new(StateDir::open(dir.path().join("state")).unwrap());
-    let mut engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let mut engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let identity = Identity {
         raft_id: 5,
         node_id: "n".into(),
@@ -75,7 +75,7 @@ fn member() -> (TempDir, Arc<StateDir>) {
 
 /// Spools a snapshot into a member's directory.
 fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
-    let engines = Engines::open(state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     outgoing
@@ -92,7 +92,7 @@ fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
 #[test]
 fn aborted_transfer_removes_spool() {
     let (_dir, state_dir) = member();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db).unwrap());
     let mut spool = incoming.begin(&Default::default()).unwrap();
     spool.push(&[7; 100_000]).unwrap();
@@ -175,7 +175,7 @@ async fn snapshot_round_trips() {
     drop(receive(&state_dir, &outgoing));
     // A snapshot that was received but not accepted is ignored at startup.
     let incoming = {
-        let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 0);
         drop(engines);
         receive(&state_dir, &outgoing)
@@ -186,7 +186,7 @@ async fn snapshot_round_trips() {
     assert!(incoming.accept(1000, 3).unwrap());
     drop(incoming);
 
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!((engines.applied.index, engines.applied.term), (1000, 3));
     assert_eq!(engines.log.first_index(), 1001);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
@@ -199,7 +199,7 @@ async fn snapshot_round_trips() {
     assert_eq!(by_node.unwrap().len(), 20);
     drop((installed, engines));
     // The installed state survives another restart.
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 1000);
 }
 
@@ -221,7 +221,7 @@ async fn snapshot_may_have_more_chunks_than_its_index() {
     let incoming = receive(&state_dir, &outgoing);
     assert!(incoming.accept(3, 1).unwrap());
     drop(incoming);
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!((engines.applied.index, engines.applied.term), (3, 1));
     let installed = Store::open(engines.db.clone()).unwrap();
     assert_eq!(objects_of(&installed), objects_of(&store.store()));
@@ -253,7 +253,7 @@ async fn online_install_publishes_the_difference() {
         assert_eq!(store.apply_errors().count(), 0);
     };
     let (_dir, state_dir) = member();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let first = engines.db.path().to_owned();
     let store = Store::open(engines.db).unwrap();
     let old = ["same", "other", "gone", "also-gone"];
@@ -334,7 +334,7 @@ async fn snapshot_received_during_install_is_not_accepted() {
     let source = TestStore::new();
     with_membership(&source);
     let (_dir, state_dir) = member();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db).unwrap());
     let receive = || {
         let outgoing = source.outgoing_snapshot().unwrap();
@@ -364,7 +364,7 @@ async fn corrupt_snapshot_changes_nothing() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 0);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
@@ -375,7 +375,7 @@ async fn truncated_snapshot_changes_nothing() {
     let path = state_dir.raft_incoming().join(ACCEPTED);
     let encoded = fs::read(&path).unwrap();
     fs::write(&path, &encoded[..encoded.len() - 1]).unwrap();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 0);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
@@ -386,7 +386,7 @@ async fn interrupted_install_is_repeated() {
     // Killed while the new database was built.
     fs::create_dir(state_dir.raft_db().join("2")).unwrap();
     fs::write(state_dir.raft_db().join("2/CURRENT"), "half").unwrap();
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 1000);
 }
 
@@ -397,7 +397,7 @@ fn receive_in_chunks(
     encoded: &[u8],
     bytes: usize,
 ) {
-    let engines = Engines::open(state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     for chunk in encoded.chunks(bytes) {
@@ -419,7 +419,7 @@ async fn chunks_may_be_split_anywhere() {
     for size in [997, 100_003, 4 * 1024 * 1024] {
         let (_dir, state_dir) = member();
         receive_in_chunks(&state_dir, &outgoing, &encoded, size);
-        let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(engines.db.clone()).unwrap();
         assert_eq!(installed.membership(), membership);
@@ -434,7 +434,7 @@ async fn chunks_may_be_split_anywhere() {
         let (_dir, state_dir) = member();
         let short = &encoded[..encoded.len() - missing];
         receive_in_chunks(&state_dir, &outgoing, short, 100_003);
-        let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 0, "{missing} bytes missing");
     }
 }
@@ -471,7 +471,7 @@ async fn resources_may_come_before_their_extension() {
     for size in [20, encoded.len()] {
         let (_dir, state_dir) = member();
         receive_in_chunks(&state_dir, &outgoing, &encoded, size);
-        let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
         assert_eq!(engines.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(engines.db.clone()).unwrap();
         let resource = installed.view(|tx| tx.get::<Resource>("r")).unwrap();
@@ -586,7 +586,7 @@ async fn unknown_fields_survive_byte_for_byte() {
     let (sent, _) = concat_chunks(&outgoing);
     let (_dir, state_dir) = member();
     assert!(receive(&state_dir, &outgoing).accept(1000, 3).unwrap());
-    let engines = Engines::open(&state_dir, &ring(), &EngineOptions::default()).unwrap();
+    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
     assert_eq!(engines.applied.index, 1000);
     assert!(payloads(&engines.db) == applied, "rows differ");
     // Sending it on yields the same bytes.
@@ -602,7 +602,7 @@ mod failpoints {
     #[tokio::test]
     async fn active_database_is_kept_after_failed_sync() {
         let (_dir, state_dir) = accepted().await;
-        let open = || Engines::open(&state_dir, &ring(), &EngineOptions::default());
+        let open = || RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default());
         let scenario = fail::FailScenario::setup();
         fail::cfg("snapshot::after_active", "return").unwrap();
         assert!(open().is_err());

@@ -101,12 +101,18 @@ impl Overlay {
         }
     }
 
-    pub(crate) fn rows_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &RowState)> {
+    pub(crate) fn rows_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (&Key, &RowState)> {
         self.rows
             .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
     }
 
-    pub(crate) fn index_from(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
+    pub(crate) fn index_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (&Key, &IndexState)> {
         self.index
             .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
     }

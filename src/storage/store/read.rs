@@ -329,7 +329,9 @@ impl Reader<'_> {
         prefix: &[u8],
     ) -> impl Iterator<Item = (&'s Key, &'s IndexState)> {
         let [below, above] = self.overlays;
-        below.index_from(prefix).chain(above.index_from(prefix))
+        below
+            .index_with_prefix(prefix)
+            .chain(above.index_with_prefix(prefix))
     }
 
     /// Computes the name entries of stored tasks whose derived name starts with `prefix`.
@@ -391,7 +393,7 @@ impl Reader<'_> {
         // Small: only the pending changes.
         let mut changed = BTreeMap::new();
         for overlay in self.overlays {
-            changed.extend(overlay.rows_from(&prefix));
+            changed.extend(overlay.rows_with_prefix(&prefix));
         }
         let mut changed = changed.into_iter().peekable();
         let mut stored = self

@@ -6,7 +6,7 @@ use super::support::*;
 use crate::api::types::*;
 use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::db::ColumnFamily;
-use crate::storage::rotation::{KeyHolder, LogKeys, RotationError, rotate};
+use crate::storage::dek_rotation::{KeyHolder, LogKeys, RotationError, rotate};
 use crate::storage::tables::keys;
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{By, Interest, StoreError, Table};

@@ -26,7 +26,7 @@ use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::log::{FORCED_MARKER, RaftLog};
 use swarm_manager::storage::snapshot::Incoming;
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{EngineOptions, Engines, Store, StoreOptions};
+use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store, StoreOptions};
 
 /// Bytes of snapshot or log that are written at a time.
 const BATCH_BYTES: usize = 1 << 20;
@@ -119,7 +119,7 @@ pub fn convert(
     let inspection = Inspection::open(
         StateDir::open_shared(target)?,
         ring,
-        &EngineOptions::default(),
+        &RaftStoreOptions::default(),
     )?;
     let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
@@ -179,7 +179,8 @@ impl Converter {
         mode: Mode,
     ) -> anyhow::Result<ForcePlan> {
         let dir = Arc::new(StateDir::open(target)?);
-        let Engines { db, mut log, .. } = Engines::open(&dir, ring, &EngineOptions::default())?;
+        let RaftStores { db, mut log, .. } =
+            RaftStores::open(&dir, ring, &RaftStoreOptions::default())?;
         let store = Store::open_with(
             db,
             &StoreOptions {

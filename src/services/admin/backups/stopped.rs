@@ -18,7 +18,7 @@ use crate::storage::backup::{
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
-use crate::storage::recovery::{EngineOptions, ReadOnlyEngines};
+use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, files};
 
@@ -50,8 +50,8 @@ pub fn back_up_stopped(
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
     require_outside(dir, plan.directory)?;
-    let engines =
-        ReadOnlyEngines::open(dir, ring, &EngineOptions::default()).map_err(BackupError::Open)?;
+    let engines = ReadOnlyEngines::open(dir, ring, &RaftStoreOptions::default())
+        .map_err(BackupError::Open)?;
     if let (Err(error), false) = (&engines.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }

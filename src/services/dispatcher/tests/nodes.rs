@@ -45,7 +45,7 @@ async fn silent_node_is_down_within_three_periods() {
     assert_status(heartbeat, Code::NotFound, "node not registered");
     let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node not registered");
-    assert_eq!(world.dispatcher.totals().expiries, 1);
+    assert_eq!(world.dispatcher.totals().heartbeat_timeouts, 1);
 }
 
 #[tokio::test(start_paused = true)]

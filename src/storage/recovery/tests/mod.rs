@@ -31,18 +31,18 @@ fn identity() -> Identity {
 }
 
 /// Small files, so that a short log has several.
-fn options() -> EngineOptions {
-    EngineOptions {
+fn options() -> RaftStoreOptions {
+    RaftStoreOptions {
         log: LogOptions {
             file_bytes: 8 << 10,
             purge_bytes: 24 << 10,
         },
-        ..EngineOptions::default()
+        ..RaftStoreOptions::default()
     }
 }
 
-fn accepting() -> EngineOptions {
-    EngineOptions {
+fn accepting() -> RaftStoreOptions {
+    RaftStoreOptions {
         accept_log_loss: true,
         ..options()
     }
@@ -66,7 +66,7 @@ fn key(index: u64) -> Vec<u8> {
 }
 
 /// Appends one entry.
-fn append(engines: &mut Engines, index: u64) {
+fn append(engines: &mut RaftStores, index: u64) {
     let state = HardState {
         term: 1,
         vote: 11,
@@ -77,7 +77,7 @@ fn append(engines: &mut Engines, index: u64) {
 }
 
 /// Writes the row of one entry and the applied index, as an applier does.
-fn apply(engines: &Engines, index: u64) {
+fn apply(engines: &RaftStores, index: u64) {
     let key = key(index);
     let sealed = engines.db.sealer().seal(&[b"obj", &key], b"", &data(index));
     let mut changes = engines.db.changes();
@@ -87,12 +87,12 @@ fn apply(engines: &Engines, index: u64) {
     changes.commit().unwrap();
 }
 
-fn open(path: &Path, options: &EngineOptions) -> Result<Engines, OpenError> {
-    Engines::open(&StateDir::open(path).unwrap(), &ring(), options)
+fn open(path: &Path, options: &RaftStoreOptions) -> Result<RaftStores, OpenError> {
+    RaftStores::open(&StateDir::open(path).unwrap(), &ring(), options)
 }
 
 /// Creates a member with `last` entries, all applied.
-fn member(path: &Path, last: u64) -> Engines {
+fn member(path: &Path, last: u64) -> RaftStores {
     let mut engines = open(path, &options()).unwrap();
     engines
         .log
@@ -165,7 +165,7 @@ fn log_files(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Asserts that each row is either correct or fails to read.
-fn check_rows(engines: &Engines) {
+fn check_rows(engines: &RaftStores) {
     for index in 1..=engines.applied.index {
         let key = key(index);
         let Ok(value) = engines.db.get(ColumnFamily::Obj, &key) else {
@@ -179,7 +179,7 @@ fn check_rows(engines: &Engines) {
 }
 
 /// Asserts that the log holds all entries after the applied index, up to `last`.
-fn check_log(engines: &Engines, last: u64) {
+fn check_log(engines: &RaftStores, last: u64) {
     assert_eq!(engines.log.last_index(), last);
     for index in engines.applied.index + 1..=last {
         let entries = engines.log.entries(index, index + 1, 0).unwrap();
@@ -305,13 +305,13 @@ fn watermark_detects_lost_unapplied_tail() {
 fn data_of_another_cluster_or_format_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(member(temp.path(), 2));
-    let other = EngineOptions {
+    let other = RaftStoreOptions {
         cluster_id: Some("another".into()),
         ..options()
     };
     let error = open(temp.path(), &other).err().unwrap().to_string();
     assert!(error.contains("belongs to cluster cluster"), "{error}");
-    let same = EngineOptions {
+    let same = RaftStoreOptions {
         cluster_id: Some("cluster".into()),
         ..options()
     };

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::rekey::Rekey;
+use super::dek_rotation::Rekey;
 use crate::api::roles::Role;
 use crate::api::types::{Cluster, EncryptionKey};
 use crate::identity::enroll::renewal::RenewalTrigger;

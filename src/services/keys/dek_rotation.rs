@@ -17,7 +17,7 @@ use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
 use crate::storage::Store;
 use crate::storage::backup::checkpoints::Checkpoints;
-use crate::storage::rotation::{self, Phase, RotationError, RotationProgress};
+use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress};
 
 /// Interval between checks, and between retries of a failed rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -143,7 +143,7 @@ impl Shared {
                 ControlFlow::Continue(())
             }
         };
-        let done = rotation::rotate(&*self.keys, store, member, &mut observe)?;
+        let done = dek_rotation::rotate(&*self.keys, store, member, &mut observe)?;
         tracing::info!(
             key = done.key.map(tracing::field::display),
             rows = done.rows_resealed,
