@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::gauges::Gauges;
 use super::{Collector, page};
-use crate::identity::tls::connect::keep_alive;
 use crate::runtime::blocking;
 use crate::storage::files::disk_usage;
 use crate::storage::metrics::registered;

@@ -173,7 +173,7 @@ impl KeyRef<'_> {
         key
     }
 
-    pub fn to_owned(&self) -> IndexKey {
+    pub fn to_owned(self) -> IndexKey {
         IndexKey {
             plain: self.plain.into(),
             value_end: self.value_end,
