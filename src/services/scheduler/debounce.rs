@@ -43,7 +43,7 @@ impl Debounce {
     }
 
     /// Returns an idle timer with the same settings.
-    pub fn from_scratch(&self) -> Debounce {
+    pub fn new_idle(&self) -> Debounce {
         Debounce {
             burst: None,
             ..*self

@@ -120,7 +120,7 @@ impl State {
     pub fn reset(&mut self) {
         *self = State {
             failures: std::mem::take(&mut self.failures),
-            debounce: self.debounce.from_scratch(),
+            debounce: self.debounce.new_idle(),
             ..State::default()
         };
     }
