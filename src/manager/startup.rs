@@ -32,8 +32,9 @@ use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// The longest that silent peers delay an ordinary start.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The probe timeout with a recovery flag, where overlooking a live peer costs more.
-const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
+/// a split brain or lets a copy run beside its original.
+const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between probes while peers may still report a leader that they have lost.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The time a forced member has to apply its log and elect itself.
@@ -265,7 +266,8 @@ async fn choose_mode(
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
-    let timeout = if request == Request::None {
+    let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
+    let timeout = if request == Request::None && !has_moved {
         PROBE_TIMEOUT
     } else {
         RECOVERY_PROBE_TIMEOUT

@@ -42,7 +42,8 @@ async fn copy_of_a_running_manager_is_refused() {
     wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = refused(&copy, &[]);
-    let expected = format!("this manager already runs at {}", nodes[2].remote());
+    // If the original responds too slowly for the copy to notice, the leader refuses instead.
+    let expected = format!("runs at {}", nodes[2].remote());
     assert!(text.contains(&expected), "{text}");
     wait_converged(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
